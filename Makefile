@@ -104,13 +104,13 @@ rerun-test: build ## changes datasets at random between runs of `infer --out DIR
 reader-test: build ## writes random datasets with pyarrow, Polars, csv and tarfile, and checks what `infer` reads; MINUTES=30
 	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/readers
 
-model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub architectures wrong-crop reproducible from-torch checkpoints workloads maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
+model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub architectures wrong-crop reproducible from-torch checkpoints workloads exporters maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
 	@tests/models/run.sh $(PARTS)
 
 engine-test: build ## runs dlc.Predictor in the real Ray, Daft and Spark, and their examples; ARGS=
 	@tests/engines/run.sh $(ARGS)
 
-examples: build data data-flowers ## runs the programs in bin/examples against MinIO, and checks their results; ARGS=
+examples: build data data-flowers ## runs the programs in bin/examples and the commands of the how-to pages against MinIO, and checks their results; ARGS=
 	@tests/examples/run.sh $(ARGS)
 
 gpu-test: build data-flowers ## compares the results and the speed of your GPU with the CPU's; DEVICE=cuda, MODEL=, IMAGES=DIR

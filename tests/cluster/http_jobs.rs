@@ -70,6 +70,10 @@ fn a_script_submits_a_job_and_gets_its_table() {
         [metrics["dlc_under_replicated_files"], metrics["dlc_coordinator_term"].signum()],
         [0.0, 1.0]
     );
+    let reference = include_str!("../../bin/docs/reference/monitoring.md");
+    for name in reference.split('`').filter(|code| code.starts_with("dlc_")) {
+        assert!(metrics.keys().any(|series| series.starts_with(name)), "{name} is missing");
+    }
 
     // This job cannot end.
     cluster.upload_with_unreadable("n1", "digits/digit.png", 3);

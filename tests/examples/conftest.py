@@ -15,21 +15,27 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 KEY = "only-for-the-examples"
 IMAGES_PER_CLASS = 8
-TIMEOUT_SECONDS = 60
+# A command may first export its model.
+TIMEOUT_SECONDS = 600
 
 
-def wait_for_server(endpoint):
+def wait_until(is_done):
     deadline = time.monotonic() + TIMEOUT_SECONDS
-    while True:
-        try:
-            return urllib.request.urlopen(f"{endpoint}/minio/health/cluster").close()
-        except OSError:
-            assert time.monotonic() < deadline, "MinIO has not started"
-            time.sleep(0.1)
+    while not is_done():
+        assert time.monotonic() < deadline, "the condition never held"
+        time.sleep(0.1)
+
+
+def is_healthy(endpoint):
+    try:
+        urllib.request.urlopen(f"{endpoint}/minio/health/cluster").close()
+    except OSError:
+        return False
+    return True
 
 
 @pytest.fixture(scope="session")
-def store(tmp_path_factory):
+def server(tmp_path_factory):
     """A server with the bucket `data`. The AWS variables of this process name it."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
@@ -37,9 +43,9 @@ def store(tmp_path_factory):
     home = tmp_path_factory.mktemp("minio")
     settings = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": KEY, "MINIO_UPDATE": "off"}
     command = ["minio", "server", "--quiet", "--address", address, home / "data"]
-    with subprocess.Popen(command, env={**os.environ, **settings, "HOME": home}) as server:
+    with subprocess.Popen(command, env={**os.environ, **settings, "HOME": home}) as process:
         try:
-            wait_for_server(endpoint)
+            wait_until(lambda: is_healthy(endpoint))
             os.environ.update(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=KEY)
             os.environ.update(AWS_ENDPOINT_URL=endpoint, AWS_REGION="us-east-1")
             os.environ.update(AWS_EC2_METADATA_DISABLED="true")
@@ -47,7 +53,14 @@ def store(tmp_path_factory):
             store.create_dir("data")
             yield store
         finally:
-            server.kill()
+            process.kill()
+
+
+@pytest.fixture
+def store(server):
+    """The server, with nothing in its bucket."""
+    server.delete_dir_contents("data")
+    return server
 
 
 @pytest.fixture(scope="session")

@@ -12,6 +12,9 @@
 //! Whenever the writer is paused, either its check fails, or the successor has deleted what it would
 //! rename. So safety needs no clock: the lease's time only decides when a successor may begin.
 //!
+//! A writer may record more progress in its lease until that fence stands. So its successor reads the
+//! lease again afterwards, and deletes it only once its own lease has that progress.
+//!
 //! Deletions are not fenced. Their names are never used again, and what they delete is never needed
 //! again.
 
@@ -79,6 +82,11 @@ impl LeaseRecord {
         Ok(None)
     }
 
+    /// Orders the records of one run by how far it has come.
+    fn progress(&self) -> impl Ord + use<> {
+        (self.table.is_some(), self.summary.is_some(), self.removed.files)
+    }
+
     fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a lease is valid JSON")
     }
@@ -93,8 +101,10 @@ enum Action {
         to: DestinationFile,
     },
     Delete(DestinationFile),
-    /// Queues the deletion of what earlier writers have left.
+    /// Queues the deletion of the files that earlier writers have staged.
     Sweep,
+    /// Takes over the progress in the leases of these epochs, and queues their deletion.
+    Inherit(Vec<u32>),
 }
 
 /// An acquired lease, and the changes that are queued under it.
@@ -183,6 +193,7 @@ impl Lease {
             },
             Some(Action::Delete(file)) => Ok(storage.delete(file)?),
             Some(Action::Sweep) => Ok(self.sweep(storage)?),
+            Some(Action::Inherit(epochs)) => Ok(self.inherit(storage, &epochs)?),
             Some(Action::Check) | None => Ok(()),
         };
         if result.is_err()
@@ -201,10 +212,30 @@ impl Lease {
 
     fn sweep(&mut self, storage: &dyn Storage) -> Result<(), StorageError> {
         let Contents { staged, leases, .. } = Contents::list(storage, "_", IfForeign::Continue)?;
-        let leases = leases.into_iter().map(|epoch| (epoch, DestinationFile::Lease(epoch)));
         // The staged files go first, because one may be a renewal.
-        let older = staged.into_iter().chain(leases).filter(|(epoch, _)| *epoch < self.epoch);
+        let older = staged.into_iter().filter(|(epoch, _)| *epoch < self.epoch);
         self.actions.extend(older.map(|(_, file)| Action::Delete(file)));
+        let epochs = leases.into_iter().filter(|epoch| *epoch < self.epoch).collect();
+        self.actions.push_back(Action::Inherit(epochs));
+        Ok(())
+    }
+
+    fn inherit(&mut self, storage: &dyn Storage, epochs: &[u32]) -> Result<(), StorageError> {
+        let files = epochs.iter().copied().map(DestinationFile::Lease);
+        for file in files.clone() {
+            if let Some(earlier) = read_json::<LeaseRecord>(storage, file)?
+                && earlier.run == self.record.run
+                && earlier.first_epoch == self.record.first_epoch
+                && earlier.progress() > self.record.progress()
+            {
+                self.record.is_released = earlier.table.is_some();
+                self.record.table = earlier.table;
+                self.record.summary = earlier.summary;
+                self.record.removed = earlier.removed;
+                self.save_record();
+            }
+        }
+        self.actions.extend(files.map(Action::Delete));
         Ok(())
     }
 }

@@ -146,17 +146,21 @@ impl Run {
     }
 }
 
+fn complete_nights_before(night: Night, storage: &MemoryStorage) -> History {
+    let mut history = History::default();
+    for number in 0..night.number {
+        Run::new(Coordinator::new(Night { number, ..night })).complete(storage, &mut history);
+    }
+    history
+}
+
 /// Pauses a night at each step, and lets the writer that `succeed` returns complete.
 fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
     let mut has_merged = false;
     for seed in 0..12 {
         let number = 1 + seed as u8 % 5;
         let earlier = MemoryStorage::default();
-        let mut earlier_history = History::default();
-        for number in 0..number {
-            Run::new(Coordinator::new(Night::new(seed, number)))
-                .complete(&earlier, &mut earlier_history);
-        }
+        let earlier_history = complete_nights_before(Night::new(seed, number), &earlier);
         for steps in 0.. {
             let storage = MemoryStorage::default();
             storage.files.replace(earlier.files.borrow().clone());
@@ -214,6 +218,36 @@ fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
     pause_at_every_step(|paused| {
         Coordinator::new(Night { number: paused.night.number + 2, ..paused.night })
     });
+}
+
+/// Seed 1405: the successor reads the lease, and is then paused while the first writer goes on.
+#[test]
+fn a_paused_successor_continues_where_its_predecessor_has_stopped() {
+    for seed in 0..12 {
+        let night = Night::new(seed, 1 + seed as u8 % 5);
+        let earlier = MemoryStorage::default();
+        let earlier_history = complete_nights_before(night, &earlier);
+        for steps in 0.. {
+            let storage = MemoryStorage::default();
+            storage.files.replace(earlier.files.borrow().clone());
+            let mut history = earlier_history.clone();
+            let mut first = Run::new(Coordinator::new(night));
+            while !matches!(first.coordinator.orders.goal, Goal::Complete(_)) {
+                first.step(&storage, &mut history);
+            }
+            let orders = WriterOrders { generation: 2, ..first.coordinator.orders.clone() };
+            let mut successor = Run::new(Coordinator { orders, ..first.coordinator.clone() });
+            successor.step(&storage, &mut history);
+            first.advance(steps, &storage, &mut history);
+            let copies = storage.removed_rows();
+            successor.complete(&storage, &mut history);
+            let kept = storage.removed_rows();
+            assert!(copies.iter().all(|row| kept.contains(row)), "seed {seed}, step {steps}");
+            if first.has_ended() {
+                break;
+            }
+        }
+    }
 }
 
 #[cfg(feature = "failpoints")]

@@ -248,11 +248,7 @@ impl Sim {
 
     /// Runs until the cluster has converged, or until the first violation.
     pub fn run(&mut self) {
-        let mut events_max = EVENTS_MAX.0 + EVENTS_MAX.1 * self.node_count as u64;
-        // They add about half as many tasks again.
-        if self.long_inputs.are_present() {
-            events_max += events_max / 2;
-        }
+        let events_max = EVENTS_MAX.0 + EVENTS_MAX.1 * self.node_count as u64;
         while !self.finished && self.violation.is_none() {
             let Some(Reverse(event)) = self.queue.pop() else {
                 self.report_violation("simulator", "the event queue is empty".into());

@@ -33,10 +33,6 @@ impl LongInputs {
         let tasks = if seed % 5 == 2 { 4 } else { 1 };
         LongInputs { tasks, rarity: 7, starts: BTreeMap::new() }
     }
-
-    pub fn are_present(&self) -> bool {
-        self.tasks > 1
-    }
 }
 
 impl Sim {

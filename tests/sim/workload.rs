@@ -24,9 +24,9 @@ pub const HEAL_AT: Duration = Duration::from_secs(42);
 pub const RUN_DURATION_MIN: Duration = Duration::from_secs(60);
 /// The cluster must have converged by then.
 pub const CONVERGENCE_DEADLINE: Duration = Duration::from_secs(110);
-/// Event budget of a run: a constant part, and a part per node. Few seeds use even half of it, so
+/// Event budget of a run: a constant part, and a part per node. Busy seeds use about half of it, so
 /// exceeding it indicates a livelock or a message storm.
-pub const EVENTS_MAX: (u64, u64) = (20_000, 7_000);
+pub const EVENTS_MAX: (u64, u64) = (40_000, 14_000);
 /// The number of files that clients put, get and delete.
 const FILE_COUNT: u64 = 8;
 

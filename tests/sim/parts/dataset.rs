@@ -162,9 +162,15 @@ impl Night {
         damaged.map(group_name).collect()
     }
 
-    /// Returns whether a damaged group may have the input with this name.
+    /// Returns whether a damaged group may have the input with this name. A night without any input
+    /// may lack a mount, so it removes nothing either.
     pub fn is_in_doubt(self, name: &str) -> bool {
-        self.doubts().iter().any(|group| self.shape() == Shape::List || name.starts_with(group))
+        let is_empty = !self.is_appending() && self.inputs().is_empty();
+        is_empty
+            || self
+                .doubts()
+                .iter()
+                .any(|group| self.shape() == Shape::List || name.starts_with(group))
     }
 
     fn health(self, file: u8) -> Health {

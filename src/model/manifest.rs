@@ -29,7 +29,7 @@ pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
 /// Limits on the outputs, whose names a job may carry in each task.
-pub(crate) const OUTPUTS_MAX: usize = 256;
+const OUTPUTS_MAX: usize = 256;
 const OUTPUT_NAME_BYTES_MAX: usize = 400;
 const OUTPUT_RANK_MAX: usize = 8;
 

@@ -4,10 +4,10 @@
 use super::protobuf::{Value, fields};
 use super::schema::{graph_proto, node_proto};
 use super::{DEPTH_MAX, MessageType, OnnxError};
-use crate::manifest::OUTPUTS_MAX;
 
 /// Enough for 100,000 operators. The values of a tensor are one field.
 const FIELDS_MAX: usize = 1 << 21;
+const OUTPUTS_MAX: usize = 1_024;
 /// Maximum size of the name of a value or an operator, and of a declared input or output.
 const NAME_BYTES_MAX: usize = 16 << 10;
 

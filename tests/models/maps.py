@@ -40,6 +40,18 @@ UPERNET = dict(
     use_auxiliary_head=False,
 )
 SWIN = dict(model_type="swin", embed_dim=8, depths=[1] * 4, num_heads=[1, 1, 2, 2])
+MASKFORMER = dict(
+    dict.fromkeys(["fpn_feature_size", "mask_feature_size"], 32),
+    backbone_config=dict(SWIN, out_indices=[1, 2, 3, 4]),
+    decoder_config=dict(
+        model_type="detr",
+        d_model=32,
+        decoder_ffn_dim=32,
+        decoder_layers=2,
+        decoder_attention_heads=2,
+        num_queries=20,
+    ),
+)
 MASK2FORMER = dict(
     dict.fromkeys(["feature_size", "mask_feature_size", "hidden_dim"], 32),
     backbone_config=dict(SWIN, out_indices=[1, 2, 3, 4]),
@@ -123,9 +135,14 @@ def save(name, config, processor, labels=LABELS):
     model = model_class(model_class.config_class(**config, id2label=dict(enumerate(labels))))
     directory = Path("models", f"{name}-{len(labels)}").absolute()
     calibrate(randomize(model))
+    # Otherwise all queries give nearly the same mask and class.
     if "Mask2Former" in name:
-        # Otherwise all queries give nearly the same mask and class.
         model.model.transformer_module.queries_features.weight.mul_(50)
+        model.class_predictor.weight.mul_(10)
+    if "MaskFormer" in name:
+        transformer = model.model.transformer_module
+        transformer.queries_embedder.weight.mul_(500)
+        transformer.decoder.layers[-1].encoder_attn.v_proj.weight.mul_(10)
         model.class_predictor.weight.mul_(10)
     model.save_pretrained(directory)
     processor.save_pretrained(directory)
@@ -240,6 +257,13 @@ def peaks_below(process):
 CASES = {
     "SegFormer": partial(segmenter, "SegformerForSemanticSegmentation", SEGFORMER, "Segformer", {}),
     "UPerNet": partial(segmenter, "UperNetForSemanticSegmentation", UPERNET, "Segformer", {}),
+    "MaskFormer": partial(
+        segmenter,
+        "MaskFormerForInstanceSegmentation",
+        MASKFORMER,
+        "MaskFormer",
+        {"size": {"height": 384, "width": 384}},
+    ),
     "Mask2Former": partial(
         segmenter,
         "Mask2FormerForUniversalSegmentation",

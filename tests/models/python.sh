@@ -7,10 +7,14 @@ cd "$(dirname "$0")/../.."
 # If no Python has them, dlc creates its environment.
 if [ -z "${DLC_PYTHON:-}" ]; then
     DLC_PYTHON=python3
-    if ! python3 -c 'import onnxscript, open_clip, peft, timm, transformers' 2>/dev/null; then
+    if ! python3 -c 'import onnxscript, open_clip, peft, scipy, timm, transformers' 2>/dev/null; then
         "$DLC_BIN/dlc" --node private infer timm/resnet18.a1_in1k ./data/photographs --out - \
             >/dev/null
-        for DLC_PYTHON in "$(cache_dir)"/export/environments/*/environment/bin/python; do :; done
+        # Environments with earlier requirements stay in the cache.
+        for environment in "$(cache_dir)"/export/environments/*/environment; do
+            [ "${newest:-}" -nt "$environment" ] || newest=$environment
+        done
+        DLC_PYTHON=$newest/bin/python
     fi
 fi
 export DLC_PYTHON

@@ -29,6 +29,9 @@ def find_library(directory):
         # The backbones of detectors often come from timm.
         has_backbone = "backbone" in config or "backbone_config" in config
         packages = [library, "timm"] if has_backbone else [library]
+        # MaskFormer and its successors create their training loss even for inference.
+        if "dice_weight" in config:
+            packages.append("scipy")
     else:
         library = "open_clip"
         packages = ["open_clip_torch"]

@@ -14,6 +14,7 @@ OLDEST_VERSIONS = {
     "timm": (1, 0, 20),
     "open_clip_torch": (3, 2),
     "peft": (0, 18),
+    "scipy": (1, 6),
 }
 # Older releases have had faults through which a pickle runs code in spite of `weights_only`. This
 # is the older one of the two that src/import/export/environment.rs pins.

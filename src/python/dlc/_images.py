@@ -84,8 +84,9 @@ def _from_pillow(image: Any) -> dict[str, Any]:
         else:
             image = image if image.mode in _PNG_MODES else image.convert("RGB")
             image.save(file, "PNG", compress_level=1)
-    except (OSError, ValueError):
-        # It has no pixels, or its source is damaged or closed. It gets an error row.
+    except (OSError, SystemError, ValueError):
+        # It has no pixels, which is a SystemError in Pillow 11, or its source is damaged or closed.
+        # It gets an error row.
         return {"bytes": b"", "path": None}
     return {"bytes": file.getvalue(), "path": None}
 

@@ -17,8 +17,9 @@ pub(crate) enum WriteError {
     )]
     Foreign(String),
     #[error(
-        "it contains _manifest.json, which is damaged or which `dlc` has not written: move that \
-         away, and a table of dlc's continues without it"
+        "it contains _manifest.json, which is damaged or which `dlc` has not written. If this is \
+         a table of dlc's, move that file away, and the table continues without it. Otherwise \
+         choose a new or empty directory for --out"
     )]
     ForeignManifest,
     #[error(

@@ -62,7 +62,7 @@ pub(crate) struct CpuModel {
     /// much memory.
     per_thread: Option<Session>,
     /// Maximum number of images in one session run.
-    batch_size: usize,
+    pub(super) batch_size: usize,
     /// Memory per session, excluding activations.
     session_bytes: u64,
     /// Memory per image during warm-up, including its input tensor.
@@ -88,6 +88,9 @@ impl CpuModel {
         limit_memory(first_session_bytes(file).map(|bytes| bytes + stacks));
         let limit = TimeLimit::of_thread(warm_up_time(file, input))?;
         let mut model = CpuModel::start(file, input.clone(), normalization)?;
+        drop(limit);
+        let limit = TimeLimit::of_thread(2 * warm_up_time(file, input))?;
+        model.check_batching();
         drop(limit);
         // The second session only repeats what the first has done, so it needs no limit.
         limit_memory(None);
@@ -134,6 +137,13 @@ impl CpuModel {
             image_bytes,
             image_time,
         })
+    }
+
+    /// Gives up batches if their images affect each other. Takes twice as long as the warm-up.
+    pub(super) fn check_batching(&mut self) {
+        if self.batch_size > 1 && !self.signature.keeps_images_apart(&self.intra_op, &self.input) {
+            self.batch_size = 1;
+        }
     }
 
     /// Creates the session that the threads share, if there is memory for it and for their images.

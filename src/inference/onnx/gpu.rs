@@ -66,6 +66,10 @@ impl GpuModel {
             batch_time: Duration::ZERO,
         };
         model.grow_batches(input)?;
+        let batch_size = model.batch_size.get_mut();
+        if *batch_size > 1 && !model.signature.keeps_images_apart(model.session.get_mut(), input) {
+            *batch_size = 1;
+        }
         Ok(model)
     }
 

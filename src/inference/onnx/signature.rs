@@ -12,6 +12,7 @@ use ort::session::Session;
 use ort::value::DynValue;
 
 use super::session::{check_input, evaluate, takes_levels, to_input};
+use crate::agreement::test_image;
 
 /// The limit of a fixed batch, in input values: 4 GiB.
 const VALUES_MAX: usize = 1 << 30;
@@ -97,6 +98,20 @@ impl Signature {
         let takes_batches =
             self.takes_batches && self.is_batched.values().any(|is_batched| *is_batched);
         if takes_batches { self.fixed_batch } else { Some(1) }
+    }
+
+    /// Returns whether the outputs for a pale image stay the same beside one with more contrast.
+    /// They do not if the graph has `x / x.max()`, or attends over the wrong axis. A model that fails
+    /// on such a batch cannot take batches either.
+    pub(super) fn keeps_images_apart(&self, session: &Session, input: &InputSpec) -> bool {
+        let vivid = test_image(input);
+        let bytes = vivid.bytes.iter().map(|level| 64 + level / 4).collect();
+        let pale = InputImage { layout: vivid.layout, bytes };
+        let beside = |other: &InputImage| {
+            let batch = self.batch(&[other.borrowed(), pale.borrowed()]).ok()?;
+            batch.run(session, &self.batched_outputs(2)).ok()?.pop()
+        };
+        beside(&pale).is_some_and(|outputs| beside(&vivid) == Some(outputs))
     }
 
     /// Returns the names of the outputs that a run of this many `images` can have.

@@ -28,6 +28,7 @@ fn any_normalization(input: &InputSpec) -> Normalization {
 fn load(input: InputSpec, file: &[u8]) -> Result<CpuModel, BackendError> {
     let normalization = any_normalization(&input);
     let mut model = CpuModel::start(file, input, &normalization)?;
+    model.check_batching();
     model.add_session(file)?;
     Ok(model)
 }
@@ -85,6 +86,30 @@ fn a_fixed_batch_size_takes_any_number_of_images() {
             let pixels = Vec::from_iter((0..count).map(f32::from));
             let means = run(&model, &pixels, "mean").expect("means").into_iter();
             assert_eq!(Vec::from_iter(means.flat_map(Tensor::into_floats)), pixels);
+        }
+    }
+}
+
+#[test]
+fn only_a_model_that_mixes_its_images_gets_one_at_a_time() {
+    for batch_size in [-1, 4] {
+        let shape = [batch_size, 1, 2, 2];
+        let subtract = |operator, axes: &[i64]| {
+            let nodes = [
+                node(operator, &["x"], &["level"], &[integers("axes", axes)]),
+                node("Sub", &["x", "level"], &["y"], &[]),
+            ];
+            let graph = graph(&nodes, &[], &[value("x", 1, &shape)], &[value("y", 1, &shape)]);
+            load(input(1, 2), &file(graph)).expect("valid")
+        };
+        let plain_images = Vec::from_iter((0..40u8).flat_map(|level| [f32::from(level); 4]));
+        for operator in ["ReduceMax", "ReduceMin", "ReduceMean"] {
+            let outputs = run(&subtract(operator, &[0, 2, 3]), &plain_images, "y").expect("runs");
+            let mut values = outputs.into_iter().flat_map(Tensor::into_floats);
+            assert!(values.all(|value| value == 0.0), "{operator} with a batch of {batch_size}");
+        }
+        if batch_size > 0 {
+            assert_eq!(subtract("ReduceMean", &[2, 3]).batch_size, 4);
         }
     }
 }

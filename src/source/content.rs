@@ -134,6 +134,9 @@ pub enum LineError {
     /// A quoted field does not end.
     #[error("opens a quote and never closes it: correct that line")]
     UnclosedQuote,
+    /// It has the zeros of a copy that has not finished.
+    #[error("has zero bytes instead of text: copy or write the file again")]
+    Zeros,
     /// It exceeds one of these limits.
     #[error("exceeds {} MiB or {fields} fields: remove the columns that you do not need", .bytes >> 20)]
     TooLarge { bytes: usize, fields: usize },

@@ -50,6 +50,14 @@ fn a_list_that_ends_within_a_record_keeps_the_earlier_results() {
 }
 
 #[test]
+fn zeros_in_place_of_records_are_damage() {
+    let start = "path,id\na.png,1\0\nb.png,2";
+    let rows = ["a.png ->", "line 3 has zero bytes"];
+    assert_rows("l.csv", format!("{start}{}", "\0".repeat(8)), &[], &rows);
+    assert_rows("l.csv", format!("{start}{}9\n", "\0".repeat(512)), &[], &rows);
+}
+
+#[test]
 fn no_entry_is_taken_for_a_header_or_dropped_unnoticed() {
     assert_rows("l.csv", "scans/1\nscans/2", &[], &["scans/1 ->", "scans/2 ->"]);
     assert_rows("l.csv", "file_name\n0001\n\"\"", &[], &["0001 ->", "empty"]);

@@ -12,6 +12,10 @@ pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
 pub(super) const FIELDS_MAX: usize = 1 << 16;
 /// The file is given up if no record ends within this many bytes.
 const SEARCH_BYTES_MAX: u64 = 64 << 20;
+/// A value may have NUL bytes. But this many in a row are a sector that was never written, and so
+/// are a few at the end of the file.
+const SECTOR_BYTES: usize = 512;
+const UNWRITTEN_END: [u8; 8] = [0; 8];
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// The fields of one record, without their quotes.
@@ -55,6 +59,13 @@ impl Record {
 
     fn is_blank(&self) -> bool {
         !self.has_quotes && self.check(1).is_ok() && self.bytes.trim_ascii().is_empty()
+    }
+
+    /// Returns whether zeros may stand for lost records. The reading has stopped in `state`.
+    fn has_unwritten_bytes(&self, state: State) -> bool {
+        let mut runs = self.bytes.split(|byte| *byte != 0);
+        state == State::Unquoted && self.bytes.ends_with(&UNWRITTEN_END)
+            || self.bytes.contains(&0) && runs.any(|run| run.len() >= SECTOR_BYTES)
     }
 
     fn clear(&mut self) {
@@ -137,6 +148,10 @@ impl Records<'_> {
                 State::Invalid => LineError::MisplacedQuote,
                 State::Quoted => LineError::UnclosedQuote,
                 _ if self.reader.offset >= limit => LineError::Endless(SEARCH_BYTES_MAX),
+                // In the other formats, any NUL byte makes its line malformed.
+                state if self.delimiter.is_some() && record.has_unwritten_bytes(state) => {
+                    LineError::Zeros
+                }
                 _ if record.is_blank() => continue,
                 _ => return Ok(true),
             };

@@ -81,7 +81,8 @@ def test_a_notebook_shows_a_bar_and_a_gallery_of_each_kind_of_input():
 
 def test_rows_find_their_images_after_sorting():
     images = [Path(path).read_bytes() for path in PATHS]
-    pq.write_table(pa.table({"bytes": images}), "shard.parquet", row_group_size=2)
+    table = pa.table({"photo": images, "tags": [["plain"]] * len(images)})
+    pq.write_table(table, "shard.parquet", row_group_size=2)
     pq.write_table(pa.table({"bytes": [images]}), "lists.parquet")
     with pa.output_stream("all.tar.zst") as file, tarfile.open(fileobj=file, mode="w|") as archive:
         for path in PATHS:

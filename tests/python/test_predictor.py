@@ -262,3 +262,11 @@ def test_a_uri_that_names_two_files_gets_the_label_of_neither():
     assert predictor(uris)["label"].to_pylist() == ["red"]
     Path("photos/01.png").rename("a%20b.png")
     assert "two files" in predictor(uris)["error"][0].as_py()
+
+
+def test_two_gray_tensors_are_not_one_image_with_alpha(predictor):
+    class Tensor(np.ndarray):
+        permute = np.ndarray.transpose
+
+    assert len(predictor(np.zeros((2, 16, 16), np.uint8).view(Tensor))) == 2
+    assert predictor([np.zeros((16, 16, 2), np.uint8)])["error"].to_pylist() == [None]

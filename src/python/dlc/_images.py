@@ -13,7 +13,8 @@ _PNG_MODES = {"1", "L", "LA", "P", "RGB", "RGBA", "I;16"}
 _TIFF_MODES = {"CMYK", "I;16B"}
 # Their values have no known range.
 _UNSCALED_MODES = {"F", "I"}
-_CHANNEL_COUNTS = (1, 2, 3, 4)
+# Two are more often a batch of gray images than one with alpha.
+_CHANNEL_COUNTS = (1, 3, 4)
 
 
 def to_cell(value: Any) -> Any:
@@ -100,7 +101,7 @@ def _array_to_pillow(array: Any) -> Any:
     import numpy
 
     pixels = numpy.asarray(array.cpu() if hasattr(array, "cpu") else array)
-    is_image = pixels.ndim == 2 or pixels.ndim == 3 and is_one_image(array)
+    is_image = pixels.ndim == 2 or pixels.ndim == 3 and pixels.shape[_channel_axis(array)] <= 4
     if pixels.dtype != numpy.uint8 or not is_image or not pixels.size:
         raise InvalidInputError(
             f"an array has the shape {pixels.shape} and the type {pixels.dtype}, but an image is "

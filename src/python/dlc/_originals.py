@@ -88,8 +88,8 @@ def _open_file(root: Path, name: str, column: str | None) -> Path | IO[bytes]:
     if parts := _IN_ARCHIVE.fullmatch(name):
         return _read_member(root / parts[1], parts[2])
     if parts := _IN_PARQUET.fullmatch(name):
-        cell = _read_cell(root / parts[1], int(parts[2]), column)
-        return _open_cell(cell[int(parts[3])] if parts[3] and cell else cell)
+        element = int(parts[3]) if parts[3] else None
+        return _open_cell(_read_cell(root / parts[1], int(parts[2]), element, column))
     raise FileNotFoundError(f"{name} is not in {root}")
 
 
@@ -109,17 +109,21 @@ def _read_member(shard: Path, name: str) -> IO[bytes]:
     raise FileNotFoundError(f"{name} is not in {shard}")
 
 
-def _read_cell(shard: Path, row: int, column: str | None) -> Any:
+def _read_cell(shard: Path, row: int, element: int | None, column: str | None) -> Any:
+    """With an `element`, the column has lists of images."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
     with pq.ParquetFile(shard) as reader:
-        # A job also reads lists of images.
-        fields = [(it.name, getattr(it.type, "value_type", it.type)) for it in reader.schema_arrow]
-        name = find_column(pa.schema(fields), column)
+        schema = reader.schema_arrow
+        if element is not None:
+            lists = [field for field in schema if hasattr(field.type, "value_field")]
+            schema = pa.schema([field.with_type(field.type.value_type) for field in lists])
+        name = find_column(schema, column)
         for group in range(reader.num_row_groups):
             count = reader.metadata.row_group(group).num_rows
             if row < count:
-                return reader.read_row_group(group, [name])[name][row].as_py()
+                cell = reader.read_row_group(group, [name])[name][row].as_py()
+                return cell[element] if cell and element is not None else cell
             row -= count
     return None

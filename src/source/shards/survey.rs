@@ -39,6 +39,7 @@ pub(crate) fn resolve_selection(
         return Ok(given);
     }
     let mut failures = 0;
+    let mut doubt = None;
     for file in shards {
         let refuse =
             |cause| RootError::Selection(source.store.path().join(file.path.as_path()), cause);
@@ -49,6 +50,11 @@ pub(crate) fn resolve_selection(
                 return unknown.map_or(Ok(resolved), |(_, cause)| Err(refuse(cause)));
             }
             Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
+            // An empty part has only its header, which a later part shows to be one.
+            Err(ShardError::Content(cause @ ContentError::DoubtfulHeader)) => {
+                doubt.get_or_insert(refuse(cause));
+                failures += 1;
+            }
             Err(ShardError::Content(cause)) if cause.is_about_selection() => {
                 return Err(refuse(cause));
             }
@@ -60,7 +66,7 @@ pub(crate) fn resolve_selection(
             break;
         }
     }
-    Ok(given)
+    doubt.map_or(Ok(given), Err)
 }
 
 fn resolve(

@@ -20,7 +20,8 @@ class Refusal(Enum):
     UNMATCHED_CAPTION = "matches no image"
     INCOMPATIBLE_TYPES = "type"
     BROTLI = "Brotli"
-    NO_RECORDS = "no (inputs|images|rows|entries)"
+    # Without records, nothing shows that the only line of a list is a header.
+    NO_RECORDS = "no (inputs|images|rows|entries)|a header or an entry"
 
 
 @dataclass

@@ -17,11 +17,11 @@ import parquet_cases
 import pyarrow.parquet as pq
 import pytest
 import tar_cases
-from cases import DATA, Record, Refusal
+from cases import DATA, Record, Refusal, image_file
 from conftest import TIMEOUT_SECONDS
 from hypothesis import given, note
 from hypothesis import strategies as st
-from numbered_images import infer_command, write_number_model
+from numbered_images import infer_command, read_rows, write_number_model
 from random_columns import logical_type
 from sampling import MINUTES, samples
 
@@ -84,7 +84,8 @@ def check(case, dataset, out):
     if records and count(records, case.kept) == expected:
         assert run.returncode == (3 if errors else 0)
         return None
-    refusal = case.refusal or (None if case.records else Refusal.NO_RECORDS)
+    is_empty = not case.records and re.search(Refusal.NO_RECORDS.value, messages)
+    refusal = Refusal.NO_RECORDS if is_empty else case.refusal
     assert refusal, f"missing: {list(expected - count(records, case.kept))[:3]}"
     assert run.returncode in [1, 3]
     assert re.search(refusal.value, messages)
@@ -112,3 +113,12 @@ def test_dlc_reads_what_the_library_reads(kind):
         sample(given(st.data())(try_case))()
     print(kind, dict(outcomes))
     assert outcomes["equal"] > outcomes.total() / 2
+
+
+def test_an_empty_first_part_has_the_header_of_the_others():
+    write_number_model()
+    DATA.mkdir()
+    (DATA / "0.csv").write_text("content\n")
+    (DATA / "1.csv").write_text(f"content\n{image_file(7)}\n")
+    subprocess.run(infer_command(f"{DATA}/*.csv", out=f"{OUT}/"), check=True)
+    assert [row["number"] for row in read_rows(OUT)] == [7]

@@ -106,7 +106,9 @@ pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, Com
     // The text is meant for editing, and publishing computes this part again.
     manifest.source = Default::default();
     let mut text = String::from_utf8_lossy(&manifest.to_bytes()).trim_end().to_string();
-    if let ModelOrigin::OnnxFile(path) = &model.model.origin {
+    if let ModelOrigin::OnnxFile(path) = &model.model.origin
+        && Path::new(path).is_absolute()
+    {
         let beside = Path::new(path).with_extension("toml");
         let advice = format!("To change it, save it as {beside:?}, and use the ONNX file again.");
         text = format!("# {advice}\n{text}");

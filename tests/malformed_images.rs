@@ -18,9 +18,8 @@ const MUTATIONS: usize = 10_000;
 /// Memory allowed in addition to the decoded image: the decoder's row buffers and tables, the
 /// resized image and the input tensor.
 const OVERHEAD_BYTES_MAX: usize = 32 << 20;
-/// Most files take milliseconds, and the largest a second or two. The limit leaves room for a busy
-/// machine.
-const TIME_MAX: Duration = Duration::from_secs(20);
+/// Most files take milliseconds, and the largest a few seconds.
+const CPU_TIME_MAX: Duration = Duration::from_secs(20);
 /// The limits for each of the known bombs.
 const BOMB_BYTES_MAX: usize = 112 << 20;
 const BOMB_CPU_TIME_MAX: Duration = Duration::from_secs(5);
@@ -79,16 +78,16 @@ impl Harness {
         let manifest = &self.manifests[model];
         reset_peak_memory();
         let before = resident_memory("VmRSS");
-        let started = Instant::now();
+        let started = Usage::of_current_thread().cpu_time;
         let result = manifest.preprocess(bytes).map(|tensor| tensor.values);
-        let elapsed = started.elapsed();
+        let elapsed = Usage::of_current_thread().cpu_time - started;
         let peak_bytes = resident_memory("VmHWM").saturating_sub(before);
         // None of these files has more than 4 bytes per pixel.
         assert!(
             peak_bytes <= DECODED_BYTES_MAX as usize / 4 + OVERHEAD_BYTES_MAX,
             "{name}: {peak_bytes} bytes of memory"
         );
-        assert!(elapsed <= TIME_MAX, "{name}: {elapsed:?}");
+        assert!(elapsed <= CPU_TIME_MAX, "{name}: {elapsed:?}");
         self.peak_bytes = self.peak_bytes.max(peak_bytes);
         self.slowest = self.slowest.max(elapsed);
         match result {

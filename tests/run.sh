@@ -9,7 +9,8 @@ python_log=$DLC_BIN/python-test.log
 
 # Unlike a background job, all parts of a pipe end on Ctrl-C.
 # shellcheck disable=SC2260
-tests/python/run.sh -rfEs >"$python_log" 2>&1 | "$@" 2>&1 | tee "$rust_log"
+tests/python/run.sh -rfEs --numprocesses=2 --dist=worksteal >"$python_log" 2>&1 |
+    "$@" 2>&1 | tee "$rust_log"
 status=$?
 cat "$python_log"
 

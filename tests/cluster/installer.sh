@@ -16,6 +16,8 @@ done
 mkdir -p /run/systemd/system /run/netns /usr/local/bin /var/lib
 install "$2/systemctl.sh" /usr/local/bin/systemctl
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+export HOME=$PWD/home
+unset XDG_CONFIG_HOME
 
 ip link set lo up
 ip netns add first
@@ -66,6 +68,11 @@ scenario "uninstall after a failed installation, then install with the correct k
 dlc/uninstall
 install_with_key "$key"
 is_member
+
+scenario "root has the key of an earlier cluster"
+head -c 32 /dev/urandom | install -D --mode=600 /dev/stdin ~/.config/dlc/cluster.key
+dlc/install
+rm ~/.config/dlc/cluster.key
 
 scenario "the service has a low CPU weight"
 slice=$(sed -n 's/^Slice=//p' /etc/systemd/system/dlc-node.service)

@@ -94,7 +94,7 @@ impl Installer {
     /// Returns the approximate sizes in bytes of the download, and of the finished environment.
     fn sizes(self) -> [u64; 2] {
         match self {
-            Installer::Conda(_) => [400_000_000, 2_000_000_000],
+            Installer::Conda(_) => [400_000_000, 2_200_000_000],
             Installer::Venv(_) => [2_700_000_000, 5_300_000_000],
         }
     }

@@ -49,7 +49,7 @@ MASKFORMER = dict(
         decoder_ffn_dim=32,
         decoder_layers=2,
         decoder_attention_heads=2,
-        num_queries=20,
+        num_queries=8,
     ),
 )
 MASK2FORMER = dict(
@@ -143,6 +143,7 @@ def save(name, config, processor, labels=LABELS):
         transformer = model.model.transformer_module
         transformer.queries_embedder.weight.mul_(500)
         transformer.decoder.layers[-1].encoder_attn.v_proj.weight.mul_(10)
+        model.model.pixel_level_module.decoder.mask_projection.weight.mul_(3)
         model.class_predictor.weight.mul_(10)
     model.save_pretrained(directory)
     processor.save_pretrained(directory)

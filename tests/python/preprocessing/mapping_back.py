@@ -19,8 +19,9 @@ import dlc
 ORIENTATION = 0x112
 # In fractions of the tensor. Padding may hide one, but not all.
 BOXES = np.float32([[4, 6, 28, 24], [20, 26, 44, 38], [40, 44, 60, 56]]) / 64
-# A filter without interpolation is itself off by half a pixel of the coarser image.
-ERROR_PIXELS_MAX = 0.9
+# OpenCV's nearest filter shrinks 114 columns to 113 by dropping the last one, so it is itself off
+# by 60/64 of a pixel at the last edge of these boxes.
+ERROR_PIXELS_MAX = 0.95
 GRAPH = """<ir_version: 8, opset_import: ["" : 17]>
 marks (float[AXES] x) => (float[3, 4] boxes, float[3] scores, int64[3] labels) {
     shape = SHAPE

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
+import onnx
 import pandas as pd
 import psutil
 import pyarrow as pa
@@ -270,3 +271,16 @@ def test_two_gray_tensors_are_not_one_image_with_alpha(predictor):
 
     assert len(predictor(np.zeros((2, 16, 16), np.uint8).view(Tensor))) == 2
     assert predictor([np.zeros((16, 16, 2), np.uint8)])["error"].to_pylist() == [None]
+
+
+def test_a_row_does_not_depend_on_the_other_images_of_its_batch():
+    text = """<ir_version: 8, opset_import: ["" : 17]>
+    mixing (float[4, 3, 8, 8] x) => (float[4, 192] y) {
+        values = Flatten(x)
+        largest = ReduceMax(values)
+        y = Sub(values, largest)
+    }"""
+    onnx.save(onnx.parser.parse_model(text), "mixing.onnx")
+    images = [Image.new("L", (8, 8), level) for level in range(0, 240, 10)]
+    rows = dlc.Predictor("mixing.onnx", task="embedding")(images)
+    assert list(map(max, rows["embedding"].to_pylist())) == [0] * len(images)

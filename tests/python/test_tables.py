@@ -3,7 +3,6 @@
 import json
 import shutil
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -146,8 +145,7 @@ def test_the_debug_log_says_why_an_input_is_computed_again(monkeypatch):
 @pytest.mark.parametrize("name, dataset", [("files", "images"), ("shards", "shards/*.tar")])
 def test_a_table_of_release_0_1_continues_and_appends(name, dataset):
     """Each table has the images 1 to 4, and an older row of 4 that a killed run has left."""
-    with tarfile.open(ROOT / "data/fixtures/formats/0.1.0-tables.tgz") as archive:
-        archive.extractall(filter="data")
+    subprocess.run(["tar", "xzf", ROOT / "data/fixtures/formats/0.1.0-tables.tgz"], check=True)
     assert "--allow-change dataset" in run(dataset, out=f"tables/{name}/", status=1)
     assert run(dataset, "--allow-change", "dataset", out=f"tables/{name}/")["computed"] == 0
     for vanished in ["images/0.png", "shards/0.tar"]:

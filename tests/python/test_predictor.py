@@ -245,7 +245,8 @@ def test_it_keeps_to_the_assigned_cores(predictor, monkeypatch):
         return sum(name.read_text().startswith("compute-") for name in names)
 
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    assert count_threads() >= min(2, len(os.sched_getaffinity(0)))
+    # A thread sets its name when it first runs, and another may have done all the work by then.
+    wait_until(lambda: count_threads() >= min(2, len(os.sched_getaffinity(0))))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     assert count_threads() == 1
 

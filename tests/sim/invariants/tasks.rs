@@ -1,6 +1,7 @@
 //! Checks where and how often tasks and their inputs run.
 
 use dlc_protocol::scheduler::Assignment;
+use dlc_protocol::types::JobId;
 
 use crate::event_loop::Sim;
 use crate::network::HostId;
@@ -23,7 +24,9 @@ impl Sim {
             // After a failure, any input may be run again as a control.
             let inputs = (assignment.job, 0)..=(assignment.job, u32::MAX);
             let has_failed = self.devices.failed_inputs.range(inputs).next().is_some();
-            if is_surplus && !has_failed {
+            // Nodes drop the inputs of a cancelled job, and a leader with a slow disk assigns them
+            // again until it has applied the cancellation too (seed 12652).
+            if is_surplus && !has_failed && !self.is_cancelled_on_any_node(assignment.job) {
                 let message = format!(
                     "input {} of job {} ran too often for {} faults, last on node-{id}",
                     input.index, assignment.job, self.checker.fault_count
@@ -35,5 +38,10 @@ impl Sim {
             let message = format!("{:?} ran on both node-{other} and node-{id}", assignment.id);
             self.report_violation("P8", message);
         }
+    }
+
+    fn is_cancelled_on_any_node(&self, job: JobId) -> bool {
+        let processes = self.hosts.iter().filter_map(|host| host.process());
+        processes.filter_map(|process| process.node.state().jobs.job(job)).any(|job| job.cancelled)
     }
 }

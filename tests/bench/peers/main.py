@@ -50,8 +50,8 @@ def take_turns(prefix, systems, rounds, measure):
 
 def compare_workload(name, workload=None):
     workload = workload or workloads.prepare(name, SIZE)
-    one_machine.warm_up(workload)
-    measure = functools.partial(one_machine.measure, workload=workload)
+    peaks = one_machine.warm_up(workload)
+    measure = functools.partial(one_machine.measure, workload=workload, warm_up_megabytes=peaks)
     prefix = f"peers.{name}"
     samples = take_turns(prefix, one_machine.systems(workload), WORKLOAD_ROUNDS, measure)
     rates = [samples[f"{prefix}.{peer}.rate"] for peer in one_machine.PEERS]

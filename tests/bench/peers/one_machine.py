@@ -28,6 +28,8 @@ FREE_SETTINGS = {"ray": [16, 1], "daft": [16, "processes"], "script": [16]}
 CXX_LIBRARY = f"{sys.base_prefix}/lib/libstdc++.so.6"
 PERCENT_RIGHT_MIN = 95
 SAMPLE_SECONDS = 0.25
+# Loading a model causes a short peak. Sampling this often takes CPU time from the measured system.
+UNTIMED_SAMPLE_SECONDS = 0.01
 # The growth of the resident set after which the proportional one is measured again.
 MEMORY_STEP = 1.05
 
@@ -78,15 +80,16 @@ class MemorySampler(threading.Thread):
     system with many processes. It is therefore read only when the cheaper RSS has grown.
     """
 
-    def __init__(self, host):
+    def __init__(self, host, sample_seconds):
         super().__init__(daemon=True)
         self.host = host
+        self.sample_seconds = sample_seconds
         self.stopped = threading.Event()
         self.peak = 0
 
     def run(self):
         threshold = 0
-        while not self.stopped.wait(SAMPLE_SECONDS):
+        while not self.stopped.wait(self.sample_seconds):
             processes = self.host.processes()
             resident = total(processes, lambda it: it.memory_info().rss)
             if resident > threshold:
@@ -94,12 +97,12 @@ class MemorySampler(threading.Thread):
                 self.peak = max(self.peak, total(processes, lambda it: it.memory_full_info().pss))
 
 
-def run(system, workload, images):
+def run(system, workload, images, sample_seconds=SAMPLE_SECONDS):
     """Classifies the images on a new host. Raises an error unless the table is right."""
     with Host() as host:
         output = host.home / "output"
         output.mkdir()
-        sampler = MemorySampler(host)
+        sampler = MemorySampler(host, sample_seconds)
         sampler.start()
         started = time.time()
         host.run(command(system, workload, images, output))
@@ -116,23 +119,29 @@ def run(system, workload, images):
 
 
 def warm_up(workload):
-    """Brings the images, and the programs with their libraries, into the page cache."""
+    """Brings the images, and the programs with their libraries, into the page cache.
+
+    Returns each system's peak memory in MB.
+    """
     for path in workload.images.iterdir():
         path.read_bytes()
-    for system in systems(workload):
-        run(system, workload, workload.first_images)
+    return {
+        system: run(system, workload, workload.first_images, UNTIMED_SAMPLE_SECONDS).megabytes
+        for system in systems(workload)
+    }
 
 
-def measure(system, workload):
+def measure(system, workload, warm_up_megabytes):
     """Returns one round's metrics. The start costs the same in both runs, so it cancels out."""
     short = run(system, workload, workload.first_images)
     full = run(system, workload, workload.images)
     rate = (full.images - short.images) / (full.seconds - short.seconds)
+    megabytes = max(full.megabytes, warm_up_megabytes[system])
     print(
         f"  {system:6} {full.seconds:5.1f} s ({short.images} images: {short.seconds:4.1f} s)"
-        f" {rate:7.1f} images/s {full.megabytes:5.0f} MB {full.percent_right:6.2f} % right"
+        f" {rate:7.1f} images/s {megabytes:5.0f} MB {full.percent_right:6.2f} % right"
     )
-    return {"seconds": full.seconds, "rate": rate, "memory": full.megabytes}
+    return {"seconds": full.seconds, "rate": rate, "memory": megabytes}
 
 
 def measure_first_row(system, workload):

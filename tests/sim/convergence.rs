@@ -18,17 +18,19 @@ use test_checkers::replicas::ReplicaCount;
 use crate::event_loop::Sim;
 use crate::host::Host;
 use crate::network::HostId;
-use crate::workload::{CONVERGENCE_DEADLINE, RUN_DURATION_MIN};
+use crate::workload::{CONVERGENCE_TIME_MAX, HEAL_AT, RUN_DURATION_MIN};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Sim {
     /// Polls until the cluster has converged, then starts the final audit.
     pub fn wait_for_convergence(&mut self) {
+        // The slowest disks also stall after the healing, which can depose a leader (seed 796).
+        let deadline = self.checker.stalled_until.max(Time(0) + HEAL_AT) + CONVERGENCE_TIME_MAX;
         let restarted = self.restart_node_with_failing_disk();
         match restarted.or_else(|| self.find_divergence()) {
             None => self.audit(),
-            Some(Failure { guarantee, message }) if self.now > Time(0) + CONVERGENCE_DEADLINE => {
+            Some(Failure { guarantee, message }) if self.now > deadline => {
                 self.report_violation(guarantee, message)
             }
             Some(Failure { guarantee, message }) => {

@@ -235,7 +235,10 @@ impl Sim {
         done: impl FnOnce(&mut Sim) + 'static,
     ) {
         // The slowest disks have outliers that the node must treat as a hang (seed 2028).
-        self.checker.fault_count += u32::from(at.since(self.now) >= DISK_STALL_TIMEOUT);
+        if at.since(self.now) >= DISK_STALL_TIMEOUT {
+            self.checker.fault_count += 1;
+            self.checker.stalled_until = self.checker.stalled_until.max(at);
+        }
         self.after_in_process(at.since(self.now), boot, move |sim| match sim.hangs_until(boot.0) {
             until if sim.now < until => sim.complete_write_at(until, boot, done),
             _ => done(sim),

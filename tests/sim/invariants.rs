@@ -157,6 +157,8 @@ pub struct InvariantChecker {
     pub inputs: BTreeMap<(JobId, WallTime), Arc<StoredInputs>>,
     /// The number of faults so far.
     pub fault_count: u32,
+    /// The end of the last write that is slow enough to count as a hang.
+    pub stalled_until: Time,
     /// Number of wiped disks plus departed nodes.
     pub lost_disks: u64,
     /// `rebuild` ran on one side of a partition, so there are two logs and P10 does not hold.

@@ -22,8 +22,8 @@ pub const OPERATIONS_FROM: Duration = Duration::from_secs(8);
 pub const HEAL_AT: Duration = Duration::from_secs(42);
 /// Minimum duration of a run.
 pub const RUN_DURATION_MIN: Duration = Duration::from_secs(60);
-/// The cluster must have converged by then.
-pub const CONVERGENCE_DEADLINE: Duration = Duration::from_secs(110);
+/// The cluster must have converged this long after the end of its last fault.
+pub const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(68);
 /// Event budget of a run: a constant part, and a part per node. Busy seeds use about half of it, so
 /// exceeding it indicates a livelock or a message storm.
 pub const EVENTS_MAX: (u64, u64) = (40_000, 14_000);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::Signal;
-use test_support::{Disk, Process, namespaces};
+use test_support::{Disk, Process, TIMEOUT, namespaces, wait_until};
 
 /// The number of storage nodes, which are `n1` and so on.
 pub const STORAGE_NODES: usize = 7;
@@ -120,6 +120,14 @@ impl Machine {
             let remove = if path.is_dir() { std::fs::remove_dir_all } else { std::fs::remove_file };
             remove(path).expect("erase the data directory");
         }
+    }
+
+    /// Fills the disk once the data directory is complete, because a new node refuses to start on a
+    /// full disk. A node that only restarts gets no such time.
+    pub fn fill_disk(&self) {
+        let created_last = self.disk.path().join("unreadable");
+        wait_until("the data directory is complete", TIMEOUT, || created_last.exists());
+        self.disk.fill();
     }
 
     /// Sets the offset of the node's wall clock.

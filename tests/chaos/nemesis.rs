@@ -216,7 +216,7 @@ impl<'a> Nemesis<'a> {
             Kind::Kill => machine.kill(),
             Kind::PowerLoss => machine.power_off(),
             Kind::Pause => machine.signal(Signal::STOP),
-            Kind::FullDisk => machine.disk.fill(),
+            Kind::FullDisk => machine.fill_disk(),
             Kind::FrozenDisk => fault.freeze = Some(machine.disk.freeze()),
             Kind::Partition => fault.rules = partition_rules(&fault.nodes),
             Kind::OneWayLoss => fault.rules = one_way_rules(node, &mut rng),

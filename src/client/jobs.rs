@@ -67,9 +67,7 @@ impl PreparedJob {
     ) -> Result<PreparedJob, ClientError> {
         if let SinkSpec::Parts(parts) = &mut spec.sink {
             parts.labels = labels.as_deref().map(digest_of_labels);
-            let identified = registry::identify(client, model)?;
-            parts.model = identified.identity;
-            parts.legacy_digest = Some(identified.legacy_digest);
+            parts.model = registry::identify(client, model)?;
         }
         // An ordinary job is accepted even while the model's files cannot be read.
         let is_ordinary = labels.is_none() && *request == OutputRequest::default();

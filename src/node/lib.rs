@@ -55,7 +55,7 @@ use dlc_protocol::listing::{ListRequest, ListedPage};
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedVersion;
-use dlc_protocol::stored::{self, Stored as _};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{
     BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
 };
@@ -117,7 +117,6 @@ fn decode_snapshot(snapshot: &dlc_raft::Snapshot) -> ReplicatedState {
     match ReplicatedState::from_stored(&snapshot.state) {
         Ok(mut state) => {
             state.catalog.intern_all();
-            state.needs_upgrade |= stored::is_outdated(&snapshot.state);
             state
         }
         Err(error) => panic!(

@@ -4,7 +4,7 @@
 //! entry may change both catalog and jobs atomically. Outcomes are cached by request id, so a
 //! retried request is executed only once (Raft, section 8).
 
-mod v1;
+mod v2;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::selection::{Selection, has_shards, split_root};
-use dlc_protocol::stored::{self, FormatError, Stored, StoredFormat, since_v2};
+use dlc_protocol::stored::{FormatError, Stored, StoredFormat, from_v2};
 use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };
@@ -103,11 +103,8 @@ pub struct ReplicatedState {
     /// The keys of `outcomes`, oldest first.
     outcome_order: VecDeque<RequestId>,
     /// The total weight of `outcomes`.
+    #[serde(deserialize_with = "from_v2::<v2::OutcomesWeight, _, _>")]
     outcomes_weight: usize,
-    /// Whether an earlier release has written a part of this state, and no [`Change::Upgrade`] has
-    /// followed.
-    #[serde(deserialize_with = "since_v2")]
-    pub(crate) needs_upgrade: bool,
 }
 
 impl Stored for ReplicatedState {
@@ -121,11 +118,7 @@ impl ReplicatedState {
     /// The command cannot be decoded. The state is unchanged, and no later entry may be applied.
     pub fn apply(&mut self, entry: &Entry) -> Result<Option<AppliedRequest>, FormatError> {
         let command: Option<LogCommand> = match &entry.payload {
-            Payload::Command(bytes) => {
-                let command = LogCommand::from_stored(bytes)?;
-                self.needs_upgrade |= stored::is_outdated(bytes);
-                Some(command)
-            }
+            Payload::Command(bytes) => Some(LogCommand::from_stored(bytes)?),
             Payload::Empty | Payload::Voters(_) => None,
         };
         self.applied = entry.index;
@@ -158,10 +151,6 @@ impl ReplicatedState {
             Change::Catalog(change) => self.apply_catalog(&change),
             Change::Job(change) => self.apply_job(change),
             Change::Dataset(change) => self.apply_dataset(change),
-            Change::Upgrade => {
-                self.upgrade_from_v1();
-                Ok(ApplyOutcome::Done)
-            }
             Change::Publication(change) => {
                 let applied = self.publications.apply(change);
                 self.delete_unneeded_model_files();
@@ -364,7 +353,7 @@ impl ReplicatedState {
             }
         };
         // Every member keeps the unfinished jobs in memory and in each snapshot.
-        if !self.jobs.has_room(&spec, &inputs) {
+        if !self.jobs.has_room(&inputs) {
             let inputs_max = UNFINISHED_INPUTS_MAX;
             return Err(Refusal::JobQueueFull { jobs_max: UNFINISHED_MAX, inputs_max });
         }

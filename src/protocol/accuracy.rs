@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::stored::from_v1;
 use crate::types::Digest;
 
 /// A [`ClassSample`] has at most this many classes.
@@ -17,8 +16,7 @@ pub struct Accuracy {
     pub correct: u64,
     /// The number of rows that have a ground-truth label, including error rows.
     pub labelled: u64,
-    /// The distinct labels of those rows. In 0.1, only whether the model knew any of them.
-    #[serde(deserialize_with = "from_v1::<bool, _, _>")]
+    /// The distinct labels of those rows.
     pub classes: ClassSample,
 }
 
@@ -64,12 +62,6 @@ impl ClassSample {
         if self.0.len() > CLASSES_MAX {
             self.0.pop_last();
         }
-    }
-}
-
-impl From<bool> for ClassSample {
-    fn from(has_known_label: bool) -> ClassSample {
-        ClassSample([(0, has_known_label)].into())
     }
 }
 

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::omissions::Skipped;
 use crate::sdfs::LocatedVersion;
-use crate::stored::since_v2;
 use crate::types::{BlobId, FileName, RequestId};
 
 /// Maximum number of datasets, including those whose first upload is incomplete.
@@ -42,7 +41,6 @@ pub struct DatasetEntry {
     /// Its ground-truth label, of at most [`TEXT_MAX`](crate::outcome::TEXT_MAX) bytes.
     pub truth: Option<String>,
     /// Set if the version only stands in for a local file.
-    #[serde(deserialize_with = "since_v2")]
     pub original: Option<Original>,
 }
 
@@ -84,7 +82,6 @@ pub enum DatasetCommand {
         /// The number of its files with a label, plus the absent files that have one.
         labelled_files: u64,
         /// The local paths that jobs over the dataset report as skipped.
-        #[serde(deserialize_with = "since_v2")]
         skipped: Skipped,
     },
     /// Deletes a dataset, its draft and their files. Any other name is taken as a pattern.

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::kept::KeptColumn;
 use crate::model::{FileRef, ModelKey, OutputKind};
 use crate::parts::PartsSpec;
-use crate::stored::since_v2;
 use crate::types::{Digest, FileName};
 
 /// The parameters of a job.
@@ -94,13 +93,10 @@ pub struct OutputSpec {
     /// An SDFS file with what is too large for the log: the head for zero-shot labels.
     pub parameters: Option<FileRef>,
     /// Whether JPEG files are never decoded at a reduced scale.
-    #[serde(deserialize_with = "since_v2")]
     pub is_full_decode: bool,
     /// The tiles on which a detector runs.
-    #[serde(deserialize_with = "since_v2")]
     pub tiling: Option<Tiling>,
     /// The task of the model that runs on each box. See [`OutputSpec::of_crops`].
-    #[serde(deserialize_with = "since_v2")]
     pub each_box: Option<OutputKind>,
 }
 

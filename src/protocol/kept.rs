@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 pub use self::promotion::Extent;
 pub use self::types::{KeptField, KeptType, Representation, TimeUnit};
-use crate::stored::since_v2;
 
 /// An error quotes at most this many characters of a type.
 const TYPE_CHARS_MAX: usize = 120;
@@ -25,8 +24,8 @@ pub struct KeptColumn {
     pub name: String,
     /// The type of its values so far.
     pub kind: KeptType,
-    /// How large they are. `None` if release 0.1 has read some of them.
-    #[serde(deserialize_with = "since_v2")]
+    /// How large the values are. It is `None` in a table that release 0.1 has begun and release 0.2
+    /// has continued.
     pub extent: Option<Extent>,
 }
 

@@ -22,7 +22,6 @@
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
 //! | [`stored`] | the versions of values in the log and in SDFS |
-//! | [`v1`] | the log commands and job summaries of release 0.1 |
 //! | [`patterns`] | dataset patterns and natural sort order |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
@@ -70,7 +69,7 @@ pub mod stored;
 pub mod task_times;
 mod text;
 pub mod types;
-pub mod v1;
+mod v2;
 
 pub use self::counter::Counter;
 pub use self::frame::{

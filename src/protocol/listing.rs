@@ -33,7 +33,7 @@ use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, IdentityKind, hash, without_signature};
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat, since_v2};
+use crate::stored::{Stored, StoredFormat};
 use crate::types::{Digest, JobId};
 
 /// Maximum number of inputs in one page.
@@ -133,7 +133,6 @@ pub enum Locator {
         /// The index of the row in it.
         row: u64,
         /// The index of the image in its row, if that has a list.
-        #[serde(deserialize_with = "since_v2")]
         element: Option<u32>,
         /// The size of the image.
         bytes: u64,
@@ -206,7 +205,6 @@ pub struct ListedFile {
     /// Set if the job writes parts.
     pub identity: Option<Identity>,
     /// See [`Outcome::Retained`].
-    #[serde(deserialize_with = "since_v2")]
     pub is_retained: bool,
 }
 
@@ -345,7 +343,6 @@ pub struct Findings {
     /// Only the first page of a job has it.
     pub survey: Option<Survey>,
     /// The kept columns as the page has them. Empty if they do not widen those of the job.
-    #[serde(deserialize_with = "since_v2")]
     pub kept: Vec<KeptColumn>,
 }
 

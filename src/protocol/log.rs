@@ -8,9 +8,8 @@ use crate::datasets::DatasetCommand;
 use crate::publication::PublicationCommand;
 use crate::scheduler::JobCommand;
 use crate::sdfs::{CatalogCommand, UploadedFile};
-use crate::stored::{Stored, StoredFormat, from_v1};
+use crate::stored::{Stored, StoredFormat};
 use crate::types::RequestId;
-use crate::v1;
 
 /// A command in the replicated log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -30,14 +29,11 @@ pub enum Change {
     /// A change to the SDFS catalog.
     Catalog(CatalogCommand),
     /// A change to the jobs or the published models.
-    Job(#[serde(deserialize_with = "from_v1::<v1::JobCommand, _, _>")] JobCommand),
+    Job(JobCommand),
     /// A change to the uploaded datasets.
     Dataset(DatasetCommand),
     /// A change to the publications of models that are in progress.
     Publication(PublicationCommand),
-    /// Drops what an earlier release has left and this one cannot run. Only the coordinator
-    /// proposes it.
-    Upgrade,
 }
 
 impl From<CatalogCommand> for Change {

@@ -25,12 +25,12 @@ use serde::{Deserialize, Serialize};
 pub use self::identity::{Identity, IdentityKind, hash};
 pub use self::names::{DestinationFile, PartName, SettingsTag};
 pub(crate) use self::signatures::without_signature;
-use crate::encode;
 use crate::kept::KeptColumn;
 use crate::model::ModelIdentity;
 use crate::omissions::Tally;
-use crate::stored::since_v2;
+use crate::stored::from_v2;
 use crate::types::{BlobId, Digest, JobId, NodeId};
+use crate::{encode, v2};
 
 /// Where a job writes its parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,19 +43,13 @@ pub struct PartsSpec {
     /// processors.
     pub labels: Option<Digest>,
     /// What determines the rows of the job's model.
-    #[serde(deserialize_with = "since_v2")]
+    #[serde(deserialize_with = "from_v2::<v2::TableModel, _, _>")]
     pub model: ModelIdentity,
-    /// The digest by which a table of release 0.1 would know that model.
-    #[serde(deserialize_with = "since_v2")]
-    pub legacy_digest: Option<Digest>,
     /// The length of its embeddings, if the rows have them and the model declares it.
-    #[serde(deserialize_with = "since_v2")]
     pub embedding_length: Option<u32>,
     /// Whether the rows of vanished inputs stay, in this run and all later ones.
-    #[serde(deserialize_with = "since_v2")]
     pub is_appending: bool,
     /// What may differ from the earlier runs.
-    #[serde(deserialize_with = "since_v2")]
     pub allowed_changes: Vec<TableChange>,
 }
 
@@ -104,10 +98,8 @@ pub struct Opened {
     #[serde(with = "crate::bytes")]
     pub unchanged_files: Arc<[u8]>,
     /// Likewise, set if only its true label has changed.
-    #[serde(deserialize_with = "since_v2")]
     pub retained_files: Vec<u8>,
     /// The serials of the earlier rows of all those files.
-    #[serde(deserialize_with = "since_v2")]
     pub claimed: Vec<Range<u64>>,
 }
 
@@ -130,7 +122,7 @@ pub struct PartsSummary {
     /// See [`PartFile::fingerprint`].
     pub fingerprint: Digest,
     /// Set if the run has completed.
-    #[serde(default, deserialize_with = "since_v2")]
+    #[serde(default)]
     pub run: Option<Box<RunSummary>>,
 }
 

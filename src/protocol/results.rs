@@ -12,9 +12,8 @@ use crate::job::JobSpec;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, PartsSummary};
 use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat, from_v1};
+use crate::stored::{Stored, StoredFormat};
 use crate::types::{FileName, JobId};
-use crate::v1;
 
 /// Returns the name of the page of inputs that begins with input `first`.
 pub fn page_name(job: JobId, first: u32) -> FileName {
@@ -109,7 +108,6 @@ pub struct ResultSummary {
     /// The job that has computed the rows.
     pub job: JobId,
     /// The parameters of that job, from which the columns follow.
-    #[serde(deserialize_with = "from_v1::<v1::JobSpec, _, _>")]
     pub spec: JobSpec,
     /// The labels that it could predict.
     pub labels: Vec<String>,

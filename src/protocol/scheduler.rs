@@ -18,9 +18,7 @@ use crate::outcome::{Outcome, RESULT_BYTES_MAX};
 use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::stages::StageTimes;
-use crate::stored::from_v1;
 use crate::types::{Blob, BlobId, JobId, Member, ModelName, NodeId, Term, WallTime};
-use crate::v1;
 
 /// What the log records of a row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -75,7 +73,6 @@ pub struct ControlInput {
     /// Its index in the job.
     pub index: u32,
     /// Its content. The page that has it may be closed.
-    #[serde(deserialize_with = "from_v1::<v1::InputRef, _, _>")]
     pub content: InputRef,
 }
 
@@ -167,7 +164,7 @@ pub enum JobCommand {
         job: JobId,
         /// The end time, by the leader's clock.
         at: WallTime,
-        /// Its file `JOB.csv`. Only release 0.1 had jobs without one.
+        /// The job's file `JOB.csv`. A coordinator always supplies it.
         summary: Option<UploadedFile>,
     },
     /// Cancels all unfinished jobs.

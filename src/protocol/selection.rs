@@ -9,7 +9,6 @@ pub use crate::format::{Format, UnsupportedFormat, glob_like, is_compressed};
 use crate::kept::KeptColumn;
 use crate::model::FileRef;
 use crate::parts::SettingsTag;
-use crate::stored::since_v2;
 
 /// A list that a client uploads has at most this many bytes, because a node keeps it in memory.
 pub const UPLOADED_BYTES_MAX: u64 = 256 << 20;
@@ -30,10 +29,8 @@ pub struct Selection {
     /// Set if the job writes parts. Each input then gets an [`Identity`](crate::parts::Identity).
     pub run: Option<Run>,
     /// The format of the shards that the listing has found, if the glob does not name a format.
-    #[serde(deserialize_with = "since_v2")]
     pub detected: Option<Format>,
     /// See [`JobSpec::limit`](crate::job::JobSpec::limit).
-    #[serde(deserialize_with = "since_v2")]
     pub limit: Option<NonZero<u64>>,
 }
 

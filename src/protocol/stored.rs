@@ -5,14 +5,17 @@
 //! stored value needs a new version. `src/FORMATS.md` describes the steps.
 
 use std::cell::Cell;
+use std::fmt::Display;
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::frame::{WireError, decode_large, encode};
 
 /// The layout that this program writes. The formats share their types, and so their version.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
+/// The layout of the previous release, which is the only other one that this program reads.
+const PREVIOUS_VERSION: u8 = 2;
 
 thread_local! {
     /// The argument of [`decode_version`], for which serde has no parameter.
@@ -20,48 +23,43 @@ thread_local! {
 }
 
 /// Decodes a value that was stored in the layout `version`.
-///
-/// # Errors
-/// It does not have that layout.
-pub fn decode_version<T: DeserializeOwned>(version: u8, body: &[u8]) -> Result<T, WireError> {
+fn decode_version<T: DeserializeOwned>(version: u8, body: &[u8]) -> Result<T, WireError> {
     let outer = DECODED_VERSION.replace(version);
     let value = decode_large(body);
     DECODED_VERSION.set(outer);
     value
 }
 
-/// Deserializes a field that version 2 has added. In an older value it has its default.
+/// Deserializes a field that version 3 has added. In an older value the field has its default.
 ///
 /// # Errors
-/// Those of the field's type.
-pub fn since_v2<'de, T, D>(deserializer: D) -> Result<T, D::Error>
+/// The value is not of the field's type.
+pub fn since_v3<'de, T, D>(deserializer: D) -> Result<T, D::Error>
 where
     T: Deserialize<'de> + Default,
     D: Deserializer<'de>,
 {
-    if DECODED_VERSION.get() < 2 { Ok(T::default()) } else { T::deserialize(deserializer) }
+    if DECODED_VERSION.get() < 3 { Ok(T::default()) } else { T::deserialize(deserializer) }
 }
 
-/// Deserializes a field whose type was `Old` in version 1.
+/// Deserializes a field whose type was `Old` in version 2.
+///
+/// Bincode writes the fields of a struct one after another, so `Old` may also consist of this field
+/// and a neighbor that version 3 has removed.
 ///
 /// # Errors
-/// Those of either type.
-pub fn from_v1<'de, Old, T, D>(deserializer: D) -> Result<T, D::Error>
+/// The value is not of the type that its version has, or cannot be converted.
+pub fn from_v2<'de, Old, T, D>(deserializer: D) -> Result<T, D::Error>
 where
-    Old: Deserialize<'de> + Into<T>,
+    Old: Deserialize<'de> + TryInto<T, Error: Display>,
     T: Deserialize<'de>,
     D: Deserializer<'de>,
 {
-    if DECODED_VERSION.get() < 2 {
-        Old::deserialize(deserializer).map(Old::into)
+    if DECODED_VERSION.get() < 3 {
+        Old::deserialize(deserializer)?.try_into().map_err(D::Error::custom)
     } else {
         T::deserialize(deserializer)
     }
-}
-
-/// Returns whether an earlier release has written the stored value `bytes`.
-pub fn is_outdated(bytes: &[u8]) -> bool {
-    matches!(bytes, [_, _, _, version, ..] if *version < VERSION)
 }
 
 /// Identifies a kind of stored value.
@@ -79,6 +77,12 @@ pub enum FormatError {
     /// It does not begin with the tag of the format with this name.
     #[error("it is not a {0}")]
     OtherContent(&'static str),
+    /// Release 0.1 has written the value, which is of the format with this name.
+    #[error(
+        "it is a {0} of release 0.1, which this release no longer reads. Release 0.2 reads it: \
+         write out what you need with that release, or run the job again"
+    )]
+    Outdated(&'static str),
     /// This program does not know its layout.
     #[error(
         "it is a {} of version {found}, but this program reads version {VERSION}: use the release \
@@ -106,13 +110,16 @@ pub trait Stored: Serialize + DeserializeOwned {
         encode(&(Self::FORMAT.tag, VERSION, self))
     }
 
-    /// Decodes the result of [`Stored::to_stored`], by this or an earlier release.
+    /// Decodes the result of [`Stored::to_stored`], by this or the previous release.
     ///
     /// # Errors
     /// The bytes are something else, have an unknown version, or are damaged.
     fn from_stored(bytes: &[u8]) -> Result<Self, FormatError> {
         match bytes.strip_prefix(&Self::FORMAT.tag).and_then(<[u8]>::split_first) {
-            Some((&version @ 1..=VERSION, body)) => Ok(decode_version(version, body)?),
+            Some((&version @ (PREVIOUS_VERSION | VERSION), body)) => {
+                Ok(decode_version(version, body)?)
+            }
+            Some((1, _)) => Err(FormatError::Outdated(Self::FORMAT.name)),
             Some((&found, _)) => Err(FormatError::UnknownVersion { format: Self::FORMAT, found }),
             None => Err(FormatError::OtherContent(Self::FORMAT.name)),
         }
@@ -125,7 +132,7 @@ mod tests {
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Counts {
-        #[serde(deserialize_with = "since_v2")]
+        #[serde(deserialize_with = "since_v3")]
         new: u8,
         old: u8,
     }
@@ -136,16 +143,22 @@ mod tests {
 
     #[test]
     fn an_older_value_has_the_default_of_a_new_field() {
-        assert_eq!(Counts::from_stored(b"cnt\x01\x07").unwrap(), Counts { new: 0, old: 7 });
+        assert_eq!(Counts::from_stored(b"cnt\x02\x07").unwrap(), Counts { new: 0, old: 7 });
         let counts = Counts { new: 3, old: 7 };
         assert_eq!(decode_large::<Counts>(&encode(&counts)).unwrap(), counts);
         assert_eq!(Counts::from_stored(&counts.to_stored()).unwrap(), counts);
     }
 
     #[test]
+    fn a_value_of_release_0_1_is_refused_with_advice() {
+        let error = Counts::from_stored(b"cnt\x01\x07").unwrap_err().to_string();
+        assert!(error.contains("Release 0.2 reads it"), "{error}");
+    }
+
+    #[test]
     fn a_newer_value_is_refused_with_both_versions() {
         let error = Counts::from_stored(b"cnt\x09\x07").unwrap_err().to_string();
-        assert!(error.contains("count of version 9, but this program reads version 2"), "{error}");
+        assert!(error.contains("count of version 9, but this program reads version 3"), "{error}");
     }
 
     #[test]
@@ -153,6 +166,6 @@ mod tests {
         for bytes in [&b""[..], b"cnt", b"abc\x01\x07"] {
             assert!(matches!(Counts::from_stored(bytes), Err(FormatError::OtherContent(_))));
         }
-        assert!(matches!(Counts::from_stored(b"cnt\x01"), Err(FormatError::Damaged(_))));
+        assert!(matches!(Counts::from_stored(b"cnt\x02"), Err(FormatError::Damaged(_))));
     }
 }

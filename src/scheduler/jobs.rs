@@ -12,7 +12,6 @@
 mod inputs;
 mod job;
 mod snapshot;
-mod v1;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,7 +24,6 @@ use dlc_protocol::job::{IdempotencyKey, JobSpec};
 use dlc_protocol::model::Model;
 use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};
-use dlc_protocol::stored::from_v1;
 use dlc_protocol::types::{BlobId, JobId, ModelName, WallTime};
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +52,6 @@ pub const MODELS_MAX: usize = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelVersion {
     /// The model's files, digest and metadata.
-    #[serde(deserialize_with = "from_v1::<v1::Model, _, _>")]
     pub model: Model,
     /// Number of earlier publications under this name.
     pub version: u64,
@@ -100,21 +97,15 @@ impl Jobs {
 
     /// Unpublishes a model, and returns whether it existed. Jobs that use it continue.
     pub fn remove_model(&mut self, name: &ModelName) -> bool {
-        if !self.forget_model(name) {
+        if self.models.remove(name).is_none() {
             return false;
         }
+        self.revision += 1;
         if self.removed_models.len() == MODELS_MAX {
             self.removed_models.remove(0);
         }
         self.removed_models.push(name.clone());
         true
-    }
-
-    /// Like [`Jobs::remove_model`], but clients may publish the name again on its first use.
-    pub fn forget_model(&mut self, name: &ModelName) -> bool {
-        let has_existed = self.models.remove(name).is_some();
-        self.revision += u64::from(has_existed);
-        has_existed
     }
 
     /// Returns the names of removed models, which clients must not republish on first use from a
@@ -276,11 +267,6 @@ impl Jobs {
             return false;
         }
         self.unfinished.remove(&job);
-        // In the history, it would evict a job that release 0.1 has kept.
-        if v1::is_placeholder(&self.jobs[&job].spec) {
-            self.jobs.remove(&job);
-            return true;
-        }
         self.history.push_back(job);
         if self.history.len() > HISTORY_MAX
             && let Some(oldest) = self.history.pop_front()
@@ -318,16 +304,13 @@ impl Jobs {
         self.unfinished.iter().filter_map(|id| self.jobs.get(id))
     }
 
-    /// Admission control: returns whether the job `spec` over `inputs` may start.
-    pub fn has_room(&self, spec: &JobSpec, inputs: &Inputs) -> bool {
-        // Release 0.1 counted its two kinds of jobs separately, and its log must keep its effect.
-        let is_alike = |job: &&Job| v1::is_placeholder(&job.spec) == v1::is_placeholder(spec);
+    /// Admission control: returns whether a job over `inputs` may start.
+    pub fn has_room(&self, inputs: &Inputs) -> bool {
         let has_room_for = |new: &Arc<StoredInputs>| {
             let lists = self.stored_inputs().chain([new]);
             lists.map(|list| list.files.len() as u64).sum::<u64>() <= UNFINISHED_INPUTS_MAX
         };
-        self.unfinished().filter(is_alike).count() < UNFINISHED_MAX
-            && inputs.stored().is_none_or(has_room_for)
+        self.unfinished().count() < UNFINISHED_MAX && inputs.stored().is_none_or(has_room_for)
     }
 
     /// Iterates over the blobs that only `job` keeps pinned, which are its inputs until it ends.

@@ -16,7 +16,6 @@ use dlc_protocol::datasets::{
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::outcome::TEXT_MAX;
-use dlc_protocol::stored::since_v2;
 use dlc_protocol::types::{BlobId, FileName, FileRole, RequestId};
 use serde::{Deserialize, Serialize};
 
@@ -40,10 +39,8 @@ pub struct Dataset {
     /// The total size of the versions.
     bytes: u64,
     /// The local files for which some versions stand in.
-    #[serde(deserialize_with = "since_v2")]
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that its jobs report as skipped.
-    #[serde(deserialize_with = "since_v2")]
     pub skipped: Skipped,
 }
 

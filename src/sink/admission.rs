@@ -11,6 +11,7 @@ use crate::error::WriteError;
 use crate::lease::{LEASE_TIME, Lease, LeaseRecord, Removals};
 use crate::manifest::{Manifest, VERSION};
 use crate::orders::WriterOrders;
+use crate::part::is_outdated;
 use crate::settings::Settings;
 
 /// A writer without a lease.
@@ -57,6 +58,13 @@ impl Admission {
             && let Some(name) = contents.foreign
         {
             return Err(WriteError::Foreign(name));
+        }
+        // Release 0.2 has rewritten the parts of release 0.1 from the oldest to the newest.
+        if orders.first_epoch.is_none()
+            && let Some(newest) = contents.parts.last()
+            && is_outdated(storage, *newest)?
+        {
+            return Err(WriteError::Outdated);
         }
         let latest = LeaseRecord::read_latest(storage, &contents.leases)?;
         let mut record = new_record(orders, contents.next_epoch());

@@ -229,7 +229,7 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
     } else if is_same_row && is_same_image {
         InputState::Unchanged
     } else if is_same_row || is_same_image {
-        // A row of release 0.1 has only its revision, and gets its content in this way.
+        // The result still holds, and only the name, the true label or the kept values are new.
         InputState::Retained
     } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
         // The input is read again. If that fails too, as in an outage, `Notes::sift` keeps the

@@ -28,6 +28,12 @@ pub(crate) enum WriteError {
     )]
     UnknownVersion { found: u32, supported: u32 },
     #[error(
+        "release 0.1 has written it, and this release opens only the tables of 0.2 and later. \
+         Nothing was changed: run the same command once with release 0.2, which upgrades the table, \
+         or choose another directory for --out"
+    )]
+    Outdated,
+    #[error(
         "it is inside the table {0}, whose readers would get its rows too: choose a directory \
          beside that for --out"
     )]
@@ -113,6 +119,7 @@ impl WriteError {
             WriteError::Foreign(_)
             | WriteError::ForeignManifest
             | WriteError::UnknownVersion { .. }
+            | WriteError::Outdated
             | WriteError::Nested(_)
             | WriteError::OtherModel(_)
             | WriteError::OtherColumns(_)

@@ -85,9 +85,6 @@ pub struct PartIndex {
     pub(crate) names: Vec<u64>,
     /// The true label of each row. Empty if none has one.
     pub(crate) truths: Vec<Option<String>>,
-    /// Whether release 0.1 has written it.
-    #[serde(skip)]
-    pub(crate) is_legacy: bool,
 }
 
 /// Returns the identity of a row that a job with parts has made.

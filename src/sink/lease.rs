@@ -46,13 +46,11 @@ pub(crate) struct LeaseRecord {
     pub(crate) renewals: u64,
     /// Whether the job's log has this lease. Otherwise the job may have ended without its writer
     /// knowing.
-    #[serde(default)]
     pub(crate) is_confirmed: bool,
     pub(crate) is_released: bool,
     /// Set once the run has ended, so that none of its writers starts again.
     pub(crate) table: Option<PartsSummary>,
     pub(crate) settings: Settings,
-    #[serde(default)]
     pub(crate) removed: Removals,
     /// Set once a completed run has made the table follow its dataset.
     pub(crate) summary: Option<RunSummary>,

@@ -54,7 +54,6 @@ mod session;
 mod settings;
 mod table;
 mod unclaimed;
-mod v1;
 mod writer;
 
 pub use self::admission::recorded_commits;

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::earlier::EarlierRows;
 use crate::index::identity_of;
-use crate::v1;
 
 /// The rows of a run that are [`Outcome::Retained`] or [`Outcome::Unavailable`].
 #[derive(Default, Serialize, Deserialize)]
@@ -38,7 +37,6 @@ impl Notes {
         earlier: &EarlierRows,
         first_epoch: u32,
     ) -> Option<Row> {
-        v1::complete_entry(&mut row);
         let mut identity = earlier.below_root(identity_of(&row));
         // A file takes the serial of its earlier row, in order to replace that row. An entry has
         // got its serial from the lookup, and a member derives its own.

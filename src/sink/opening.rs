@@ -10,12 +10,11 @@ use crate::index::PartIndex;
 use crate::part::DamagedPart;
 use crate::pruning::Pruning;
 use crate::table::Part;
-use crate::v1::Upgrade;
 
 pub(crate) enum Opening {
     Listing,
     /// With the parts whose indexes are not read yet, newest first.
-    Loading(Vec<PartFile>, Upgrade),
+    Loading(Vec<PartFile>),
     Pruning(Pruning),
 }
 
@@ -26,10 +25,10 @@ impl Opening {
 
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         match self {
-            Opening::Listing => *self = Opening::Loading(list(editor)?, Upgrade::default()),
-            Opening::Loading(files, upgrade) => {
+            Opening::Listing => *self = Opening::Loading(list(editor)?),
+            Opening::Loading(files) => {
                 if let Some(file) = files.pop() {
-                    return load(editor, file, upgrade);
+                    return load(editor, file);
                 }
                 let first_epoch = editor.destination.lease.record.first_epoch;
                 let (earlier, _) = editor.destination.table.split(first_epoch);
@@ -68,7 +67,7 @@ fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<Part
     Ok(contents.parts)
 }
 
-fn load(editor: &mut Editor, file: PartFile, upgrade: &mut Upgrade) -> Result<(), WriteError> {
+fn load(editor: &mut Editor, file: PartFile) -> Result<(), WriteError> {
     let index = PartIndex::read(editor.environment.storage(), file)?;
     let names =
         |columns: &SourceColumns| Vec::from_iter(columns.kept.iter().map(|kept| kept.name.clone()));
@@ -76,13 +75,6 @@ fn load(editor: &mut Editor, file: PartFile, upgrade: &mut Upgrade) -> Result<()
     if names(&index.columns) != names(&editor.orders.columns) {
         return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
     }
-    let is_legacy = index.is_legacy;
-    let older = editor.destination.table.parts.len();
     editor.destination.table.insert(Part::new(file, index));
-    if is_legacy {
-        let mut rows = editor.read_rows(file.name)?;
-        upgrade.apply(&editor.destination.table.parts[..older], &mut rows);
-        editor.rewrite(file.name, &rows)?;
-    }
     Ok(())
 }

@@ -20,14 +20,15 @@ use dlc_protocol::types::Digest;
 use dlc_protocol::{decode, decode_large, encode};
 use serde::{Deserialize, Serialize};
 
-use crate::environment::{Cause, Environment, Storage, TableLayout};
+use crate::environment::{Cause, Environment, Storage, StorageError, TableLayout};
 use crate::error::WriteError;
 pub use crate::index::PartIndex;
-use crate::v1;
 
 /// No part of ours is larger, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
 const MAGIC: [u8; 8] = *b"dlcpart2";
+/// What release 0.1 has in place of [`MAGIC`].
+const OUTDATED_MAGIC: [u8; 8] = *b"dlcpart1";
 const HEADER_START: usize = 4;
 const INDEX_START: usize = HEADER_START + 88;
 
@@ -56,7 +57,7 @@ impl Header {
     fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
-        if ![MAGIC, v1::MAGIC].contains(&header.magic) {
+        if header.magic != MAGIC {
             return Err(DamagedPart::NoIndex);
         }
         // Anyone may have written the file, and these sizes decide how much of it is read.
@@ -70,12 +71,16 @@ impl Header {
         if Digest::of(bytes).0 != self.index_digest {
             return Err(DamagedPart::Changed);
         }
-        let index = match self.magic {
-            v1::MAGIC => v1::decode_index(bytes),
-            _ => decode_large(bytes).ok(),
-        };
+        let index = decode_large(bytes).ok();
         index.filter(PartIndex::is_plausible).ok_or(DamagedPart::Changed)
     }
+}
+
+/// Returns whether release 0.1 has written `part`.
+pub(crate) fn is_outdated(storage: &dyn Storage, part: PartFile) -> Result<bool, StorageError> {
+    let range = ByteRange { offset: 0, length: INDEX_START as u64 };
+    let start = storage.read(DestinationFile::Part(part.name), range)?;
+    Ok(start.get(HEADER_START..).is_some_and(|header| header.starts_with(&OUTDATED_MAGIC)))
 }
 
 impl PartIndex {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_protocol::job::{JobSpec, SelectedOutput};
 use dlc_protocol::model::{HubCommit, OutputKind};
 use dlc_protocol::parts::PartsSpec;
-use dlc_protocol::types::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -14,10 +13,9 @@ use serde_json::{Value, json};
 pub(crate) struct Recipe {
     /// The name of the model, for people.
     model: String,
-    /// That of its files. It counts only in a table of release 0.1, which has no `identity`.
-    pub(crate) digest: String,
+    /// The digest of the model's files, for people too. Only `identity` is compared.
+    digest: String,
     /// See [`ModelIdentity::aspects`](dlc_protocol::model::ModelIdentity::aspects).
-    #[serde(default)]
     pub(crate) identity: BTreeMap<String, String>,
     pub(crate) commit: Option<HubCommit>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,24 +89,10 @@ impl Recipe {
         has_other_types.then(|| "a model whose outputs have other types".into())
     }
 
-    /// Says why `wanted` may give other values, after the words "computed with". Release 0.1 would
-    /// have known its model by `legacy_digest`.
-    pub(crate) fn describe_other_values(
-        &self,
-        wanted: &Recipe,
-        legacy_digest: Option<Digest>,
-    ) -> Option<String> {
-        let Recipe { model, digest, .. } = self;
-        if self.identity.is_empty() {
-            let is_same = *digest == wanted.digest
-                || legacy_digest.is_some_and(|legacy| legacy.to_string() == *digest);
-            if !is_same {
-                return Some(format!(
-                    "`{model}` by release 0.1, whose digest {digest:.12} cannot be matched with this \
-                     model, even if it is the same one"
-                ));
-            }
-        } else if self.identity != wanted.identity {
+    /// Says why `wanted` may give other values, after the words "computed with".
+    pub(crate) fn describe_other_values(&self, wanted: &Recipe) -> Option<String> {
+        if self.identity != wanted.identity {
+            let model = &self.model;
             let aspects = differing_keys(&self.identity, &wanted.identity).join(" and ");
             return Some(format!("another model, `{model}`, which differs in its {aspects}"));
         }

@@ -8,31 +8,24 @@ use serde_json::json;
 
 use crate::error::WriteError;
 use crate::recipe::Recipe;
-use crate::v1;
 
-/// The settings of a table, as its lease and its manifest show them. The defaults are those of a table
-/// of release 0.1.
+/// The settings of a table, as its lease and its manifest show them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Settings {
     #[serde(flatten)]
     pub(crate) recipe: Recipe,
     /// What `--allow-change model` has replaced, oldest first. Their rows may still be in the table.
-    #[serde(default)]
     pub(crate) earlier_models: Vec<Recipe>,
     /// In hexadecimal, because JSON tools round large numbers.
-    tag: Option<String>,
-    /// That of the latest run.
-    dataset: Option<String>,
-    #[serde(default = "v1::appends")]
+    tag: String,
+    /// The dataset of the latest run.
+    dataset: String,
     pub(crate) append: bool,
     /// Whether `--append` has added the rows of another dataset.
-    #[serde(default)]
     pub(crate) has_several_datasets: bool,
     /// What the column `file` is relative to. With `--append`, two roots may have the same names.
-    #[serde(default)]
     roots: Vec<String>,
     /// The index of the latest run's root among them.
-    #[serde(default)]
     pub(crate) root_index: usize,
 }
 
@@ -47,8 +40,8 @@ impl Settings {
         Settings {
             recipe,
             earlier_models: Vec::new(),
-            tag: Some(format!("{tag:016x}")),
-            dataset: Some(dataset),
+            tag: format!("{tag:016x}"),
+            dataset,
             append: parts.is_appending,
             has_several_datasets: false,
             roots: vec![root],
@@ -57,8 +50,8 @@ impl Settings {
     }
 
     pub(crate) fn tag(&self) -> SettingsTag {
-        let recorded = self.tag.as_ref().and_then(|tag| u64::from_str_radix(tag, 16).ok());
-        recorded.map_or_else(|| v1::tag(&self.recipe), SettingsTag)
+        // If someone has edited the tag, no part matches it, and the table is refused.
+        SettingsTag(u64::from_str_radix(&self.tag, 16).unwrap_or_default())
     }
 
     /// Returns the settings with which a further run continues the table.
@@ -67,18 +60,6 @@ impl Settings {
         spec: &JobSpec,
         parts: &PartsSpec,
     ) -> Result<Settings, WriteError> {
-        let mut may_add_dataset = self.append || parts.is_appending;
-        // Release 0.1 derived the tag from the recipe. The names of the parts contain the tag, so
-        // it is recorded before the recipe changes.
-        if self.tag.is_none() {
-            self.tag = Some(format!("{:016x}", self.tag().0));
-            self.roots = Vec::from_iter(v1::take_root(&mut self.recipe));
-            // Release 0.1 refused another root. A dataset that has moved would now double the table.
-            if let Some(root) = self.roots.first().filter(|root| **root != normalize(spec).0) {
-                self.dataset = Some(root.clone());
-                may_add_dataset = parts.is_appending;
-            }
-        }
         // The option sticks. Otherwise one run without it would remove all that it has collected.
         self.append |= parts.is_appending;
         self.change_recipe(Recipe::new(spec, parts), parts)?;
@@ -86,14 +67,11 @@ impl Settings {
         let (root, dataset) = normalize(spec);
         // The entries of a list have absolute addresses, so its own directory does not matter.
         let has_root = !Format::of(&spec.dataset).is_text_list() && spec.uploaded.is_none();
-        let earlier = self.dataset.replace(dataset.clone());
+        let earlier = std::mem::replace(&mut self.dataset, dataset.clone());
         let replaces_dataset = parts.allowed_changes.contains(&TableChange::Dataset);
-        if let Some(earlier) = earlier
-            && earlier != dataset
-            && !replaces_dataset
-        {
+        if earlier != dataset && !replaces_dataset {
             // A table follows its dataset, so a mistyped path would remove all of its rows.
-            if !may_add_dataset {
+            if !self.append {
                 return Err(WriteError::OtherDataset(earlier, dataset));
             }
             // An input is known by its path below its root, so a second root would add it again.
@@ -139,7 +117,7 @@ impl Settings {
         if let Some(difference) = self.recipe.describe_other_columns(&new) {
             return Err(WriteError::OtherColumns(difference));
         }
-        match self.recipe.describe_other_values(&new, parts.legacy_digest) {
+        match self.recipe.describe_other_values(&new) {
             // A local copy of a hub model does not know its commit.
             None => {
                 new.commit = new.commit.or(self.recipe.commit.take());

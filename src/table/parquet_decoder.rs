@@ -32,8 +32,8 @@ pub enum DecodeError {
 pub fn decode_parquet(schema: &Schema, file: Vec<u8>) -> Result<Vec<Row>, DecodeError> {
     let file = bytes::Bytes::from(file);
     let reading = FileSchema::new(ParquetMetaDataReader::new().parse_and_finish(&file)?)?.reading;
-    let names = reading.schema().fields().iter().map(|field| unprefixed(field.name()));
-    if !names.eq(schema.fields().map(Field::name).map(unprefixed)) {
+    let names = reading.schema().fields().iter().map(|field| field.name().as_str());
+    if !names.eq(schema.fields().map(Field::name)) {
         return Err(DecodeError::OtherColumns);
     }
     let mut rows = Vec::new();
@@ -44,11 +44,6 @@ pub fn decode_parquet(schema: &Schema, file: Vec<u8>) -> Result<Vec<Row>, Decode
         }
     }
     Ok(rows)
-}
-
-/// Release 0.1 gave no prefix to a name that differs from another only in case.
-fn unprefixed(name: &str) -> &str {
-    name.trim_start_matches("input_").trim_start_matches("output_")
 }
 
 fn decode_row(schema: &Schema, batch: &RecordBatch, row: usize) -> Option<Row> {

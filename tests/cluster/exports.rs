@@ -117,9 +117,9 @@ impl Fixture {
         assert!(output.status.success(), "{output:?}");
         let mut client = Client::new(self.cluster.nodes["n1"].addr, test_support::keyring());
         let published = registry::find(&mut client, name).unwrap();
-        let identified = registry::identify(&mut client, &published).unwrap();
+        let identity = registry::identify(&mut client, &published).unwrap();
         self.cluster.ok("n1", &["models", "remove", name]);
-        identified.identity
+        identity
     }
 
     /// Returns the process ids of the exporter's runs so far.

@@ -1,9 +1,11 @@
-//! Opens the data directory and the table of parts that each release has left in
-//! `data/fixtures/formats`. `src/FORMATS.md` says how to add those of a new release.
+//! Opens the data directory and the table of parts that the previous release has left in
+//! `data/fixtures/formats`, and refuses older data. `src/FORMATS.md` says how to add the data of a
+//! new release.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use dlc_client::Client;
 use dlc_protocol::job::JobSpec;
@@ -133,65 +135,72 @@ fn tar(dir: &Path, arguments: &[&str]) {
     assert!(Command::new("tar").current_dir(dir).args(arguments).status().unwrap().success());
 }
 
-#[test]
-fn the_data_of_each_release_is_usable() {
-    let formats = fs::read_dir(root().join("data/fixtures/formats")).unwrap();
-    let paths = formats.map(|entry| entry.unwrap().path().to_str().unwrap().to_string());
-    let archives = Vec::from_iter(paths.filter(|path| path.ends_with(".tar.gz")));
-    assert!(!archives.is_empty());
-    for archive in archives {
-        let dir = tempfile::tempdir().unwrap();
-        tar(dir.path(), &["--extract", "--no-same-owner", "--file", &archive]);
-        check(dir.path());
-    }
+fn unpack(release: &str) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = root().join(format!("data/fixtures/formats/{release}.tar.gz"));
+    tar(dir.path(), &["--extract", "--no-same-owner", "--file", archive.to_str().unwrap()]);
+    dir
 }
 
-/// Release 0.1 had tiny models `siglip` and `backbone` in its model directory, and the probes
-/// `dropped` and `kept` on them. It was killed after these jobs:
-///
-/// | in the snapshot | in the log | job |
-/// |---|---|---|
-/// | 0 to 2 | 6 | a finished `train` or `classify` |
-/// | 3 | 8 | `infer` on a 12-bit image, with `kept` and with the user's `own/siglip.onnx` |
-/// | | 7 | `infer siglip stripes --out rows.jsonl` |
-/// | 4 | 9 | an unfinished `infer dropped` on a share, with one row |
-/// | 5 | 10 | an unfinished `classify` |
+/// Returns the content of every file below `dir`.
+fn read_all(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(read_all(&path));
+        } else {
+            files.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    files
+}
+
+/// Starts a node that must refuse its data directory and leave it unchanged. Returns its message.
+fn refusal_to_start(cluster: &Cluster) -> String {
+    let before = read_all(&cluster.dir.join(NODE));
+    let output = cluster.node_command(NODE, &["--join"]).stdin(Stdio::null()).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(read_all(&cluster.dir.join(NODE)) == before, "the data directory has changed");
+    String::from_utf8(output.stderr).unwrap()
+}
+
 #[test]
-fn only_the_ephemeral_jobs_and_the_siglip_models_of_0_1_are_dropped() {
-    let dir = tempfile::tempdir().unwrap();
-    let archive = root().join("data/fixtures/formats/0.1.0-classify.tgz");
-    tar(dir.path(), &["--extract", "--no-same-owner", "--file", archive.to_str().unwrap()]);
-    let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
-    let mut jobs = vec![3, 4, 7, 8, 9];
-    // The second start applies the old entries again, and the third has only a new snapshot.
-    for next_job in 11..14 {
-        let mut cluster = start(dir.path());
-        let column = |command, table: &str, name: &str| {
-            let output = run(&cluster, command);
-            Vec::from_iter(output[table].as_array().unwrap().iter().map(|row| row[name].clone()))
-        };
-        assert_eq!(column("job_info", "jobs", "job"), jobs);
-        assert_eq!(column("models", "models", "name"), ["backbone", "kept", "own"]);
-        for job in ["3", "8"] {
-            assert_eq!(cluster.json(NODE, &["wait", job])["warnings"], 1);
+fn the_data_of_the_previous_release_is_usable() {
+    check(unpack("0.2.0").path());
+}
+
+#[test]
+fn a_data_directory_of_release_0_1_is_refused_and_unchanged() {
+    let dir = unpack("0.1.0");
+    let cluster = Cluster::without_models(dir.path());
+    let refusal = refusal_to_start(&cluster);
+    assert!(refusal.contains("upgrade through release 0.2"), "{refusal}");
+
+    // Release 0.2 claims a directory at its start, and leaves the old entries in the log.
+    fs::write(dir.path().join(NODE).join("format"), "dlc data directory, format 19\n").unwrap();
+    let refusal = refusal_to_start(&cluster);
+    assert!(refusal.contains("let it compact its log"), "{refusal}");
+}
+
+#[test]
+fn a_table_of_release_0_1_is_refused_and_unchanged() {
+    let dir = unpack("0.1.0");
+    fs::remove_dir_all(dir.path().join(NODE)).unwrap();
+    write_inputs(dir.path());
+    let cluster = start(dir.path());
+    run(&cluster, "upload_data stripes");
+    let table = dir.path().join("tables/stripes");
+    // A run that was killed has left no manifest.
+    for has_manifest in [true, false] {
+        if !has_manifest {
+            fs::remove_file(table.join("_manifest.json")).unwrap();
         }
-        for job in ["4", "9"] {
-            assert!(cluster.refused(NODE, &["wait", job]).contains("no built-in `siglip`"));
-            run(&cluster, &format!("results {job} partial.csv --partial"));
-            assert!(read("partial.csv").contains("deep.png"));
-        }
-        run(&cluster, "results 7 again.jsonl");
-        assert_eq!(read("again.jsonl"), read("rows.jsonl"));
-        assert_eq!(run(&cluster, "infer kept stripes --out kept.csv")["job"], next_job);
-        assert_eq!(run(&cluster, &format!("evaluate {next_job}"))["correct"], 12);
-        jobs.push(next_job);
-        if next_job == 12 {
-            for dropped in ["job 5", "job 10", "model `siglip`", "model `dropped`"] {
-                assert!(read("n1.log").contains(&format!("{dropped} is dropped")), "{dropped}");
-            }
-            force_snapshot(&cluster);
-        }
-        cluster.kill(NODE);
+        let before = read_all(&table);
+        let refusal =
+            cluster.refused(NODE, &["infer", "net.onnx", "stripes", "--out", "tables/stripes/"]);
+        assert!(refusal.contains("once with release 0.2"), "{refusal}");
+        assert!(read_all(&table) == before, "the table has changed");
     }
 }
 

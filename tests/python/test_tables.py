@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, command
+from conftest import command
 from numbered_images import infer_command, png, read_rows, write_number_model
 
 import dlc
@@ -140,15 +140,3 @@ def test_the_debug_log_says_why_an_input_is_computed_again(monkeypatch):
     monkeypatch.setenv("RUST_LOG", "debug")
     assert "computes 0.png again: its file has changed" in run("images", status=3)
     assert "computes 0.png again: its row is an error" in run("images", status=3)
-
-
-@pytest.mark.parametrize("name, dataset", [("files", "images"), ("shards", "shards/*.tar")])
-def test_a_table_of_release_0_1_continues_and_appends(name, dataset):
-    """Each table has the images 1 to 4, and an older row of 4 that a killed run has left."""
-    subprocess.run(["tar", "xzf", ROOT / "data/fixtures/formats/0.1.0-tables.tgz"], check=True)
-    assert "--allow-change dataset" in run(dataset, out=f"tables/{name}/", status=1)
-    assert run(dataset, "--allow-change", "dataset", out=f"tables/{name}/")["computed"] == 0
-    for vanished in ["images/0.png", "shards/0.tar"]:
-        Path(vanished).unlink()
-    assert run(dataset, out=f"tables/{name}/")["removed"] == 0
-    assert numbers(f"tables/{name}") == [1, 2, 3, 4]

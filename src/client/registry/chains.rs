@@ -42,7 +42,7 @@ fn describe(
     second: &PublishedModel,
 ) -> Result<Manifest, ClientError> {
     let mut read = |model: &PublishedModel| -> Result<Manifest, ClientError> {
-        let source = identify(client, model)?.identity;
+        let source = identify(client, model)?;
         let digest = Some(model.weights.blob.digest.to_string());
         Ok(Manifest { source, digest, ..read_manifest(client, model)? })
     };

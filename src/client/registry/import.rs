@@ -12,7 +12,7 @@ use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal;
 
 use super::stored::ModelContent;
-use super::{IfTaken, identify, publish, published};
+use super::{IfTaken, publish, published};
 use crate::{Client, ClientError};
 
 /// Maximum length of a derived name, which leaves room for the suffix.
@@ -60,9 +60,7 @@ pub(super) fn publish_imported(
             let has_new_companions = existing.weights.blob.digest == weights
                 && existing.model.origin == origin
                 && !is_chosen;
-            let lacks_identity =
-                existing.model.digest == identify::legacy_digest(&manifest, weights);
-            if earlier_commit.is_some() || has_new_companions || lacks_identity {
+            if earlier_commit.is_some() || has_new_companions {
                 if_taken = IfTaken::Replace;
                 break;
             }

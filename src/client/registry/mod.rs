@@ -35,7 +35,7 @@ use dlc_protocol::types::{ModelName, NameError};
 use dlc_util::terminal;
 
 pub use self::chains::publish_chain;
-pub use self::identify::{IdentifiedModel, identify};
+pub use self::identify::identify;
 pub use self::local::LocalModelError;
 use self::stored::{ModelContent, during_publication};
 use crate::error::{ErrorKind, OperationError};

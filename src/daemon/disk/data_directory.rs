@@ -20,9 +20,11 @@ use crate::config::NameSource;
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
 /// Content of the `format` file, which versions the layout.
-const FORMAT: &str = "dlc data directory, format 19\n";
-/// That of release 0.1, which is still read.
-const EARLIER_FORMAT: &str = "dlc data directory, format 18\n";
+const FORMAT: &str = "dlc data directory, format 20\n";
+/// The `format` file of release 0.2, whose directories this release opens.
+const PREVIOUS_FORMAT: &str = "dlc data directory, format 19\n";
+/// The `format` file of release 0.1, whose directories this release refuses.
+const OUTDATED_FORMAT: &str = "dlc data directory, format 18\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 
@@ -326,11 +328,8 @@ fn lock(path: &Path, users: Users) -> Result<FileLock, DiskError> {
 fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
     let format = read_text(&path.join("format"))?;
     let invalid = |cause| DiskError::Identity { path: path.join("identity.json"), cause };
-    if let Some(format) = &format
-        && ![FORMAT, EARLIER_FORMAT].contains(&format.as_str())
-    {
-        let found = format.trim_end().chars().take(80).collect();
-        return Err(DiskError::Format { path: path.into(), found, expected: FORMAT.trim_end() });
+    if let Some(format) = &format {
+        check_format(path, format)?;
     }
     let Some(text) = read_text(&path.join("identity.json"))? else {
         if format.is_some() || path.join("log").exists() || path.join("blobs").exists() {
@@ -339,6 +338,23 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
         return Ok(None);
     };
     parse_identity(&text).map(Some).map_err(invalid)
+}
+
+/// Fails if this release cannot read the directory `path`, whose `format` file has this content.
+fn check_format(path: &Path, format: &str) -> Result<(), DiskError> {
+    match format {
+        FORMAT => Ok(()),
+        // Release 0.2 rewrites the entries of release 0.1 only when it compacts its log.
+        PREVIOUS_FORMAT if !super::journal::is_decodable(path)? => {
+            Err(DiskError::OutdatedLog(path.into()))
+        }
+        PREVIOUS_FORMAT => Ok(()),
+        OUTDATED_FORMAT => Err(DiskError::Outdated(path.into())),
+        _ => {
+            let found = format.trim_end().chars().take(80).collect();
+            Err(DiskError::Format { path: path.into(), found, expected: FORMAT.trim_end() })
+        }
+    }
 }
 
 fn parse_identity(text: &str) -> Result<Identity, IdentityError> {

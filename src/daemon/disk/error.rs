@@ -72,6 +72,21 @@ pub enum DiskError {
         /// The format that this version supports.
         expected: &'static str,
     },
+    /// Release 0.1 has written the data directory. It was not modified.
+    #[error(
+        "{0} was written by release 0.1 of dlc, and this release opens only the data of 0.2 and \
+         later. Nothing was changed: upgrade through release 0.2, as bin/docs/how-to/upgrade.md \
+         describes. To start with an empty node instead, use another --data-dir"
+    )]
+    Outdated(PathBuf),
+    /// Release 0.2 has used the data directory, but its log still has entries of release 0.1. It was
+    /// not modified.
+    #[error(
+        "the log in {0} still has entries of release 0.1, which this release no longer reads. \
+         Nothing was changed: start release 0.2 again, and let it compact its log, as \
+         bin/docs/how-to/upgrade.md describes under \"Upgrade from 0.1\""
+    )]
+    OutdatedLog(PathBuf),
     /// The data directory has joined a cluster under another name.
     #[error(
         "{path}: this data directory belongs to node {owner}, not {requested}: use another \

@@ -19,7 +19,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_protocol::raft::{Entry, HardState};
+use dlc_node::state::ReplicatedState;
+use dlc_protocol::log::LogCommand;
+use dlc_protocol::raft::{Entry, HardState, Payload};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::Index;
 use dlc_raft::{LogWrite, PersistentState, Snapshot};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -81,17 +84,7 @@ impl Journal {
         // A crash may have interrupted a compaction.
         let _ = std::fs::remove_file(path.with_extension("new"));
         let bytes = std::fs::read(&path).map_err(io_error("read", &path))?;
-        if !bytes.starts_with(&HEADER) {
-            return Err(damaged(&path, 0, LogDamage::Header));
-        }
-        let mut recovered = PersistentState::default();
-        let mut end = HEADER.len();
-        while let Some(payload) = frame(&bytes, end) {
-            decode_write(payload)
-                .and_then(|write| recovered.apply(write).map_err(LogDamage::Gap))
-                .map_err(|damage| damaged(&path, end, damage))?;
-            end += FRAME_HEADER_BYTES + payload.len();
-        }
+        let (recovered, end) = replay(&path, &bytes)?;
         let file = open(&path)?;
         if end < bytes.len() {
             // A crash tears only the last frame.
@@ -176,6 +169,49 @@ impl Journal {
     pub(crate) fn reserved_bytes(&self) -> u64 {
         FREE_BYTES_MIN + 5 * self.state_bytes
     }
+}
+
+/// Applies the valid frames in `bytes`, the content of the log `path`. Also returns the offset at
+/// which they end.
+fn replay(path: &Path, bytes: &[u8]) -> Result<(PersistentState, usize), DiskError> {
+    if !bytes.starts_with(&HEADER) {
+        return Err(damaged(path, 0, LogDamage::Header));
+    }
+    let mut recovered = PersistentState::default();
+    let mut end = HEADER.len();
+    while let Some(payload) = frame(bytes, end) {
+        decode_write(payload)
+            .and_then(|write| recovered.apply(write).map_err(LogDamage::Gap))
+            .map_err(|damage| damaged(path, end, damage))?;
+        end += FRAME_HEADER_BYTES + payload.len();
+    }
+    Ok((recovered, end))
+}
+
+/// Returns whether this release can decode the snapshot and all commands of the log in `directory`.
+/// It changes nothing.
+pub(super) fn is_decodable(directory: &Path) -> Result<bool, DiskError> {
+    let path = directory.join("log");
+    if !path.exists() {
+        return Err(damaged(&path, 0, LogDamage::Missing));
+    }
+    let bytes = std::fs::read(&path).map_err(io_error("read", &path))?;
+    let (recovered, _) = replay(&path, &bytes)?;
+    // The snapshot of an empty log has no state.
+    if let Some(snapshot) = &recovered.snapshot
+        && snapshot.index.0 > 0
+        && ReplicatedState::from_stored(&snapshot.state).is_err()
+    {
+        return Ok(false);
+    }
+    for entry in &recovered.entries {
+        if let Payload::Command(command) = &entry.payload
+            && LogCommand::from_stored(command).is_err()
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn state_bytes(snapshot: &Option<Arc<Snapshot>>) -> u64 {

@@ -242,10 +242,9 @@ impl Coordinator {
                 // If a new coordinator cannot tell yet, the job waits and says why.
                 spec.parts().map_or(Ok(()), |parts| self.find_writers(ctx, &parts.root).map(drop))
             }
-            Change::Upgrade
             // These state facts that only the coordinator has checked. From a client they could
             // forge rows, or list replicas that do not exist.
-            | Change::Catalog(ChangeReplicas(_) | BeginRebuild)
+            Change::Catalog(ChangeReplicas(_) | BeginRebuild)
             | Change::Job(
                 TasksFinished(_)
                 | JobCommand::DropRows { .. }

@@ -29,7 +29,6 @@ use std::time::Duration;
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::log::Change;
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{Assignment, InputRef, JobCommand, SchedulerMessage, WorkerReport};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion, SdfsMessage, UploadedFile};
@@ -120,7 +119,7 @@ impl Coordinator {
     /// A sole voter leads as soon as it starts. Its view is empty until it has rejoined, and repair
     /// would then accept zero replicas.
     fn is_active(&self, ctx: &Context) -> bool {
-        self.is_ready && !ctx.state.needs_upgrade && ctx.view.live_member(&ctx.me).is_some()
+        self.is_ready && ctx.view.live_member(&ctx.me).is_some()
     }
 
     /// Runs all work that a timer or a newly applied entry has made due.
@@ -355,9 +354,6 @@ impl Coordinator {
         if matches!(entry.payload, Payload::Empty) && entry.term == self.term {
             if !self.is_ready {
                 self.scheduler.handle_takeover(&ctx.state.jobs);
-                if ctx.state.needs_upgrade {
-                    ctx.propose(None, Change::Upgrade);
-                }
             }
             self.is_ready = true;
         }

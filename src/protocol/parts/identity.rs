@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encode;
-use crate::stored::since_v2;
 use crate::types::Digest;
 
 /// Says which input a row belongs to, and which version of it.
@@ -21,11 +20,9 @@ pub struct Identity {
     pub revision: u64,
     /// For a file or an entry, a hash of the image's version alone. While that is the same, the model
     /// need not run again.
-    #[serde(deserialize_with = "since_v2")]
     pub content: u64,
     /// Tells apart the rows with one key that `--append` collects: a hash of the kept values of an
     /// entry, or else the number of the dataset's root in the table.
-    #[serde(deserialize_with = "since_v2")]
     pub variant: u64,
 }
 

@@ -18,7 +18,7 @@ const ALIASES: [(&str, &str); 1] = [("resnet", "resnet50")];
 /// The built-in models. Their names are reserved.
 const BUILTIN: [&str; 4] = ["lenet", "resnet50", "imagenet", RETIRED];
 
-/// A built-in model of release 0.1. Its old jobs still name it.
+/// A built-in model of release 0.1. Whoever asks for it is told what has replaced it.
 const RETIRED: &str = "siglip";
 
 /// The name of a model: 1 to 63 of the characters `A-Z a-z 0-9 . _ -`, not starting with a dot or a

@@ -15,7 +15,6 @@ use dlc_protocol::omissions::Skipped;
 use dlc_protocol::parts::Identity;
 use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::selection::Selection;
-use dlc_protocol::stored::since_v2;
 use dlc_protocol::types::{Blob, BlobId, Digest};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
@@ -41,16 +40,12 @@ pub struct StoredInputs {
     /// The part of the files' names that their rows omit.
     pub prefix: String,
     /// In a repeated run, the files of which only the true label has changed.
-    #[serde(deserialize_with = "since_v2")]
     pub retained: RangeSet<u32>,
     /// See [`Inputs::claimed`].
-    #[serde(deserialize_with = "since_v2")]
     pub claimed: RangeSet<u64>,
     /// The local files for which some of `files` stand in.
-    #[serde(deserialize_with = "since_v2")]
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that their upload has skipped.
-    #[serde(deserialize_with = "since_v2")]
     pub skipped: Skipped,
 }
 

@@ -17,13 +17,12 @@ use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment};
 use dlc_protocol::stages::JobStages;
-use dlc_protocol::stored::{from_v1, since_v2};
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, CONTROLS_MAX, Inputs, PageRecord, WEIGHT_MAX, Writing, v1};
+use super::{BATCH_MAX, CONTROLS_MAX, Inputs, PageRecord, WEIGHT_MAX, Writing};
 use crate::latency::LatencyHistogram;
 use crate::prefixes::Prefixes;
 
@@ -36,10 +35,8 @@ pub struct Job {
     /// The job's id. Ids increase in order of submission.
     pub id: JobId,
     /// Its parameters, with the current weight. The batch size and the weight are at least 1.
-    #[serde(deserialize_with = "from_v1::<v1::JobSpec, _, _>")]
     pub spec: JobSpec,
     /// The files of its model.
-    #[serde(deserialize_with = "from_v1::<v1::Model, _, _>")]
     pub model: Model,
     /// When the job was submitted, by that leader's wall clock.
     pub submitted: WallTime,
@@ -48,7 +45,6 @@ pub struct Job {
     /// How the sealed rows compare with the ground truth.
     pub(crate) accuracy: Accuracy,
     /// See [`JobInfo::warnings`](dlc_protocol::client::JobInfo::warnings).
-    #[serde(deserialize_with = "from_v1::<v1::TwelveBitImages, _, _>")]
     pub(crate) warnings: Tally,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub(crate) paused: bool,
@@ -57,7 +53,6 @@ pub struct Job {
     /// Why the job has failed.
     pub(crate) failure: Option<String>,
     /// The inputs. Their list is freed when the job ends.
-    #[serde(deserialize_with = "from_v1::<v1::Inputs, _, _>")]
     pub inputs: Inputs,
     /// Number of inputs. It grows while they are listed.
     pub total: u64,
@@ -99,7 +94,6 @@ pub struct Job {
     pub(crate) largest_task: u32,
     throughput: SlidingWindowRate,
     /// What the upload of its dataset has skipped. Unlike the list of inputs, it outlives the job.
-    #[serde(deserialize_with = "since_v2")]
     skipped_by_upload: Skipped,
 }
 

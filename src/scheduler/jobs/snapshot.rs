@@ -9,7 +9,7 @@ use dlc_protocol::types::{JobId, ModelName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Inputs, Job, Jobs, ModelVersion, StoredInputs, v1};
+use super::{Inputs, Job, Jobs, ModelVersion, StoredInputs};
 
 #[derive(Serialize, Deserialize)]
 struct JobsSnapshot<'a> {
@@ -75,12 +75,6 @@ impl<'de> Deserialize<'de> for Jobs {
         };
         for JobSnapshot { job, list } in snapshot.jobs {
             let mut job = job.into_owned();
-            if v1::is_placeholder(&job.spec) {
-                // Its counts refer to inputs that no page has.
-                let Job { id, spec, model, inputs, submitted, cancelled, .. } = job;
-                job = Job::new(id, spec, model, inputs, submitted, jobs.uptime);
-                job.cancelled = cancelled;
-            }
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
                 let list = list.filter(|list| list.files.len() as u64 == job.total);

@@ -216,14 +216,14 @@ fn total_inputs_of_unfinished_jobs_are_bounded() {
     let mut jobs = Jobs::default();
     let list: Inputs = inputs(UNFINISHED_INPUTS_MAX as u32 / 500).into();
     for _ in 0..500 {
-        assert!(jobs.has_room(&spec("lenet"), &list));
+        assert!(jobs.has_room(&list));
         start(&mut jobs, spec("lenet"), list.clone());
     }
-    assert!(!jobs.has_room(&spec("lenet"), &inputs(1).into()));
-    assert!(jobs.has_room(&spec("lenet"), &Inputs::below("/data")), "its list is not in memory");
+    assert!(!jobs.has_room(&inputs(1).into()));
+    assert!(jobs.has_room(&Inputs::below("/data")), "its list is not in memory");
     jobs.control(JobId(0), JobControl::Cancel).unwrap();
     jobs.complete(JobId(0), WallTime(0));
-    assert!(jobs.has_room(&spec("lenet"), &list));
+    assert!(jobs.has_room(&list));
 }
 
 #[test]

@@ -58,9 +58,7 @@ struct ShardCursor {
 
 impl ShardCursor {
     fn decode(cursor: &Cursor) -> Result<ShardCursor, RootError> {
-        // A cursor of release 0.1 ends before `Position::lines`, which only errors mention.
-        let from_v1 = |_| decode(&[&cursor.0, &encode(&0_u64)[..]].concat());
-        decode(&cursor.0).or_else(from_v1).map_err(|_| RootError::InvalidCursor)
+        decode(&cursor.0).map_err(|_| RootError::InvalidCursor)
     }
 }
 

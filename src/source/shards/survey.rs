@@ -27,14 +27,12 @@ pub(crate) fn resolve_selection(
     source: &Source,
     shards: &[FilePart],
 ) -> Result<Selection, RootError> {
-    let mut given = Selection::clone(&source.selection);
+    let given = Selection::clone(&source.selection);
     if let (Format::Unsupported(cause), [file, ..]) = (given.format(), shards) {
         return Err(RootError::Format(source.store.path().join(file.path.as_path()), cause));
     }
-    if !given.is_repeated() {
-        // A job that release 0.1 has accepted has text as a placeholder.
-        given.kept = given.kept.iter().map(|column| KeptColumn::new(&column.name)).collect();
-    } else if matches!(given.format(), Format::Tar | Format::Parquet) && given.uploaded.is_none() {
+    let is_self_describing = matches!(given.format(), Format::Tar | Format::Parquet);
+    if given.is_repeated() && is_self_describing && given.uploaded.is_none() {
         // The earlier run has done it, and the first shard may not need to be read at all.
         return Ok(given);
     }

@@ -150,6 +150,8 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSu
         json["computed"] = json!(run.map_or(stats.count, |run| run.computed));
         json["unchanged"] = json!(progress.unchanged);
         json["stale"] = json!(run.map_or(0, |run| run.stale.total()));
+        json["protected"] = json!(run.map_or(0, |run| run.protected));
+        json["replaced"] = json!(run.filter(|run| run.is_appending).map_or(0, |run| run.removed));
         json["removed"] = json!(run.map_or(0, |run| run.removed));
         json["vanished"] = json!(progress.vanished());
         json["omissions"]["stale"] = json!(run.map(|run| run.stale.groups()).unwrap_or_default());
@@ -216,7 +218,14 @@ fn describe_account(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<Stri
             lines.push(format!("job {job} has kept {}:", counted(run.stale.total(), "stale row")));
             lines.extend(run.stale.groups().into_iter().map(|group| line(group, &group.cause)));
         }
-        if run.removed > 0 {
+        if run.removed > 0 && run.is_appending {
+            lines.push(format!(
+                "job {job} has moved {} to {}/_removed/, because the files at the same paths have \
+                 changed, and have new rows",
+                counted(run.removed, "earlier result"),
+                parts.root,
+            ));
+        } else if run.removed > 0 {
             lines.push(format!(
                 "job {job} has moved {} to {}/_removed/, because the dataset no longer has {}. \
                  With --append, such rows stay in the table",
@@ -242,7 +251,11 @@ fn describe_account(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<Stri
 
 /// Fails if a completed job has left stale rows in its destination `out`.
 pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
-    match ended.info.run().map_or(0, |run| run.stale.total()) {
+    let Some(run) = ended.info.run() else { return Ok(()) };
+    if run.protected > 0 {
+        return Err(JobError::ProtectedRows { out: out.into(), protected: run.protected }.into());
+    }
+    match run.stale.total() {
         0 => Ok(()),
         stale => Err(JobError::StaleRows { out: out.into(), stale }.into()),
     }
@@ -293,6 +306,14 @@ enum JobError {
          again", counted(*.stale, "stale row"), if *.stale == 1 { "input" } else { "inputs" }
     )]
     StaleRows { out: String, stale: u64 },
+    /// A job has kept the results of vanished inputs, because its table would shrink too much.
+    #[error(
+        "{out} would lose more than a tenth of its results, so it keeps {} that the dataset no \
+         longer has. If that is a mistake, restore the dataset and run the same command again. If \
+         it is intended, add `--allow-change size`, which moves the results to _removed/",
+        counted(*.protected, "result")
+    )]
+    ProtectedRows { out: String, protected: u64 },
 }
 
 impl Failure for JobError {
@@ -303,7 +324,7 @@ impl Failure for JobError {
     fn exit_status(&self) -> u8 {
         match self {
             Self::Failed { .. } | Self::Cancelled { .. } => EXIT_FAILURE,
-            Self::ErrorRows { .. } | Self::StaleRows { .. } => EXIT_BAD_ROWS,
+            Self::ErrorRows { .. } | Self::StaleRows { .. } | Self::ProtectedRows { .. } => EXIT_BAD_ROWS,
         }
     }
 }

@@ -184,7 +184,7 @@ impl WriterRecord {
             |(_, request): &mut (_, LookupRequest)| request.page_number <= listing.page_count;
         let Some((to, request)) = self.lookup.take_if(is_due) else { return };
         if request.page_number == listing.page_count {
-            let verdicts = earlier.lookup(&request.identities, &listing.claimed);
+            let verdicts = earlier.lookup(&request.inputs, &listing.claimed);
             let reply = LookupReply { job, request: request.digest(), verdicts };
             ctx.send(to, PeerMessage::Scheduler(SchedulerMessage::LookupReply(reply)));
         }
@@ -220,6 +220,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
         generation: writing.generation,
         spec: job.spec.clone(),
         parts: job.spec.parts()?.clone(),
+        sdfs_prefix: job.inputs.stored().map(|list| list.prefix.clone()).unwrap_or_default(),
         has_shards: listing
             .is_some_and(|listing| listing.source.selection.format() != Format::Images),
         columns: SourceColumns {
@@ -238,7 +239,7 @@ fn judge_files(job: JobId, list: &StoredInputs, earlier: &EarlierRows, opened: &
     let mut retained = unchanged.clone();
     let mut claimed = RangeSet::new();
     for index in 0..list.files.len() {
-        let verdict = earlier.lookup_file(list.identity(index));
+        let verdict = earlier.lookup_file(list.identity(index), list.key(index));
         unchanged[index / 8] |= u8::from(verdict.state == InputState::Unchanged) << (index % 8);
         retained[index / 8] |= u8::from(verdict.state == InputState::Retained) << (index % 8);
         if let Some(reason) = verdict.state.reason_to_repeat() {

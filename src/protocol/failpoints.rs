@@ -93,6 +93,8 @@ pub enum Failpoint {
     DoubtIgnored,
     /// The result of a vanished input leaves the table without a copy (violates P20).
     RemovedWithoutCopy,
+    /// A table loses most of its results although the user has not allowed that (violates P20).
+    TableShrinksUnasked,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,

@@ -30,7 +30,7 @@ use crate::failpoints::Failpoint;
 use crate::kept::KeptColumn;
 use crate::omissions::Skipped;
 use crate::outcome::{Outcome, RowBytes};
-use crate::parts::{Identity, IdentityKind, hash, without_signature};
+use crate::parts::{Identity, IdentityKind, NamedIdentity, hash, without_signature};
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
 use crate::stored::{Stored, StoredFormat};
@@ -225,6 +225,17 @@ impl ListedFile {
         }
     }
 
+    /// Returns what the lookup of its earlier row needs, if the job writes parts.
+    pub fn named_identity(&self) -> Option<NamedIdentity> {
+        let name = match &self.locator {
+            // A URL has no other name, and may be long.
+            Ok(Locator::Address(address)) if is_url(address) => "",
+            Ok(Locator::Address(address)) => address,
+            _ => &self.key,
+        };
+        Some(NamedIdentity { identity: self.identity?, name: name.into() })
+    }
+
     /// Returns its outcome in a job that writes parts, if that needs no task.
     pub fn settled_outcome(&self) -> Option<Outcome> {
         match (&self.locator, self.identity?.kind) {
@@ -317,8 +328,8 @@ pub struct ListedPage {
     pub files: Vec<ListedFile>,
     /// What else the node has found.
     pub findings: Findings,
-    /// Those of [`Findings::shards`], if the job writes parts.
-    pub shard_identities: Vec<Identity>,
+    /// The identities of [`Findings::shards`], if the job writes parts.
+    pub shard_identities: Vec<NamedIdentity>,
     /// Whether the node holds the images of `files` in memory.
     pub is_held: bool,
     /// Set if a shard could not be read. The page has its error row, which needs more evidence.

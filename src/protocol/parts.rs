@@ -28,7 +28,7 @@ pub(crate) use self::signatures::without_signature;
 use crate::kept::KeptColumn;
 use crate::model::ModelIdentity;
 use crate::omissions::Tally;
-use crate::stored::from_v2;
+use crate::stored::{from_v2, since_v3};
 use crate::types::{BlobId, Digest, JobId, NodeId};
 use crate::{encode, v2};
 
@@ -61,6 +61,8 @@ pub enum TableChange {
     Model,
     /// The DATASET of the command.
     Dataset,
+    /// The number of results, which may fall by more than a tenth.
+    Size,
 }
 
 impl FromStr for TableChange {
@@ -70,7 +72,8 @@ impl FromStr for TableChange {
         match name {
             "model" => Ok(TableChange::Model),
             "dataset" => Ok(TableChange::Dataset),
-            _ => Err("use model or dataset"),
+            "size" => Ok(TableChange::Size),
+            _ => Err("use model, dataset or size"),
         }
     }
 }
@@ -137,8 +140,16 @@ pub struct RunSummary {
     pub removed: u64,
     /// Its error rows.
     pub errors: Tally,
-    /// The earlier results that stay because their inputs could not be examined or read.
+    /// The earlier results that stay although the run has not confirmed them.
     pub stale: Tally,
+    /// The number of stale results that stay only because the table would shrink too much. The
+    /// inputs of the other stale results could not be examined or read.
+    #[serde(default, deserialize_with = "since_v3")]
+    pub protected: u64,
+    /// Whether the table keeps the rows of vanished inputs. The removed results are then results
+    /// that newer rows have replaced.
+    #[serde(default, deserialize_with = "since_v3")]
+    pub is_appending: bool,
 }
 
 impl RunSummary {
@@ -153,7 +164,8 @@ impl PartsSummary {
     pub fn failure(&self) -> Option<String> {
         let run = self.run.as_ref()?;
         let stale = run.stale.total();
-        if stale > 0 && stale + self.errors == self.rows {
+        // The dataset of protected results is readable, and the user may want it to be this small.
+        if stale > 0 && stale + self.errors == self.rows && run.protected == 0 {
             let reason = "all results of the table are stale, because none of their inputs could be \
                           read. No result is lost: restore the dataset, and run the command again";
             return Some(reason.into());
@@ -258,8 +270,18 @@ pub struct LookupRequest {
     pub job: JobId,
     /// The number of its pages so far. The answer depends on the rows that they have claimed.
     pub page_number: u64,
-    /// Those of the page's inputs, and then those of its shards.
-    pub identities: Vec<Identity>,
+    /// The inputs of the page, and then its shards.
+    pub inputs: Vec<NamedIdentity>,
+}
+
+/// An input or a shard whose earlier rows are looked up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedIdentity {
+    /// Identifies the input within its dataset.
+    pub identity: Identity,
+    /// The path of the input below the dataset's root, or the absolute address of an entry of a
+    /// list. With `--append`, this finds a row that another dataset has left for the same file.
+    pub name: String,
 }
 
 impl LookupRequest {
@@ -276,7 +298,7 @@ pub struct LookupReply {
     pub job: JobId,
     /// See [`LookupRequest::digest`].
     pub request: Digest,
-    /// One for each identity, in order.
+    /// One for each input of the request, in order.
     pub verdicts: Vec<Verdict>,
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dlc_protocol::address::redact;
-use dlc_protocol::listing::{CursorId, ListedPage};
+use dlc_protocol::listing::{CursorId, ListedFile, ListedPage};
 use dlc_protocol::parts::{
     Identity, IdentityKind, InputState, LookupReply, LookupRequest, Verdict,
 };
@@ -28,9 +28,9 @@ pub(crate) struct Lookup {
 
 impl Lookup {
     pub(crate) fn new(job: JobId, page_number: u64, id: CursorId, page: &ListedPage) -> Lookup {
-        let files = page.files.iter().filter_map(|file| file.identity);
-        let identities = files.chain(page.shard_identities.iter().copied()).collect();
-        let request = LookupRequest { job, page_number, identities };
+        let files = page.files.iter().filter_map(ListedFile::named_identity);
+        let inputs = files.chain(page.shard_identities.iter().cloned()).collect();
+        let request = LookupRequest { job, page_number, inputs };
         Lookup { id, digest: request.digest(), request, send_at: Time(0), verdicts: None }
     }
 
@@ -57,7 +57,7 @@ impl Lookup {
     pub(crate) fn handle_reply(&mut self, reply: LookupReply) {
         // Verdicts are matched to inputs by position, so a late reply about another page would
         // leave out the wrong inputs.
-        if reply.request == self.digest && reply.verdicts.len() == self.request.identities.len() {
+        if reply.request == self.digest && reply.verdicts.len() == self.request.inputs.len() {
             self.verdicts = Some(reply.verdicts);
         }
     }

@@ -79,7 +79,7 @@ impl Admission {
                     return Err(WriteError::ForeignManifest);
                 }
                 if let Some(settings) = recorded_settings(storage, &contents)? {
-                    record.settings = settings.continued(&orders.spec, &orders.parts)?;
+                    record.settings = settings.continued(orders)?;
                 }
                 check_tags(&contents.parts, &record.settings)?;
                 // This comes last, so that a job does not wait for the lease only to be refused.
@@ -145,7 +145,7 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
         table: None,
         removed: Removals::default(),
         summary: None,
-        settings: Settings::new(&orders.spec, &orders.parts),
+        settings: Settings::new(orders),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Ends a run: brings the table into its final state, writes the manifest, and releases the lease.
 
-use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::parts::{DestinationFile, RunSummary};
 
 use crate::contents::list_parts;
 use crate::destination::{Destination, Editor};
@@ -10,6 +10,7 @@ use crate::merging::Merging;
 use crate::orders::Goal;
 use crate::pruning::Pruning;
 use crate::reconciling::Reconciling;
+use crate::table::count_results;
 
 pub(crate) enum Closing {
     /// Only replaced rows go: the run has not completed, or a previous writer has died while merging.
@@ -34,10 +35,7 @@ impl Closing {
         match self {
             Closing::Reconciling(reconciling) => {
                 let Some(summary) = reconciling.step(editor)? else { return Ok(()) };
-                // Merging mixes the rows of this run with earlier ones, so a successor could not
-                // reconcile them again.
-                editor.destination.lease.record.summary = Some(summary);
-                editor.destination.lease.save_record();
+                record_summary(editor.destination, summary);
                 *self = Closing::Merging(Merging::new(&editor.destination.table));
             }
             Closing::Pruning(pruning) if !pruning.is_done() => pruning.step(editor, None)?,
@@ -49,6 +47,17 @@ impl Closing {
         }
         Ok(())
     }
+}
+
+/// Records that the table follows the dataset. Merging mixes the rows of this run with earlier rows,
+/// so a successor could not reconcile them again.
+fn record_summary(Destination { lease, table, .. }: &mut Destination, summary: RunSummary) {
+    let baseline = &mut lease.record.settings.baseline_results;
+    let results = Some(count_results(&table.parts));
+    // Error rows may have replaced other results, which must not end the protection in the next run.
+    *baseline = if summary.protected > 0 { results.max(*baseline) } else { results };
+    lease.record.summary = Some(summary);
+    lease.save_record();
 }
 
 fn finish(Editor { destination, orders, environment }: &mut Editor) -> Result<(), WriteError> {

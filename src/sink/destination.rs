@@ -115,9 +115,10 @@ impl Editor<'_> {
         name: PartName,
         results: &[Row],
     ) -> Result<(), WriteError> {
-        // A previous writer may have died between the copy and the rewrite of the part. Parts are
-        // pruned in order, so the last name covers all before it.
-        let is_saved = self.destination.lease.record.removed.last_part >= Some(name);
+        // A previous writer may have died between the copy and the rewrite of the part.
+        let part_rows = self.destination.table.part(name).index.rows();
+        let removed = &self.destination.lease.record.removed;
+        let is_saved = removed.last_part == Some(name) && removed.last_part_rows == part_rows;
         if results.is_empty() || is_saved || failpoints::is_active(Failpoint::RemovedWithoutCopy) {
             return Ok(());
         }
@@ -131,6 +132,7 @@ impl Editor<'_> {
         removed.files += 1;
         removed.results += results.len() as u64;
         removed.last_part = Some(name);
+        removed.last_part_rows = part_rows;
         // If the writer dies between these two, its successor overwrites the same file.
         lease.publish(file, content);
         lease.save_record();

@@ -1,15 +1,19 @@
 //! Looks up inputs among the rows of earlier runs. It takes 66 bytes for each file or entry of a list,
 //! and a few ranges for each shard.
+//!
+//! With `--append`, an input that has no row under its own name is also looked up under the names
+//! that other datasets may have given it: see [`roots`](crate::roots).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use dlc_protocol::parts::{Identity, IdentityKind, InputState, Verdict};
+use dlc_protocol::parts::{Identity, IdentityKind, InputState, NamedIdentity, Verdict};
 use rangemap::RangeSet;
 
 use crate::index::{ShardId, Span};
+use crate::roots::{Alias, Roots};
 use crate::settings::Settings;
-use crate::table::{Table, covers, range_set};
+use crate::table::{Table, covers, range_set, result_serials};
 
 /// The average number of rows per bucket.
 const BUCKET_ROWS: usize = 4;
@@ -32,8 +36,7 @@ pub struct EarlierRows {
     /// The serials of the last members of shards.
     last_members: BTreeSet<u64>,
     is_appending: bool,
-    /// The variant of the run's files and shards.
-    root_index: u64,
+    roots: Roots,
 }
 
 impl fmt::Debug for EarlierRows {
@@ -42,8 +45,8 @@ impl fmt::Debug for EarlierRows {
     }
 }
 
-fn bucket_of(identity: &Identity, buckets: usize) -> usize {
-    ((u128::from(identity.key[0]) * buckets as u128) >> u64::BITS) as usize
+fn bucket_of(key: [u64; 2], buckets: usize) -> usize {
+    ((u128::from(key[0]) * buckets as u128) >> u64::BITS) as usize
 }
 
 /// Rows with the same key and class are interchangeable.
@@ -79,24 +82,28 @@ impl EarlierRows {
         }
         // A file that a previous writer of this run has written must get the same serial again.
         let written = own.iter().flat_map(|part| &part.index.spans);
-        rows.extend(written.filter(|span| span.first.kind == IdentityKind::File));
+        rows.extend(written.clone().filter(|span| span.first.kind == IdentityKind::File));
+        // Likewise, a shard must keep the name under which this run has written its members.
+        for shard in written.filter_map(Span::shard) {
+            shards.entry(shard).or_default();
+        }
         rows.sort_unstable_by_key(|row| (row.first.key, class(row), row.first.serial()));
         let buckets = rows.len() / BUCKET_ROWS + 1;
         let mut starts = Vec::with_capacity(buckets + 1);
         for (index, row) in rows.iter().enumerate() {
-            starts.resize(bucket_of(&row.first, buckets) + 1, index);
+            starts.resize(bucket_of(row.first.key, buckets) + 1, index);
         }
         starts.resize(buckets + 1, rows.len());
         let last_members = spans().filter(|span| span.first.kind == IdentityKind::LastMember);
         EarlierRows {
             rows,
             starts,
-            results: range_set(spans().filter(|span| !span.is_error).map(Span::serials)),
+            results: result_serials(earlier),
             errors: range_set(spans().filter(|span| span.is_error).map(Span::serials)),
             shards,
             last_members: last_members.map(|span| span.first.serial()).collect(),
             is_appending: settings.append,
-            root_index: settings.root_index as u64,
+            roots: settings.roots(),
         }
     }
 
@@ -105,55 +112,88 @@ impl EarlierRows {
     }
 
     /// Judges the inputs of one page. `claimed` has the serials that earlier pages have claimed.
-    pub fn lookup(&self, identities: &[Identity], claimed: &RangeSet<u64>) -> Vec<Verdict> {
+    pub fn lookup(&self, inputs: &[NamedIdentity], claimed: &RangeSet<u64>) -> Vec<Verdict> {
         let mut claims = Claims { earlier: claimed, own: BTreeSet::new(), taken: BTreeMap::new() };
         // An occurrence with new kept values must not take the row of a later one that has its own.
         let own_rows = Vec::from_iter(
-            identities.iter().map(|input| self.claim_own_result(input, &mut claims)),
+            inputs.iter().map(|input| self.claim_own_result(&input.identity, &mut claims)),
         );
-        let judge = |(input, own_row): (Identity, Option<&Span>)| match input.kind {
-            _ if let Some(row) = own_row => compare(&input, row),
-            IdentityKind::File => self.lookup_file(input),
-            IdentityKind::Entry => self.lookup_entry(&input, &mut claims),
-            IdentityKind::Member | IdentityKind::LastMember => self.lookup_member(&input),
-            IdentityKind::Shard => self.lookup_shard(&input),
-            IdentityKind::Invalid | IdentityKind::Doubt | IdentityKind::Gap => {
-                unclaimed(InputState::New)
-            }
-        };
-        identities
-            .iter()
-            .map(|identity| self.below_root(*identity))
-            .zip(own_rows)
-            .map(judge)
-            .collect()
-    }
-
-    /// Judges a file, which a dataset has only once.
-    pub fn lookup_file(&self, file: Identity) -> Verdict {
-        let row = self.with_key(&file).iter().find(|row| row.first.variant == self.root_index);
-        row.map_or(unclaimed(InputState::New), |row| compare(&file, row))
-    }
-
-    /// Gives an input the variant of the run's root. An entry has an absolute address, and needs none.
-    pub(crate) fn below_root(&self, input: Identity) -> Identity {
-        match input.kind {
-            IdentityKind::Entry => input,
-            _ => Identity { variant: self.root_index, ..input },
+        let mut verdicts = Vec::with_capacity(inputs.len());
+        for (NamedIdentity { identity, name }, own_row) in inputs.iter().zip(own_rows) {
+            let (input, _) = self.as_known(*identity, name);
+            verdicts.push(match input.kind {
+                _ if let Some(row) = own_row => compare(&input, row),
+                IdentityKind::File => self.lookup_file(input, name),
+                IdentityKind::Entry => self.lookup_entry(&input, name, &mut claims),
+                IdentityKind::Member | IdentityKind::LastMember => self.lookup_member(&input),
+                IdentityKind::Shard => self.lookup_shard(&input),
+                IdentityKind::Invalid | IdentityKind::Doubt | IdentityKind::Gap => {
+                    unclaimed(InputState::New)
+                }
+            });
         }
+        verdicts
+    }
+
+    /// Judges a file, which a dataset has only once. `name` is its path below the dataset's root.
+    pub fn lookup_file(&self, file: Identity, name: &str) -> Verdict {
+        if let Some(row) = self.file_row(&Alias { key: file.key, root: self.roots.current }) {
+            return compare(&file, row);
+        }
+        if !self.is_appending {
+            return unclaimed(InputState::New);
+        }
+        let aliases = self.roots.aliases(&file, name);
+        if let Some(row) = aliases.iter().find_map(|alias| self.file_row(alias)) {
+            return compare_image(&file, row);
+        }
+        let address = self.roots.address(self.roots.current, name);
+        match self.with_key(Identity::new(IdentityKind::Entry, address.as_bytes()).key).first() {
+            Some(row) => compare_image(&file, row),
+            None => unclaimed(InputState::New),
+        }
+    }
+
+    /// Returns the identity that an input with this `name` has in the table, and the name of its row
+    /// if that is another name.
+    ///
+    /// A shard keeps the name under which the table knows it. The serials of its members follow from
+    /// that name, and so do the rows that they replace.
+    pub(crate) fn as_known(&self, input: Identity, name: &str) -> (Identity, Option<String>) {
+        // An entry has an absolute address, and needs no root.
+        if input.kind == IdentityKind::Entry {
+            return (input, None);
+        }
+        let own = Identity { variant: self.roots.current, ..input };
+        let belongs_to_shard = input.kind.is_member()
+            || matches!(input.kind, IdentityKind::Shard | IdentityKind::Invalid);
+        if !belongs_to_shard || self.shards.contains_key(&(own.key, own.variant)) {
+            return (own, None);
+        }
+        for alias in self.roots.aliases(&input, name) {
+            if self.shards.contains_key(&(alias.key, alias.root)) {
+                let known = Identity { key: alias.key, variant: alias.root, ..input };
+                return (known, Some(self.roots.rename(name, &alias)));
+            }
+        }
+        (own, None)
+    }
+
+    fn file_row(&self, name: &Alias) -> Option<&Span> {
+        self.with_key(name.key).iter().find(|row| row.first.variant == name.root)
     }
 
     /// Returns the serial of a result for the same image as that of `entry`.
     pub(crate) fn find_donor(&self, entry: &Identity) -> Option<u64> {
-        let mut rows = self.with_key(entry).iter().take(DONORS_MAX);
+        let mut rows = self.with_key(entry.key).iter().take(DONORS_MAX);
         let row = rows.find(|row| compare(entry, row).state == InputState::Retained)?;
         Some(row.first.serial())
     }
 
-    fn with_key(&self, input: &Identity) -> &[Span] {
-        let bucket = bucket_of(input, self.starts.len() - 1);
+    fn with_key(&self, key: [u64; 2]) -> &[Span] {
+        let bucket = bucket_of(key, self.starts.len() - 1);
         let bucket = &self.rows[self.starts[bucket]..self.starts[bucket + 1]];
-        equal_range(bucket, input.key, |row| row.first.key)
+        equal_range(bucket, key, |row| row.first.key)
     }
 
     /// Claims a result with the address and the kept values of an entry, and if possible its revision.
@@ -161,7 +201,7 @@ impl EarlierRows {
         if entry.kind != IdentityKind::Entry {
             return None;
         }
-        let results = equal_range(self.with_key(entry), (false, entry.variant), |row| {
+        let results = equal_range(self.with_key(entry.key), (false, entry.variant), |row| {
             (row.is_error, row.first.variant)
         });
         let identical = equal_range(results, entry.revision, |row| row.first.revision);
@@ -169,20 +209,29 @@ impl EarlierRows {
     }
 
     /// Judges an entry that has no result with its kept values.
-    fn lookup_entry(&self, entry: &Identity, claims: &mut Claims) -> Verdict {
-        let all = self.with_key(entry);
+    fn lookup_entry(&self, entry: &Identity, address: &str, claims: &mut Claims) -> Verdict {
+        let all = self.with_key(entry.key);
         let (results, errors) = all.split_at(all.partition_point(|row| !row.is_error));
         let candidates = [
             // With `--append`, other kept values add a row instead of changing one.
             if self.is_appending { &[] } else { results },
             equal_range(errors, entry.variant, |row| row.first.variant),
         ];
-        match candidates.into_iter().find_map(|rows| claims.take(rows)) {
-            Some(row) => compare(entry, row),
-            // The entry needs a row of its own, but can copy the result of the same image.
-            None if self.is_appending && self.find_donor(entry).is_some() => {
-                unclaimed(InputState::Retained)
+        if let Some(row) = candidates.into_iter().find_map(|rows| claims.take(rows)) {
+            return compare(entry, row);
+        }
+        if !self.is_appending {
+            return unclaimed(InputState::New);
+        }
+        // A directory that the table has read may have had the same file.
+        for alias in self.roots.aliases_of_address(address.as_bytes()) {
+            if let Some(row) = claims.take(self.file_row(&alias).map_or(&[], std::slice::from_ref)) {
+                return compare_image(entry, row);
             }
+        }
+        match self.find_donor(entry) {
+            // The entry needs a row of its own, but can copy the result of the same image.
+            Some(_) => unclaimed(InputState::Retained),
             None => unclaimed(InputState::New),
         }
     }
@@ -240,6 +289,16 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
     };
     // The input still exists, whatever its state, so its row must not count as vanished.
     Verdict { state, claimed: row.serials() }
+}
+
+/// Compares a file or an entry with the `row` that another dataset has left for it. While the image
+/// is the same, the row keeps the name and the true label that it has from that dataset.
+fn compare_image(input: &Identity, row: &Span) -> Verdict {
+    let verdict = compare(input, row);
+    match verdict.state {
+        InputState::Retained => Verdict { state: InputState::Unchanged, ..verdict },
+        _ => verdict,
+    }
 }
 
 /// The rows that the entries of a run have claimed.

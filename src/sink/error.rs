@@ -60,11 +60,6 @@ pub(crate) enum WriteError {
     )]
     SeveralRoots,
     #[error(
-        "it has the rows of {0}, which overlaps {1}, so some images would get two rows: name the \
-         same dataset as before, or choose another directory for --out"
-    )]
-    Overlapping(String, String),
-    #[error(
         "{0} was computed with another model, dataset or options, which no manifest describes: \
          delete it, or choose another directory for --out"
     )]
@@ -125,7 +120,6 @@ impl WriteError {
             | WriteError::OtherColumns(_)
             | WriteError::OtherDataset(..)
             | WriteError::SeveralRoots
-            | WriteError::Overlapping(..)
             | WriteError::UnknownPart(_)
             | WriteError::Busy(_)
             | WriteError::TakenOver

@@ -63,6 +63,9 @@ pub(crate) struct Removals {
     pub(crate) files: u32,
     /// The part from which the last file has its results.
     pub(crate) last_part: Option<PartName>,
+    /// The number of rows that this part had then. One run may take results from a part twice.
+    #[serde(default)]
+    pub(crate) last_part_rows: u64,
 }
 
 impl LeaseRecord {
@@ -82,7 +85,8 @@ impl LeaseRecord {
 
     /// Orders the records of one run by how far it has come.
     fn progress(&self) -> impl Ord + use<> {
-        (self.table.is_some(), self.summary.is_some(), self.removed.files)
+        let has_baseline = self.settings.baseline_results.is_some();
+        (self.table.is_some(), self.summary.is_some(), self.removed.files, has_baseline)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -230,6 +234,7 @@ impl Lease {
                 self.record.table = earlier.table;
                 self.record.summary = earlier.summary;
                 self.record.removed = earlier.removed;
+                self.record.settings.baseline_results = earlier.settings.baseline_results;
                 self.save_record();
             }
         }

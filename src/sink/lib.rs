@@ -8,13 +8,14 @@
 //! | `part-EPOCH-NUMBER-TAG.parquet` | rows, after an index with their identities | [`part`] |
 //! | `_lease-EPOCH.json` | who writes, or has written last | `lease` |
 //! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `notes` |
-//! | `_removed/part-….parquet` | the results of vanished inputs | `unclaimed` |
+//! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
 //!
 //! # One table (guarantee P20)
 //!
-//! A completed run leaves the table that a first run would write, except that a failure to read never
-//! replaces a result. Each row has a *serial*, and a newer row replaces an older one with the same.
+//! A completed run leaves the table that a first run would write, with two exceptions. A failure to
+//! read never replaces a result, and a table loses more than a tenth of its results only if the user
+//! allows it (`shrinking`). Each row has a *serial*, and a newer row replaces an older one with the same.
 //!
 //! 1. `admission` compares the `settings`, and acquires the `lease`. No earlier writer can add anything
 //!    after that.
@@ -50,8 +51,10 @@ pub mod part;
 mod pruning;
 mod recipe;
 mod reconciling;
+mod roots;
 mod session;
 mod settings;
+mod shrinking;
 mod table;
 mod unclaimed;
 mod writer;

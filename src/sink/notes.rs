@@ -37,11 +37,12 @@ impl Notes {
         earlier: &EarlierRows,
         first_epoch: u32,
     ) -> Option<Row> {
-        let mut identity = earlier.below_root(identity_of(&row));
+        let (mut identity, known_name) = earlier.as_known(identity_of(&row), &row.file);
+        row.file = known_name.unwrap_or(row.file);
         // A file takes the serial of its earlier row, in order to replace that row. An entry has
         // got its serial from the lookup, and a member derives its own.
         if identity.kind == IdentityKind::File {
-            identity = identity.with_serial(earlier.lookup_file(identity).claimed.start);
+            identity = identity.with_serial(earlier.lookup_file(identity, &row.file).claimed.start);
         }
         if identity.lacks_serial() {
             // Every writer of the run derives the same serial, so a row that is written twice

@@ -17,6 +17,8 @@ pub struct WriterOrders {
     pub spec: JobSpec,
     /// The destination, and what may differ from its earlier runs.
     pub parts: PartsSpec,
+    /// For a job over SDFS files, the start of their names that the column `file` omits.
+    pub sdfs_prefix: String,
     /// Whether its dataset consists of shards or lists, as far as its listing knows.
     pub has_shards: bool,
     /// What its listing has resolved so far.

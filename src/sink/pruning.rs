@@ -3,17 +3,20 @@
 //! A newer row replaces an older one with the same serial. A record of a shard also replaces those
 //! with its name in other revisions of the shard. Both follow from the parts alone. The pass begins
 //! with the oldest part, so whoever repeats it after a failure comes to the same result.
+//!
+//! A table with `--append` collects results. If a new image has reused the path of an earlier image,
+//! the earlier result is therefore copied to `_removed/` before it leaves the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{PartFile, PartName};
+use dlc_protocol::parts::{Identity, PartFile, PartName};
 use rangemap::RangeSet;
 
 use crate::destination::Editor;
 use crate::error::WriteError;
 use crate::index::{PartIndex, ShardId, ShardRecord, identity_of};
-use crate::table::{Part, count, covers, range_set};
+use crate::table::{Part, Table, count, covers, range_set, result_serials};
 use crate::unclaimed::{Fate, Unclaimed};
 
 /// The parts that a pass has not finished, the oldest one last.
@@ -99,6 +102,34 @@ impl Candidate {
         Ok(())
     }
 
+    /// Returns the serials of the replaced results for whose image no newer part has a result. A row
+    /// that has only got a new name or label, or was written twice, loses nothing.
+    fn overwritten_results(&self, table: &Table) -> RangeSet<u64> {
+        let part = table.part(self.file.name);
+        if self.replaced.is_empty() {
+            return RangeSet::new();
+        }
+        let mut overwritten = &result_serials(std::slice::from_ref(part)) & &self.replaced;
+        let mut contents = BTreeMap::new();
+        for span in part.index.spans.iter().filter(|span| span.first.content != Identity::UNKNOWN) {
+            contents.insert(span.first.serial(), span.first.content);
+        }
+        for newer in table.after(self.file.name) {
+            if !newer.serials.iter().any(|serials| overwritten.overlaps(serials)) {
+                continue;
+            }
+            for span in newer.index.spans.iter().filter(|span| !span.is_error) {
+                // The serial of a member follows from the revision of its shard.
+                let is_same_image = span.first.kind.is_member()
+                    || contents.get(&span.first.serial()) == Some(&span.first.content);
+                if is_same_image {
+                    overwritten.remove(span.serials());
+                }
+            }
+        }
+        overwritten
+    }
+
     fn rewrite(
         mut self,
         editor: &mut Editor,
@@ -110,8 +141,10 @@ impl Candidate {
         let name = self.file.name;
         let table = &editor.destination.table;
         let part = table.part(name);
+        let is_appending = editor.destination.lease.record.settings.append;
+        let overwritten = if is_appending { self.overwritten_results(table) } else { RangeSet::new() };
         // The index alone shows that no row stays, so the part need not be decoded.
-        if part.serials.iter().all(|serials| covers(&self.replaced, serials)) {
+        if overwritten.is_empty() && part.serials.iter().all(|serials| covers(&self.replaced, serials)) {
             return editor.rewrite(name, &[]);
         }
         let mut unclaimed = unclaimed.filter(|unclaimed| unclaimed.concerns(part, &self.replaced));
@@ -130,7 +163,13 @@ impl Candidate {
         let mut seen = BTreeSet::new();
         for row in editor.read_rows(name)? {
             let serial = identity_of(&row).serial();
-            if self.replaced.contains(&serial) || !seen.insert(serial) {
+            if !seen.insert(serial) {
+                continue;
+            }
+            if self.replaced.contains(&serial) {
+                if overwritten.contains(&serial) {
+                    removed.push(row);
+                }
                 continue;
             }
             match unclaimed.as_mut().map_or(Fate::Stays, |unclaimed| unclaimed.judge(&row)) {

@@ -16,8 +16,9 @@ use crate::index::identity_of;
 use crate::notes::{Notes, carry};
 use crate::orders::Completion;
 use crate::pruning::Pruning;
-use crate::table::{Part, count, covers, is_full};
-use crate::unclaimed::Unclaimed;
+use crate::shrinking::{count_confirmed_results, is_too_few};
+use crate::table::{count, count_results, covers, is_full, serials_of};
+use crate::unclaimed::{Unclaimed, VanishedResults};
 
 enum Stage {
     /// With the files of notes that are not read yet.
@@ -90,13 +91,19 @@ impl Reconciling {
                 Some(name) => self.carry_from(editor, name)?,
                 // A note has relied on a result that no part has any more.
                 None if !self.carried.is_empty() => return Err(WriteError::PartsChanged),
-                None => {
-                    let doubts = std::mem::take(&mut self.doubts);
-                    let unclaimed = Unclaimed::new(editor, self.claimed.clone(), doubts);
-                    self.stage = Stage::Removing(Pruning::new(parts), unclaimed.into());
+                None if is_too_few(editor, count_confirmed_results(editor, &self.claimed)) => {
+                    self.begin_removing(editor, VanishedResults::Protect);
                 }
+                None => self.begin_removing(editor, VanishedResults::Remove),
             },
             Stage::Removing(pruning, unclaimed) if pruning.is_done() => {
+                // With the results that doubts have kept, the table may be large enough after all.
+                let others = count_results(parts).saturating_sub(unclaimed.protected);
+                if unclaimed.protected > 0 && !is_too_few(editor, others) {
+                    self.begin_removing(editor, VanishedResults::Remove);
+                    return Ok(None);
+                }
+                self.summary.protected = unclaimed.protected;
                 self.summary.stale.merge(&unclaimed.stale);
                 // Only now is it known which doubts have kept no result.
                 self.unwritten.extend(unclaimed.error_rows());
@@ -112,6 +119,12 @@ impl Reconciling {
             }
         }
         Ok(None)
+    }
+
+    fn begin_removing(&mut self, editor: &Editor, vanished: VanishedResults) {
+        let unclaimed = Unclaimed::new(editor, self.claimed.clone(), self.doubts.clone(), vanished);
+        let pruning = Pruning::new(&editor.destination.table.parts);
+        self.stage = Stage::Removing(pruning, unclaimed.into());
     }
 
     fn add_notes(&mut self, Notes { carried, doubts }: Notes) {
@@ -178,12 +191,9 @@ impl Reconciling {
         let mut summary = std::mem::take(&mut self.summary);
         let (_, own) = table.split(lease.record.first_epoch);
         own.iter().for_each(|part| summary.errors.merge(&part.index.errors));
-        RunSummary { removed: lease.record.removed.results, ..summary }
+        let is_appending = lease.record.settings.append;
+        RunSummary { removed: lease.record.removed.results, is_appending, ..summary }
     }
-}
-
-fn serials_of(parts: &[Part]) -> RangeSet<u64> {
-    parts.iter().flat_map(|part| part.serials.iter().cloned()).collect()
 }
 
 /// Takes as many of `rows` as fit into one part.

@@ -20,7 +20,7 @@ use crate::manifest;
 use crate::notes::Notes;
 use crate::opening::Opening;
 use crate::orders::{Goal, WriterOrders};
-use crate::table::{common_columns, is_full};
+use crate::table::{common_columns, count_results, is_full};
 
 /// A part is written at the latest when its first rows have waited this long. With the time before they
 /// are sealed, the loss of the whole cluster costs less than a minute of work.
@@ -127,10 +127,17 @@ impl Session {
     }
 
     fn open(&mut self) -> Progress {
-        let Destination { lease, table, .. } = &self.destination;
+        let Destination { lease, table, .. } = &mut self.destination;
         let first_epoch = lease.record.first_epoch;
         // The run's own parts do not count, so that all of its writers report the same.
         let (parts, _) = table.split(first_epoch);
+        // If no completed run has recorded its size, the results that are there now count. They
+        // are recorded, because a successor may find fewer.
+        let earlier_results = count_results(parts);
+        if lease.record.settings.baseline_results.is_none() && earlier_results > 0 {
+            lease.record.settings.baseline_results = Some(earlier_results);
+            lease.save_record();
+        }
         let opened = Opened {
             first_epoch,
             tag: lease.record.settings.tag(),

@@ -1,13 +1,15 @@
 //! What a table remembers of its runs, and which further runs it accepts.
 
-use dlc_protocol::job::{JobSpec, SourceSpec};
+use dlc_protocol::job::SourceSpec;
 use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
 use dlc_protocol::selection::{Format, join_glob, split_root};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::error::WriteError;
+use crate::orders::WriterOrders;
 use crate::recipe::Recipe;
+use crate::roots::Roots;
 
 /// The settings of a table, as its lease and its manifest show them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,14 +28,18 @@ pub(crate) struct Settings {
     /// What the column `file` is relative to. With `--append`, two roots may have the same names.
     roots: Vec<String>,
     /// The index of the latest run's root among them.
-    pub(crate) root_index: usize,
+    root_index: usize,
+    /// The number of results with which [`shrinking`](crate::shrinking) compares a run. It is what
+    /// the last completed run has left, and is unknown in a table of release 0.2.
+    pub(crate) baseline_results: Option<u64>,
 }
 
 impl Settings {
     /// Returns the settings of a new table.
-    pub(crate) fn new(spec: &JobSpec, parts: &PartsSpec) -> Settings {
-        let recipe = Recipe::new(spec, parts);
-        let (root, dataset) = normalize(spec);
+    pub(crate) fn new(orders: &WriterOrders) -> Settings {
+        let parts = &orders.parts;
+        let recipe = Recipe::new(&orders.spec, parts);
+        let (root, dataset) = normalize(orders);
         let tag = hash(
             &json!([recipe.identity, recipe.options, dataset, parts.is_appending]).to_string(),
         );
@@ -46,7 +52,12 @@ impl Settings {
             has_several_datasets: false,
             roots: vec![root],
             root_index: 0,
+            baseline_results: None,
         }
+    }
+
+    pub(crate) fn roots(&self) -> Roots {
+        Roots::new(&self.roots, self.root_index)
     }
 
     pub(crate) fn tag(&self) -> SettingsTag {
@@ -55,16 +66,19 @@ impl Settings {
     }
 
     /// Returns the settings with which a further run continues the table.
-    pub(crate) fn continued(
-        mut self,
-        spec: &JobSpec,
-        parts: &PartsSpec,
-    ) -> Result<Settings, WriteError> {
+    pub(crate) fn continued(mut self, orders: &WriterOrders) -> Result<Settings, WriteError> {
+        let WriterOrders { spec, parts, .. } = orders;
         // The option sticks. Otherwise one run without it would remove all that it has collected.
         self.append |= parts.is_appending;
         self.change_recipe(Recipe::new(spec, parts), parts)?;
 
-        let (root, dataset) = normalize(spec);
+        let (root, dataset) = normalize(orders);
+        // For an upload or an SDFS pattern, release 0.2 has recorded the whole dataset as the root.
+        if spec.source != SourceSpec::Share
+            && let Some(known) = self.roots.iter_mut().find(|known| **known == dataset)
+        {
+            known.clone_from(&root);
+        }
         // The entries of a list have absolute addresses, so its own directory does not matter.
         let has_root = !Format::of(&spec.dataset).is_text_list() && spec.uploaded.is_none();
         let earlier = std::mem::replace(&mut self.dataset, dataset.clone());
@@ -74,26 +88,12 @@ impl Settings {
             if !self.append {
                 return Err(WriteError::OtherDataset(earlier, dataset));
             }
-            // An input is known by its path below its root, so a second root would add it again.
-            if has_root && let Some(known) = self.find_overlap(&earlier, &root, &dataset) {
-                return Err(WriteError::Overlapping(known.clone(), dataset));
-            }
             self.has_several_datasets = true;
         }
         if has_root {
             self.change_root(root, replaces_dataset)?;
         }
         Ok(self)
-    }
-
-    /// Returns a root of the table that lies in the new `dataset`, or in which the new `root` lies.
-    /// The outer directory counts only if it is read whole, because a glob may avoid the inner one.
-    fn find_overlap(&self, earlier: &str, root: &str, dataset: &str) -> Option<&String> {
-        let is_below = |inner: &str, outer: &str| inner.starts_with(&format!("{outer}/"));
-        let overlaps = |known: &&String| {
-            is_below(known, dataset) || *known == earlier && is_below(root, earlier)
-        };
-        self.roots.iter().find(overlaps)
     }
 
     fn change_root(&mut self, root: String, has_moved: bool) -> Result<(), WriteError> {
@@ -134,17 +134,22 @@ impl Settings {
 }
 
 /// Returns the root of the job's dataset, and the dataset in the one spelling that is compared.
-fn normalize(spec: &JobSpec) -> (String, String) {
-    let located = if spec.source == SourceSpec::Share { split_root(&spec.dataset) } else { None };
-    match located {
+fn normalize(orders: &WriterOrders) -> (String, String) {
+    let spec = &orders.spec;
+    let name = spec.dataset.trim_end_matches('/').to_string();
+    match (&spec.source, split_root(&spec.dataset)) {
         // Standard input is the same dataset in every working directory.
-        Some((_, Some(name))) if spec.uploaded.is_some() && name.starts_with("stdin.") => {
+        (SourceSpec::Share, Some((_, Some(list))))
+            if spec.uploaded.is_some() && list.starts_with("stdin.") =>
+        {
             ("-".into(), "-".into())
         }
-        Some((root, glob)) => (root.clone(), join_glob(&root, glob.as_deref())),
-        None => {
-            let name = spec.dataset.trim_end_matches('/');
-            (name.into(), name.into())
+        (SourceSpec::Share, Some((root, glob))) => {
+            (root.clone(), join_glob(&root, glob.as_deref()))
         }
+        // The rows of a temporary upload have the names that its images have on the client.
+        (SourceSpec::Temporary(_), Some((root, _))) => (root, name),
+        (SourceSpec::Sdfs, _) => (orders.sdfs_prefix.trim_end_matches('/').into(), name),
+        (_, None) => (name.clone(), name),
     }
 }

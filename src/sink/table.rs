@@ -64,6 +64,22 @@ pub(crate) fn range_set(ranges: impl Iterator<Item = Range<u64>>) -> RangeSet<u6
     joined.into_iter().collect()
 }
 
+/// Returns the serials of all rows in `parts`.
+pub(crate) fn serials_of(parts: &[Part]) -> RangeSet<u64> {
+    parts.iter().flat_map(|part| part.serials.iter().cloned()).collect()
+}
+
+/// Returns the serials of the rows in `parts` that are not errors.
+pub(crate) fn result_serials(parts: &[Part]) -> RangeSet<u64> {
+    let spans = parts.iter().flat_map(|part| &part.index.spans);
+    range_set(spans.filter(|span| !span.is_error).map(Span::serials))
+}
+
+/// Counts the rows in `parts` that are not errors.
+pub(crate) fn count_results(parts: &[Part]) -> u64 {
+    parts.iter().map(|part| part.index.rows().saturating_sub(part.index.errors.total())).sum()
+}
+
 pub(crate) fn count(set: &RangeSet<u64>) -> u64 {
     set.iter().map(|range| range.end - range.start).sum()
 }
@@ -98,6 +114,11 @@ impl Table {
     /// Returns the parts of earlier runs, and those of the run that began with `first_epoch`.
     pub(crate) fn split(&self, first_epoch: u32) -> (&[Part], &[Part]) {
         self.parts.split_at(self.parts.partition_point(|part| part.file.name.epoch < first_epoch))
+    }
+
+    /// Returns the parts that are newer than the part `name`.
+    pub(crate) fn after(&self, name: PartName) -> &[Part] {
+        &self.parts[self.parts.partition_point(|part| part.file.name <= name)..]
     }
 
     /// # Panics

@@ -15,11 +15,23 @@ use rangemap::RangeSet;
 use crate::destination::Editor;
 use crate::index::identity_of;
 use crate::notes::into_table_row;
+use crate::roots::Roots;
 use crate::table::{Part, covers};
 
 const EMPTY_DIRECTORY: &str = "the directory is empty, or a link to it is broken: mount it again, or \
                                delete it if its images are gone";
 const EMPTY_DATASET: &str = "the dataset has nothing that can be read";
+const TOO_MANY_VANISHED: &str = "the dataset no longer has the input, and the table would lose more \
+                                 than a tenth of its results: restore the dataset, or confirm the \
+                                 loss with `--allow-change size`";
+
+/// What becomes of the results whose inputs have vanished.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VanishedResults {
+    Remove,
+    /// They stay as stale: see [`shrinking`](crate::shrinking).
+    Protect,
+}
 
 /// What becomes of a row.
 pub(crate) enum Fate {
@@ -34,31 +46,40 @@ pub(crate) struct Unclaimed {
     claimed: RangeSet<u64>,
     first_epoch: u32,
     is_appending: bool,
-    root_index: u64,
+    vanished: VanishedResults,
+    roots: Roots,
     /// Whether the listing has found nothing but faults.
     is_dataset_empty: bool,
     doubts: Vec<Row>,
-    /// The indexes of `doubts`, by their paths, or for a gap by the start of its paths.
-    by_path: BTreeMap<String, usize>,
+    /// The indexes of `doubts`, by their absolute addresses, or for a gap by the start of its addresses.
+    by_address: BTreeMap<String, usize>,
     /// A doubt that may hide a list. A row does not know its list, so that concerns all entries.
     hidden_list: Option<usize>,
     /// The paths of the doubts that have kept a result.
     used: BTreeSet<String>,
     pub(crate) stale: Tally,
+    /// The number of stale results that stay only because they are protected.
+    pub(crate) protected: u64,
 }
 
 impl Unclaimed {
-    pub(crate) fn new(editor: &Editor, claimed: RangeSet<u64>, mut doubts: Vec<Row>) -> Unclaimed {
+    pub(crate) fn new(editor: &Editor, claimed: RangeSet<u64>, mut doubts: Vec<Row>, vanished: VanishedResults) -> Unclaimed {
         let record = &editor.destination.lease.record;
         let settings = &record.settings;
         if settings.append {
             // Inputs may be deleted after their job, so an empty directory is no sign of a fault.
             doubts.retain(|doubt| doubt.outcome != Outcome::Retained);
         }
-        let path = |doubt: &Row| match identity_of(doubt).kind {
-            IdentityKind::Gap => literal_start(&doubt.file),
-            _ => doubt.file.clone(),
-        };
+        let roots = settings.roots();
+        let mut by_address = BTreeMap::new();
+        for (index, doubt) in doubts.iter().enumerate() {
+            let identity = identity_of(doubt);
+            let path = match identity.kind {
+                IdentityKind::Gap => literal_start(&doubt.file),
+                _ => doubt.file.clone(),
+            };
+            by_address.insert(roots.address(identity.variant, &path), index);
+        }
         let is_fault = |doubt: &Row| identity_of(doubt).kind.is_fault();
         // The entries of yesterday's list are not stale if today's list is damaged.
         let has_own_lists = editor.orders.has_shards && !settings.has_several_datasets;
@@ -66,14 +87,16 @@ impl Unclaimed {
         Unclaimed {
             first_epoch: record.first_epoch,
             is_appending: settings.append,
-            root_index: settings.root_index as u64,
+            vanished,
+            roots,
             is_dataset_empty: claimed.is_empty()
                 && !own.iter().any(Part::has_inputs)
                 && doubts.iter().all(is_fault),
-            by_path: doubts.iter().map(path).zip(0..).collect(),
+            by_address,
             hidden_list: if has_own_lists { doubts.iter().position(is_fault) } else { None },
             used: BTreeSet::new(),
             stale: Tally::default(),
+            protected: 0,
             claimed,
             doubts,
         }
@@ -101,8 +124,9 @@ impl Unclaimed {
         if row.outcome.is_error() {
             // This run has met every fault of the listing that still exists, and writes a new error row
             // for a file that it could not examine.
-            let is_renewed = identity.kind.is_fault()
-                || identity.variant == self.root_index && self.by_path.contains_key(&row.file);
+            let is_doubted = identity.kind != IdentityKind::Entry
+                && self.by_address.contains_key(&self.roots.address(identity.variant, &row.file));
+            let is_renewed = identity.kind.is_fault() || is_doubted;
             let stays = self.is_appending && !is_renewed;
             return if stays { Fate::Stays } else { Fate::Dropped };
         }
@@ -121,6 +145,10 @@ impl Unclaimed {
             // A missing mount looks like a dataset whose images were all deleted.
             self.stale.add(EMPTY_DATASET, &row.file);
             Fate::Stays
+        } else if self.vanished == VanishedResults::Protect {
+            self.stale.add(TOO_MANY_VANISHED, &row.file);
+            self.protected += 1;
+            Fate::Stays
         } else {
             Fate::Removed
         }
@@ -132,13 +160,13 @@ impl Unclaimed {
         if identity.kind == IdentityKind::Entry {
             return self.hidden_list;
         }
-        // Paths are relative to this run's root, and say nothing about the rows of another root.
-        if identity.variant != self.root_index || failpoints::is_active(Failpoint::DoubtIgnored) {
+        if self.doubts.is_empty() || failpoints::is_active(Failpoint::DoubtIgnored) {
             return None;
         }
-        (0..=row.file.len()).rev().find_map(|end| {
-            let (path, rest) = row.file.split_at_checked(end)?;
-            let index = *self.by_path.get(path)?;
+        let address = self.roots.address(identity.variant, &row.file);
+        (0..=address.len()).rev().find_map(|end| {
+            let (path, rest) = address.split_at_checked(end)?;
+            let index = *self.by_address.get(path)?;
             // `a` covers `a/1.jpg` and the member `a#1`, but not `ab.jpg`. The path of a gap is the
             // start of a glob, and may end within a name.
             let is_below = rest.is_empty()

@@ -6,7 +6,7 @@ use dlc_protocol::listing::{
     Cursor, FilePart, ListedFile, ListedPage, Locator, PAGE_BYTES_MAX, PAGE_INPUTS_MAX,
     PAGE_SHARDS_MAX, RelativePath, Survey,
 };
-use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity};
 use dlc_protocol::patterns::compare_natural;
 use dlc_protocol::selection::Format;
 
@@ -150,9 +150,11 @@ impl Listing {
             match file {
                 Ok(shard) if self.source.selection.format() != Format::Images => {
                     page.findings.shards.push(shards::first_cursor(&shard));
-                    let run = self.source.selection.run;
-                    page.shard_identities
-                        .extend(run.map(|_| Identity::of_shard(&path.0, shard.stamp)));
+                    if self.source.selection.run.is_some() {
+                        let identity = Identity::of_shard(&path.0, shard.stamp);
+                        let name = path.to_string();
+                        page.shard_identities.push(NamedIdentity { identity, name });
+                    }
                 }
                 file => {
                     // A skipped path gets no error row. It only keeps the results below it.

@@ -21,6 +21,7 @@ KINDS = {
     "csv list": ("*.csv", ".csv"),
     "parquet list": ("*.parquet", ".parquet"),
     "tar": ("*.tar", ".tar"),
+    "tar directory": ("", ".tar"),
     "tar range": ("{0..2}.tar", ".tar"),
     "parquet": ("*.parquet", ".parquet"),
 }
@@ -28,7 +29,9 @@ GROUPS = "012"
 # In place of the number of an image. In a table, BAD is any error row.
 BAD = "bad"
 UNREADABLE = "unreadable"
-ROOT = Path("dataset")
+ROOT = Path("outer/dataset")
+# With one such group, a dataset can lose more than ten results.
+LARGE_GROUP_RECORDS = 12
 
 
 @dataclass(frozen=True)
@@ -55,9 +58,37 @@ class Dataset:
         self.records = []
         # For each damaged group, how many of its records can still be read.
         self.intact = {}
+        # The groups that exist even without records, and show no sign of damage.
+        self.emptied = set()
+        self.has_stray_file = False
+        # Whether the command names the directory that contains the dataset.
+        self.is_nested = False
 
     def add(self, record):
         self.records = [*self.records, record]
+
+    def fill(self, group):
+        for number in range(LARGE_GROUP_RECORDS):
+            self.add(Record(group, f"{group}-{number}", "x", 100 + number))
+
+    def empty(self, group):
+        self.records = [record for record in self.records if record.group != group]
+        self.emptied.add(group)
+
+    def rename_all(self):
+        self.records = [replace(record, name=record.name + "r") for record in self.records]
+
+    def reuse_paths(self, group):
+        """Gives each record of `group` another image."""
+        for position, record in enumerate(self.records):
+            if record.group == group and record.image not in (BAD, UNREADABLE):
+                self.edit(position, "image", record.image % 200 + 1)
+
+    def toggle_stray_file(self):
+        self.has_stray_file = not self.has_stray_file
+
+    def toggle_nesting(self):
+        self.is_nested = not self.is_nested
 
     def delete(self, position):
         self._splice(position, lambda record: [])
@@ -97,6 +128,9 @@ class Dataset:
             records = list({record.name: record for record in records}.values())
         return records[: self.intact.get(group)]
 
+    def _exists(self, group):
+        return bool(self._group(group)) or group in self.intact or group in self.emptied
+
     def inputs(self):
         """Returns the rows that a listing promises."""
         groups = [enumerate(self._group(group)) for group in GROUPS]
@@ -113,7 +147,7 @@ class Dataset:
 
     def doubts(self):
         """Returns the paths that are damaged, unmounted, or missing from a range."""
-        gaps = [group for group in GROUPS if ".." in self.glob and not self._group(group)]
+        gaps = [group for group in GROUPS if ".." in self.glob and not self._exists(group)]
         return [group + self.extension for group in [*self.intact, *gaps]]
 
     def is_in_doubt(self, file, append):
@@ -127,45 +161,70 @@ class Dataset:
             return True
         return any(self.is_list or file.startswith(path) for path in self.doubts())
 
-    def write(self):
+    def write(self, append):
         """Writes all files anew, and returns the arguments that name them."""
         shutil.rmtree(ROOT, ignore_errors=True)
-        ROOT.mkdir()
+        ROOT.mkdir(parents=True)
+        dataset = ROOT / self.glob
+        # Only `--append` accepts another dataset. The entries of a list need no root.
+        if self.is_nested and append and not self.is_list:
+            dataset = ROOT.parent / "*" / self.glob if self.glob else ROOT.parent
+        if self.has_stray_file and self.inputs():
+            self._write_stray_file()
         if not self.has_shards:
             for row in self.inputs():
                 _write(row.file, _encode(row.image))
         if not self.extension:
             for group in self.intact:
                 (ROOT / group).mkdir()
+            for group in self.emptied - set(self.intact):
+                _write(f"{group}/README", b"If you see this file, the disk is not mounted.")
             labels = {f"{record.group}/{record.name}.png": record.tag for record in self.records}
             _write("labels.csv", _csv([("file", "label"), *labels.items()]))
-            return [str(ROOT)]
+            return [str(dataset)]
         for group in GROUPS:
-            if self._group(group) or group in self.intact:
+            if self._exists(group):
                 content = self._encode_group(self._group(group), group in self.intact)
                 _write(group + self.extension, content)
         column = [] if self.extension == ".tar" else ["--column", "image"]
-        return [str(ROOT / self.glob), "--keep", "txt", *column]
+        return [str(dataset), "--keep", "txt", *column]
+
+    def _write_stray_file(self):
+        """Puts a preview among shards or lists, and an archive among images."""
+        if self.extension:
+            _write("preview.png", png(201))
+        else:
+            _write("backup.tar", _tar([Record("0", "backup", "x", 202)], is_damaged=False))
 
     def _encode_group(self, records, is_damaged):
         paths = [f"images/{record.name}.png" for record in records]
         tags = [record.tag for record in records]
+        if self.extension == ".tar":
+            return _tar(records, is_damaged)
         if self.extension == ".csv":
+            if not records and not is_damaged:
+                return b""
             return _csv([("image", "txt"), *zip(paths, tags)]) + b'"unclosed' * is_damaged
         content = io.BytesIO()
-        if self.extension == ".parquet":
-            images = pa.array([_encode(record.image) for record in records], pa.binary())
-            columns = {"image": paths if self.is_list else images, "txt": tags}
-            pq.write_table(pa.table(columns), content, row_group_size=2)
-            return content.getvalue()[: -20 if is_damaged else None]
-        with tarfile.open(fileobj=content, mode="w") as archive:
-            for record in records:
-                for suffix, data in [("png", _encode(record.image)), ("txt", record.tag.encode())]:
-                    member = tarfile.TarInfo(f"{record.name}.{suffix}")
-                    member.size = len(data or b"")
-                    archive.addfile(member, io.BytesIO(data))
-            without_end = content.getvalue()
-        return without_end if is_damaged else content.getvalue()
+        images = pa.array([_encode(record.image) for record in records], pa.binary())
+        columns = {
+            "image": pa.array(paths, pa.string()) if self.is_list else images,
+            "txt": pa.array(tags, pa.string()),
+        }
+        pq.write_table(pa.table(columns), content, row_group_size=2)
+        return content.getvalue()[: -20 if is_damaged else None]
+
+
+def _tar(records, is_damaged):
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        for record in records:
+            for suffix, data in [("png", _encode(record.image)), ("txt", record.tag.encode())]:
+                member = tarfile.TarInfo(f"{record.name}.{suffix}")
+                member.size = len(data or b"")
+                archive.addfile(member, io.BytesIO(data))
+        without_end = content.getvalue()
+    return without_end if is_damaged else content.getvalue()
 
 
 def _csv(lines):

@@ -1,5 +1,6 @@
 """P20: a completed run leaves the table that a first run would write, except that a failure to read
-never replaces a result. Hypothesis changes a dataset between runs of the real `dlc`.
+never replaces a result, and that a table shrinks by more than a tenth only if the user allows it.
+Hypothesis changes a dataset between runs of the real `dlc`.
 
 The cases are a short fixed sample. `make rerun-test MINUTES=30` draws new ones for that long.
 """
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from changing_dataset import BAD, GROUPS, KINDS, UNREADABLE, Dataset, Record, Row
+from changing_dataset import BAD, GROUPS, KINDS, ROOT, UNREADABLE, Dataset, Record, Row
 from conftest import wait_until
 from hypothesis import stateful
 from hypothesis import strategies as st
@@ -41,11 +42,21 @@ changes = st.one_of(
     st.tuples(st.just("rename_group"), groups, groups),
     st.tuples(st.just("damage"), groups, st.integers(0, 2)),
     st.tuples(st.sampled_from(["repair", "reverse"])),
+    st.tuples(st.sampled_from(["fill", "reuse_paths"]), groups),
+    st.tuples(st.just("empty"), groups),
+    st.tuples(st.sampled_from(["toggle_stray_file", "toggle_nesting", "rename_all"])),
 )
 
 
+def is_too_few(count, baseline):
+    return count < 0.9 * baseline and count < baseline - 10
+
+
 def expect(dataset, before, append):
-    """The model. Returns the rows after a run, the number of stale rows, and the removed rows."""
+    """The model. Returns the rows after a run, the number of stale rows, and the removed rows.
+
+    The table may shrink here, and `--append` copies no replaced result.
+    """
     rows, stale, removed = [], 0, []
     earlier = sorted(before, key=lambda row: row.image == BAD)
     for new in dataset.inputs():
@@ -91,34 +102,52 @@ class Nights(stateful.RuleBasedStateMachine):
         # Whether an interrupted run may have left rows that newer ones replace.
         self.has_duplicates = False
         self.interrupted_inputs = []
+        # The number of results that the last completed run has left.
+        self.baseline = 0
 
-    @stateful.initialize(first=st.lists(records, min_size=4, max_size=9), append=st.integers(0, 3))
-    def begin(self, first, append):
+    @stateful.initialize(
+        first=st.lists(records, min_size=4, max_size=9),
+        large_groups=st.lists(groups, max_size=2),
+        append=st.integers(0, 2),
+        is_nested=st.booleans(),
+    )
+    def begin(self, first, large_groups, append, is_nested):
         self.dataset.records = first
-        self.append = append == 3
-        self.run([])
+        self.dataset.is_nested = is_nested
+        self.append = append == 2
+        self.run([("fill", group) for group in large_groups], may_shrink=False)
 
     def rows(self, directory=TABLE):
-        rows = read_rows(directory)
-        return [Row(row["file"], row.get("txt"), row["number"] or BAD) for row in rows]
+        rows = []
+        for row in read_rows(directory):
+            # The root of a nested dataset is one level higher.
+            file = row["file"].removeprefix(f"{ROOT.name}/")
+            rows.append(Row(file, row.get("txt"), row["number"] or BAD))
+        return rows
 
-    def start(self, changes):
+    def start(self, changes, *options):
         for method, *arguments in changes:
             getattr(self.dataset, method)(*arguments)
-        command = infer_command(*self.dataset.write(), *["--append"] * self.append)
+        command = infer_command(
+            *self.dataset.write(self.append), *["--append"] * self.append, *options
+        )
         pipe = subprocess.PIPE
         return subprocess.Popen(command, stdout=pipe, stderr=pipe, start_new_session=True)
 
-    @stateful.rule(changes=st.lists(changes, min_size=1, max_size=4))
-    def run(self, changes):
+    @stateful.rule(
+        changes=st.lists(changes, min_size=1, max_size=4),
+        may_shrink=st.sampled_from([False, False, True]),
+    )
+    def run(self, changes, may_shrink):
         before = self.rows()
         shutil.rmtree(TABLE / "_removed", ignore_errors=True)
-        process = self.start(changes)
+        process = self.start(changes, *["--allow-change=size"] * may_shrink)
         output, notices = process.communicate(timeout=300)
         self.runs["runs"] += 1
         self.check_nothing_is_lost(before)
         if not self.dataset.inputs():
             assert process.returncode in (1, 3), notices
+            self.read_baseline()
             return
         rows, stale, removed = expect(self.dataset, before, self.append)
         actual = self.rows()
@@ -127,17 +156,37 @@ class Nights(stateful.RuleBasedStateMachine):
             self.has_duplicates = False
             self.interrupted_inputs = []
             assert self.dataset.is_list or len({row.file for row in actual}) == len(actual)
-            assert stale or self.append or results(actual) == results(rows), notices
+            # Nor can it tell whether the interrupted run has completed.
+            baseline = max(self.baseline, results(before).total())
+            may_protect = not may_shrink and is_too_few(results(rows).total(), baseline)
+            assert stale or self.append or may_protect or results(actual) == results(rows), notices
+            self.read_baseline()
             return
+        is_protected = (
+            bool(removed) and not may_shrink and is_too_few(results(rows).total(), self.baseline)
+        )
+        if is_protected:
+            assert b"--allow-change size" in notices
+            rows, stale, removed = rows + removed, stale + len(removed), []
+        self.baseline = max(results(rows).total(), self.baseline if is_protected else 0)
         self.check_rows(before, actual, rows)
         copies = self.rows(TABLE / "_removed")
-        assert files(copies) == files(removed) and results(copies) <= results(before)
+        assert results(copies) <= results(before)
+        # With `--append`, `check_nothing_is_lost` has looked for the results that were replaced.
+        assert self.append or files(copies) == files(removed)
         counts = json.loads(output)
-        assert (counts["stale"], counts["removed"]) == (stale, len(removed)), notices
+        assert (counts["stale"], counts["removed"]) == (stale, len(copies)), notices
         self.check_counts(before, actual, counts)
-        is_outage = 0 < stale == results(rows).total()
+        is_outage = 0 < stale == results(rows).total() and not is_protected
         assert process.returncode == (1 if is_outage else 3 if stale or counts["errors"] else 0)
         self.runs.update(stale=bool(stale), removed=bool(removed), outages=is_outage)
+        self.runs.update(protected=is_protected, replaced=self.append and bool(copies))
+
+    def read_baseline(self):
+        """Takes the word of the table for it, after a run that the model cannot follow."""
+        manifest = TABLE / "_manifest.json"
+        if manifest.exists():
+            self.baseline = json.loads(manifest.read_text()).get("baseline_results") or 0
 
     @stateful.precondition(lambda self: not self.has_duplicates)
     @stateful.rule(
@@ -171,6 +220,9 @@ class Nights(stateful.RuleBasedStateMachine):
             assert file in files(self.rows(TABLE / "_removed")), f"{file} has lost its result"
             assert file not in files(inputs) and not self.dataset.is_in_doubt(file, self.append)
             assert not self.append
+        if self.append:
+            everywhere = self.rows() + self.rows(TABLE / "_removed")
+            assert set(versions(before)) <= set(versions(everywhere)), "a result was overwritten"
 
     def check_rows(self, before, actual, expected):
         # The occurrences of an entry are interchangeable, so which one gets a result is open.

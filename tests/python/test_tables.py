@@ -1,8 +1,11 @@
 """Which runs may continue a table. `test_repeated_runs.py` checks what they do to its rows."""
 
+import io
 import json
+import os
 import shutil
 import subprocess
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -45,19 +48,89 @@ def test_another_dataset_is_refused_appended_or_replaces_the_first():
     assert numbers() == [1, 2, 3], "both directories have 0.png"
     write_images("moved", 4)
     assert run("moved")["computed"] == 1
-    assert numbers() == [2, 3, 4]
+    assert [numbers(), numbers("table/_removed")] == [[2, 3, 4], [1]]
     Path("tuesday").rename("unclear")
     assert "several directories" in run("unclear", "--allow-change", "dataset", status=1)
 
 
-def test_appending_a_directory_that_overlaps_another_is_refused():
-    write_images("all/june/first", 1)
-    write_images("all/june2", 2)
-    run("all/june", "--append")
-    for dataset in ["all", "all/june/first"]:
-        assert "two rows" in run(dataset, status=1)
-    run("all/june2")
-    assert numbers() == [1, 2]
+def test_appending_gives_a_file_one_row_whichever_dataset_names_it():
+    write_images("all/june/first", 1, 2)
+    write_images("all/june2", 3)
+    Path(os.fsdecode(b"all/june/first/\xe9.png")).write_bytes(png(4))
+    Path("list.txt").write_text("all/june/first/0.png\nall/june2/0.png\n")
+    datasets = ["all/june", "list.txt", "all/june/first", "all", "all/*/0.png", "list.txt"]
+    assert [run(dataset, "--append")["computed"] for dataset in datasets] == [3, 1, 0, 0, 0, 0]
+    assert "first/0.png" in [row["file"] for row in read_rows("table")], "it keeps its first name"
+    write_images("all/june/first", 5)
+    write_images("all/june2", 6)
+    assert run("all")["removed"] == 2
+    assert [numbers(), numbers("table/_removed")] == [[2, 4, 5, 6], [1, 3]]
+    assert run("list.txt")["computed"] == 0
+
+
+def test_appending_gives_the_members_of_a_shard_one_row_each():
+    def write_shard(*numbers):
+        with tarfile.open("all/june/0.tar", "w") as archive:
+            for position, number in enumerate(numbers):
+                member = tarfile.TarInfo(f"{position}.png")
+                member.size = len(png(number))
+                archive.addfile(member, io.BytesIO(png(number)))
+        os.utime("all/june/0.tar", (0, numbers[0]))
+
+    Path("all/june").mkdir(parents=True)
+    write_shard(1, 2)
+    assert [run(dataset, "--append")["computed"] for dataset in ["all", "all/june"]] == [2, 0]
+    write_shard(3)
+    run("all/june")
+    assert [numbers(), numbers("table/_removed")] == [[2, 3], [1]]
+
+
+def test_appending_gives_a_file_in_sdfs_one_row_whichever_pattern_names_it(node):
+    write_images("images", 1, 2)
+    command("--node", node, "upload_data", "images", "--name", "stored")
+    for dataset in ["stored/0*.png", "stored", "stored/*.png"]:
+        run(dataset, "--append", node=node, out="tables/t/")
+    assert numbers("tables/t") == [1, 2]
+
+
+@pytest.mark.parametrize(
+    "count, deleted, is_protected",
+    [(20, 10, False), (20, 11, True), (120, 12, False), (120, 13, True)],
+)
+def test_a_table_loses_a_tenth_or_ten_of_its_results_without_permission(
+    count, deleted, is_protected
+):
+    write_images("images", *range(1, count + 1))
+    run("images")
+    for position in range(deleted):
+        Path(f"images/{position}.png").unlink()
+    if not is_protected:
+        assert run("images")["removed"] == deleted
+        return
+    for _ in range(2):
+        assert "--allow-change size" in run("images", status=3)
+        assert len(numbers()) == count
+    assert run("images", "--allow-change", "size")["removed"] == deleted
+    assert run("images")["rows"] == count - deleted
+
+
+def test_renamed_files_need_no_permission_and_python_names_the_option():
+    write_images("images/old", *range(1, 21))
+    run("images")
+    Path("images/old").rename("images/new")
+    assert run("images")["removed"] == 20
+    shutil.rmtree("images/new")
+    write_images("images", 1)
+    settings = {
+        "model": "model/number.onnx",
+        "inputs": "images",
+        "task": "embedding",
+        "out": "table",
+    }
+    with pytest.warns(dlc.StaleRowsWarning, match='allow_change="size"'):
+        assert dlc.infer(**settings).stale == 20
+    with pytest.warns(dlc.RemovedRowsWarning):
+        assert dlc.infer(**settings, allow_change="size").removed == 20
 
 
 def test_a_table_continues_beside_a_marker_and_without_its_manifest():

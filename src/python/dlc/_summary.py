@@ -29,9 +29,11 @@ class Summary(NamedTuple):
     errors: int
     # The files that are no inputs.
     skipped: int
-    # With `out`: the earlier results that stay because their inputs could not be read.
+    # With `out`: the earlier results that stay because their inputs could not be read, or because
+    # the table would otherwise lose more than a tenth of its results.
     stale: int = 0
     # With `out`: the results that have moved to `_removed/`, because their inputs have vanished.
+    # With `append`, these are the results that newer rows have replaced.
     removed: int = 0
 
 
@@ -45,10 +47,19 @@ def summarize(ended: dict[str, Any]) -> Summary:
     if summary.errors:
         text = f"{summary.errors:,} of {computed:,} rows have an `error` instead of a result"
         _warn(ErrorRowsWarning, text, omissions["errors"])
-    if summary.stale:
+    if ended.get("protected"):
+        text = (
+            f"the table would lose more than a tenth of its results, so {ended['protected']:,} rows "
+            'of vanished inputs stay as stale. To remove them, pass `allow_change="size"`'
+        )
+        _warn(StaleRowsWarning, text, [])
+    elif summary.stale:
         text = f"stale rows, whose inputs could not be read: {summary.stale:,}"
         _warn(StaleRowsWarning, text, omissions["stale"])
-    if summary.removed:
+    if ended.get("replaced"):
+        text = f"earlier results of changed files that have moved to _removed/: {summary.removed:,}"
+        _warn(RemovedRowsWarning, text, [])
+    elif summary.removed:
         text = f"rows of vanished inputs that have moved to _removed/: {summary.removed:,}"
         _warn(RemovedRowsWarning, f"{text}. With `append=True`, such rows stay in the table", [])
     if summary.skipped:

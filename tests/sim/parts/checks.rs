@@ -1,8 +1,9 @@
 //! P20. After every change of the destination, each result is still there, unless its input was read
 //! and is bad, or has vanished and left a copy. Whenever the manifest is complete, the parts have what
 //! a first run would write, or else an earlier result. A night computes nothing that it need not.
+//! A table shrinks by more than a tenth only with permission, and `--append` loses no result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::parts::{DestinationFile, Identity};
@@ -25,6 +26,10 @@ pub struct History {
     outages: Vec<Night>,
     /// The rows before the latest change.
     rows: Vec<Row>,
+    /// The number of results with which the next night is compared.
+    baseline: usize,
+    /// Whether some night has had to keep the results of vanished inputs.
+    pub has_protected: bool,
 }
 
 fn named<'a>(rows: &'a [Row], name: &'a str) -> impl Iterator<Item = &'a Row> {
@@ -76,14 +81,22 @@ impl History {
             ));
         }
         check_inputs(night, &rows)?;
-        check_surplus(night, &rows)?;
-        match self.completed.last() {
-            Some((last, _)) if *last == night => return Ok(()),
+        let is_protected = match self.completed.last() {
+            Some((last, _)) if *last == night => return check_surplus(night, &rows, true),
             Some((last, before)) if night.number == last.number + 1 => {
-                check_counts(night, before, &rows, &manifest)?
+                let is_protected = must_protect(night, self.baseline, &rows);
+                if is_protected && manifest["removed"] != 0 {
+                    return Err(format!("{night:?} has made the table shrink: {manifest}"));
+                }
+                check_counts(night, before, &rows, &manifest, is_protected)?;
+                self.has_protected |= is_protected;
+                is_protected
             }
-            _ => {}
-        }
+            // An unfinished night may have changed the table, and with it the baseline.
+            _ => must_protect(night, usize::MAX, &rows) && night.number > 0,
+        };
+        check_surplus(night, &rows, is_protected)?;
+        self.baseline = check_baseline(&rows, &manifest, is_protected)?;
         if manifest["stale"] == rows.iter().filter(is_result).count() {
             self.outages.push(night);
         }
@@ -101,6 +114,31 @@ fn occurrences(night: Night) -> BTreeMap<String, (Input, usize)> {
     groups
 }
 
+/// Returns whether a night may not remove its vanished inputs, because it would leave too few of the
+/// `baseline` results. Whether `rows` still has those inputs makes no difference.
+fn must_protect(night: Night, baseline: usize, rows: &[Row]) -> bool {
+    let inputs = occurrences(night);
+    let mut left = 0;
+    for name in BTreeSet::from_iter(rows.iter().map(|row| &row.file)) {
+        let results = named(rows, name).filter(is_result).count();
+        let errors = named(rows, name).count() - results;
+        let wanted = inputs.get(name).map_or(0, |(_, count)| count.saturating_sub(errors));
+        left += if night.is_in_doubt(name) { results } else { results.min(wanted) };
+    }
+    let is_too_few = left + 10 < baseline && (left as f64) < 0.9 * baseline as f64;
+    is_too_few && !night.may_shrink() && !night.is_appending()
+}
+
+/// Returns the baseline in the `manifest`. Only a protected table may have fewer results than that.
+fn check_baseline(rows: &[Row], manifest: &Value, is_protected: bool) -> Result<usize, String> {
+    let results = rows.iter().filter(is_result).count();
+    let baseline = manifest["baseline_results"].as_u64().unwrap_or_default() as usize;
+    if baseline < results || baseline > results && !is_protected {
+        return Err(format!("the parts have {results} results, but the manifest is {manifest}"));
+    }
+    Ok(baseline)
+}
+
 fn check_losses(
     night: Night,
     before: &[Row],
@@ -109,6 +147,13 @@ fn check_losses(
 ) -> Result<(), String> {
     for old in before.iter().filter(is_result) {
         let name = &old.file;
+        let is_same = |row: &Row| row.file == *name && row.outcome == old.outcome;
+        if night.is_appending()
+            && !rows.iter().any(is_same)
+            && !storage.removed_rows().iter().any(is_same)
+        {
+            return Err(format!("a result of {name} was replaced without a copy in {night:?}"));
+        }
         if named(rows, name).any(was_read) {
             continue;
         }
@@ -140,13 +185,13 @@ fn check_inputs(night: Night, rows: &[Row]) -> Result<(), String> {
     Ok(())
 }
 
-fn check_surplus(night: Night, rows: &[Row]) -> Result<(), String> {
+fn check_surplus(night: Night, rows: &[Row], is_protected: bool) -> Result<(), String> {
     let nights = Vec::from_iter(
         (0..=night.number).rev().map(|number| occurrences(Night { number, ..night })),
     );
     let doubts = night.doubts();
     for name in rows.iter().map(|row| &row.file) {
-        let may_be_earlier = night.is_appending() || night.is_in_doubt(name);
+        let may_be_earlier = is_protected || night.is_appending() || night.is_in_doubt(name);
         let nights = if may_be_earlier { &nights[..] } else { &nights[..1] };
         let most = nights.iter().filter_map(|inputs| Some(inputs.get(name)?.1)).max();
         let count = named(rows, name).count();
@@ -163,6 +208,7 @@ fn check_counts(
     before: &[Row],
     rows: &[Row],
     manifest: &Value,
+    is_protected: bool,
 ) -> Result<(), String> {
     let mut computed = rows.iter().filter(|row| night.doubts().contains(&row.file)).count();
     let mut unchanged = 0;
@@ -186,11 +232,15 @@ fn check_counts(
             _ if is_ambiguous || is_poison && !input.is_readable() => return Ok(()),
             Some(row) if is_current(row) => unchanged += 1,
             Some(_) if !input.is_readable() => stale += 1,
-            _ => computed += 1,
+            Some(_) => {
+                computed += 1;
+                removed += usize::from(night.is_appending());
+            }
+            None => computed += 1,
         }
     }
     for row in results {
-        if night.is_in_doubt(&row.file) {
+        if is_protected || night.is_in_doubt(&row.file) {
             stale += 1;
         } else if !night.is_appending() {
             removed += 1;

@@ -10,7 +10,7 @@ use dlc_protocol::listing::{
     RelativePath, Survey,
 };
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity};
 use dlc_protocol::selection::Selection;
 use dlc_protocol::types::Digest;
 
@@ -124,6 +124,11 @@ impl Night {
         self.seed % 4 == 3
     }
 
+    /// Returns whether the night's command has `--allow-change size`.
+    pub fn may_shrink(self) -> bool {
+        self.happens("may shrink", 0, 3)
+    }
+
     fn draw(self, purpose: &str, night: u8, item: u8, bound: u64) -> u64 {
         let mut hasher = DefaultHasher::new();
         (self.seed, purpose, night, item).hash(&mut hasher);
@@ -195,6 +200,8 @@ impl Night {
         };
         let is_absent = match (self.shape(), self.damage(group)) {
             (_, Some(damage)) => slot >= damage,
+            // An accident that leaves no trace, such as an export that has stopped early.
+            _ if group > 0 && self.happens("accident", 0, 5) => true,
             (Shape::Shards, _)
                 if slot % GROUP_SLOTS + self.revision(group) as u8 == GROUP_SLOTS =>
             {
@@ -221,6 +228,10 @@ impl Night {
 
     fn shard_identity(self, shard: u8) -> Identity {
         Identity::of_shard(&[shard], FileStamp { bytes: 0, revision: self.shard_revision(shard) })
+    }
+
+    fn named_shard(self, shard: u8) -> NamedIdentity {
+        NamedIdentity { identity: self.shard_identity(shard), name: group_name(shard) }
     }
 
     /// Returns the input or the damage in `slot`, as a listing has it.
@@ -282,7 +293,7 @@ impl Night {
         let shards = starts.clone().map(|slot| Cursor([slot].into())).collect();
         ListedPage {
             findings: Findings { shards, ..Findings::default() },
-            shard_identities: starts.map(|slot| self.shard_identity(slot / GROUP_SLOTS)).collect(),
+            shard_identities: starts.map(|slot| self.named_shard(slot / GROUP_SLOTS)).collect(),
             ..ListedPage::default()
         }
     }

@@ -70,12 +70,16 @@ pub fn add_to_plan(plan: &mut Plan, seed: u64) {
 }
 
 fn job_spec(night: Night) -> JobSpec {
+    // The name of the dataset has the number of the night.
+    let mut allowed_changes = vec![TableChange::Dataset];
+    if night.may_shrink() {
+        allowed_changes.push(TableChange::Size);
+    }
     let parts = PartsSpec {
         root: ROOT.into(),
         run: RunId(night.number.into()),
         is_appending: night.is_appending(),
-        // The name of the dataset has the number of the night.
-        allowed_changes: vec![TableChange::Dataset],
+        allowed_changes,
         ..PartsSpec::default()
     };
     let spec = JobSpec::new(model_key("lenet"), &night.to_dataset());

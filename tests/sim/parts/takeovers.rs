@@ -46,6 +46,7 @@ impl Coordinator {
             job: JobId(0),
             generation: 1,
             parts: spec.parts().expect("it writes parts").clone(),
+            sdfs_prefix: String::new(),
             has_shards: has_shards(&spec.dataset),
             spec,
             columns: SourceColumns::default(),
@@ -58,8 +59,8 @@ impl Coordinator {
 
     fn compute(&mut self, earlier: &EarlierRows) {
         let files = self.night.list_all();
-        let identities = Vec::from_iter(files.iter().filter_map(|file| file.identity));
-        let verdicts = earlier.lookup(&identities, &Default::default());
+        let inputs = Vec::from_iter(files.iter().filter_map(ListedFile::named_identity));
+        let verdicts = earlier.lookup(&inputs, &Default::default());
         let mut page = ListedPage { files, ..ListedPage::default() };
         apply_verdicts(JobId(0), &verdicts, &mut page);
         let rows = Vec::from_iter((0..).zip(page.files).map(|(index, file)| row(index, file)));
@@ -157,6 +158,7 @@ fn complete_nights_before(night: Night, storage: &MemoryStorage) -> History {
 /// Pauses a night at each step, and lets the writer that `succeed` returns complete.
 fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
     let mut has_merged = false;
+    let mut has_protected = false;
     for seed in 0..12 {
         let number = 1 + seed as u8 % 5;
         let earlier = MemoryStorage::default();
@@ -171,6 +173,7 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
             let successor = succeed(&paused.coordinator);
             let is_other_run = successor.night != paused.coordinator.night;
             Run::new(successor).complete(&storage, &mut history);
+            has_protected |= history.has_protected;
             if paused.has_ended() {
                 assert!(steps > 20, "seed {seed} has had nothing to do");
                 break;
@@ -187,6 +190,7 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
         }
     }
     assert!(has_merged, "no writer was paused while it merged parts");
+    assert!(has_protected, "no table was about to shrink");
 }
 
 fn count_parts(storage: &MemoryStorage) -> usize {

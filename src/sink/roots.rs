@@ -1,0 +1,154 @@
+//! The directories to which the column `file` of a table is relative.
+//!
+//! An identity has the hash of a path below a *root*, and the index of that root in the table. When a
+//! directory moves, only its root changes, and no row is rewritten. With `--append` a table has
+//! several roots, which may contain each other. A file then has a name below each root that contains
+//! it, and all of these names stand for one absolute address.
+
+use std::collections::BTreeMap;
+
+use dlc_protocol::parts::{Identity, IdentityKind};
+
+/// The roots of a table.
+pub(crate) struct Roots {
+    /// Each root with its final slash, by its index. The root of SDFS patterns is empty.
+    prefixes: Vec<String>,
+    /// The inverse of `prefixes`. A table of release 0.2 may have one root several times.
+    indexes: BTreeMap<String, Vec<u64>>,
+    /// The index of the root of the running job.
+    pub(crate) current: u64,
+}
+
+/// One of the names of a file or a shard.
+pub(crate) struct Alias {
+    /// The [`Identity::key`] of the name.
+    pub(crate) key: [u64; 2],
+    /// The index of the root below which the file has this name.
+    pub(crate) root: u64,
+}
+
+impl Roots {
+    pub(crate) fn new(roots: &[String], current: usize) -> Roots {
+        let mut prefixes = Vec::new();
+        let mut indexes: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        for (index, root) in (0..).zip(roots) {
+            let is_prefix = root.is_empty() || root.ends_with('/');
+            let prefix = if is_prefix { root.clone() } else { format!("{root}/") };
+            indexes.entry(prefix.clone()).or_default().push(index);
+            prefixes.push(prefix);
+        }
+        Roots { prefixes, indexes, current: current as u64 }
+    }
+
+    /// Returns the absolute address of `file`, which is relative to the root with this index.
+    pub(crate) fn address(&self, root: u64, file: &str) -> String {
+        format!("{}{file}", self.prefix(root))
+    }
+
+    /// Returns the name that a `file` of the running job has below the root of `alias`.
+    pub(crate) fn rename(&self, file: &str, alias: &Alias) -> String {
+        let address = self.address(self.current, file);
+        let renamed = address.strip_prefix(self.prefix(alias.root));
+        renamed.expect("the root of an alias contains its file").into()
+    }
+
+    /// Returns all names of the file at an absolute `address`.
+    pub(crate) fn aliases_of_address(&self, address: &[u8]) -> Vec<Alias> {
+        let mut aliases = Vec::new();
+        for end in 0..address.len() {
+            if end > 0 && address[end - 1] != b'/' {
+                continue;
+            }
+            // Every root is valid UTF-8, so no longer prefix can be a root either.
+            let Ok(prefix) = str::from_utf8(&address[..end]) else { break };
+            for &root in self.indexes.get(prefix).into_iter().flatten() {
+                aliases.push(Alias { key: key_of(&address[end..]), root });
+            }
+        }
+        aliases
+    }
+
+    /// Returns all names of an input of the running job, or of the shard that contains the input.
+    /// `file` is the name of the input's row.
+    pub(crate) fn aliases(&self, input: &Identity, file: &str) -> Vec<Alias> {
+        // Most tables have one root, and searching for the path takes several hashes.
+        if self.prefixes.len() < 2 {
+            return Vec::new();
+        }
+        let Some(path) = find_path(input, file) else { return Vec::new() };
+        self.aliases_of_address(&[self.prefix(self.current).as_bytes(), &path].concat())
+    }
+
+    /// A part that someone has forged may name a root that the table does not have.
+    fn prefix(&self, root: u64) -> &str {
+        self.prefixes.get(root as usize).map_or("", String::as_str)
+    }
+}
+
+fn key_of(path: &[u8]) -> [u64; 2] {
+    Identity::new(IdentityKind::File, path).key
+}
+
+/// Returns the path whose hash is the key of `input`. That is the `file` of its row, or for a member
+/// of a shard the start of that `file`.
+fn find_path(input: &Identity, file: &str) -> Option<Vec<u8>> {
+    // Only the hash shows whether `\xe9` is part of the name, or stands for a byte.
+    for name in [file.as_bytes().to_vec(), unescape(file)] {
+        for end in (0..=name.len()).rev() {
+            let is_boundary = matches!(name.get(end), None | Some(b'/' | b'#'));
+            if is_boundary && key_of(&name[..end]) == input.key {
+                return Some(name[..end].to_vec());
+            }
+        }
+    }
+    None
+}
+
+/// Restores the bytes of a name that are not valid UTF-8, which a row shows as in `\xe9`.
+fn unescape(file: &str) -> Vec<u8> {
+    let mut pieces = file.split("\\x");
+    let mut name = pieces.next().unwrap_or_default().as_bytes().to_vec();
+    for piece in pieces {
+        match piece.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+            Some(byte) if !byte.is_ascii() => {
+                name.push(byte);
+                name.extend(piece[2..].bytes());
+            }
+            _ => name.extend(format!("\\x{piece}").bytes()),
+        }
+    }
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the names that a row of a job over `/data/2025` has below each root.
+    fn names(path: &[u8], file: &str) -> Vec<String> {
+        let roots = ["/data/2025", "/", "/data/2025/may", "/data/2025/ma", "/data/2026"];
+        let roots = Roots::new(&roots.map(String::from), 0);
+        let aliases = roots.aliases(&Identity::new(IdentityKind::File, path), file);
+        aliases.iter().map(|alias| roots.rename(file, alias)).collect()
+    }
+
+    #[test]
+    fn a_file_has_a_name_below_each_root_that_contains_it() {
+        let expected = ["data/2025/may/1.png", "may/1.png", "1.png"];
+        assert_eq!(names(b"may/1.png", "may/1.png"), expected);
+    }
+
+    #[test]
+    fn a_member_has_the_names_of_its_shard() {
+        assert_eq!(names(b"may/0.tar", "may/0.tar/a/1.png")[2], "0.tar/a/1.png");
+        assert_eq!(names(b"may/0.parquet", "may/0.parquet#7")[2], "0.parquet#7");
+    }
+
+    #[test]
+    fn a_name_need_not_be_valid_utf_8() {
+        for path in [&b"may/\xe9.png"[..], br"may/\xe9.png"] {
+            let input = Identity::new(IdentityKind::File, path);
+            assert_eq!(find_path(&input, r"may/\xe9.png").as_deref(), Some(path));
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Keeps a table from losing many of its results by accident.
+//!
+//! An emptied list, a truncated shard or a missing mount can look exactly like a deliberate deletion.
+//! No rule recognizes all such accidents, but each of them makes the table much smaller. So the
+//! results of vanished inputs are *protected* if the table would shrink by more than a tenth: they
+//! stay as stale, until the user gives `--allow-change size`.
+
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::parts::TableChange;
+use rangemap::RangeSet;
+
+use crate::destination::Editor;
+use crate::table::{count, result_serials, serials_of};
+
+/// Any table may lose this many results, so that a small table needs no option for a few deletions.
+const FREE_LOSS: u64 = 10;
+
+/// Returns whether the run needs the user's permission to leave only this many `results`.
+pub(crate) fn is_too_few(editor: &Editor, results: u64) -> bool {
+    let is_allowed = editor.orders.parts.allowed_changes.contains(&TableChange::Size);
+    if is_allowed || failpoints::is_active(Failpoint::TableShrinksUnasked) {
+        return false;
+    }
+    let baseline = editor.destination.lease.record.settings.baseline_results.unwrap_or(0);
+    let loss = baseline.saturating_sub(results);
+    loss > FREE_LOSS && loss > baseline / 10
+}
+
+/// Counts the results that the run has written, or has `claimed` and left in place. It reads no
+/// part, and so does not count the results that a doubt will keep.
+pub(crate) fn count_confirmed_results(editor: &Editor, claimed: &RangeSet<u64>) -> u64 {
+    let first_epoch = editor.destination.lease.record.first_epoch;
+    let (earlier, own) = editor.destination.table.split(first_epoch);
+    let mut kept = &result_serials(earlier) & claimed;
+    for replaced in serials_of(own) {
+        kept.remove(replaced);
+    }
+    count(&kept) + count(&result_serials(own))
+}

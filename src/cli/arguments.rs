@@ -33,7 +33,8 @@ pub struct InferenceOptions {
     /// Scale embeddings to length 1
     #[arg(long)]
     pub(crate) normalize: bool,
-    /// Never decode a large JPEG at a reduced scale. That is slower, and closer to Python's pixels
+    /// Never decode a large JPEG at a reduced scale. That is slower, and closer to Python's pixels.
+    /// Segmentation, matting and depth always do this
     #[arg(long)]
     pub(crate) full_decode: bool,
     /// Run a detector on tiles of SIZE x SIZE pixels and on the whole image, and merge the boxes

@@ -324,7 +324,9 @@ impl Failure for JobError {
     fn exit_status(&self) -> u8 {
         match self {
             Self::Failed { .. } | Self::Cancelled { .. } => EXIT_FAILURE,
-            Self::ErrorRows { .. } | Self::StaleRows { .. } | Self::ProtectedRows { .. } => EXIT_BAD_ROWS,
+            Self::ErrorRows { .. } | Self::StaleRows { .. } | Self::ProtectedRows { .. } => {
+                EXIT_BAD_ROWS
+            }
         }
     }
 }

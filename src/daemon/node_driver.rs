@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
+use dlc_model::postprocess::StopSignal;
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken};
 use dlc_protocol::Counter;
@@ -129,6 +130,8 @@ pub(crate) struct NodeDriver {
     source_commands: VecDeque<SourceCommand>,
     /// Overflow queue of the channel to `load`.
     load_commands: VecDeque<LoadCommand>,
+    /// Ends the latest task early.
+    task_stop: StopSignal,
 }
 
 impl NodeDriver {
@@ -154,6 +157,7 @@ impl NodeDriver {
             job_files: VecDeque::new(),
             source_commands: VecDeque::new(),
             load_commands: VecDeque::new(),
+            task_stop: StopSignal::default(),
         }
     }
 
@@ -347,11 +351,13 @@ impl NodeDriver {
                 self.disk_commands.push_back(DiskCommand::Remove(blobs));
             }
             Output::Run(assignment) => {
-                let task = AssignedTask { assignment, assigned_at: self.shared.clock.now() };
+                let task = AssignedTask::new(assignment, self.shared.clock.now());
+                self.task_stop = task.stop.clone();
                 // Never full: the state machine runs one task at a time.
                 let sent = self.outputs.preprocess.try_send(task);
                 sent.map_err(|_| ThreadError::ChannelUnavailable("preprocess"))?;
             }
+            Output::StopTask => self.task_stop.raise(),
             Output::CheckSource { job, source } => {
                 self.source_commands.push_back(SourceCommand::Check { job, source });
             }

@@ -420,7 +420,7 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
         assigned(8, 31, &png(0), vec![0, 1]),
         assigned(9, 13, &png(80), vec![]),
     ];
-    let task = AssignedTask { assignment: assignment(inputs, holders), assigned_at: Time(0) };
+    let task = AssignedTask::new(assignment(inputs, holders), Time(0));
     workers.tasks.send(task).expect("sent");
     let report = workers.reports.recv_timeout(TIMEOUT).expect("a report");
     assert!(matches!(report, DriverRequest::Corrupt(id) if id == blob(12)));
@@ -455,7 +455,7 @@ fn a_panic_during_inference_gives_an_error_row() {
     workers.load.send(load(b"weights", (1, 2))).expect("sent");
     workers.results.recv_timeout(TIMEOUT).expect("a load result");
     let assignment = assignment(vec![assigned(0, 10, &image, vec![])], Vec::new());
-    workers.tasks.send(AssignedTask { assignment, assigned_at: Time(0) }).expect("sent");
+    workers.tasks.send(AssignedTask::new(assignment, Time(0))).expect("sent");
     let Ok(NodeEvent::TaskDone(result)) = workers.results.recv_timeout(TIMEOUT) else {
         panic!("no rows");
     };
@@ -483,7 +483,7 @@ fn hinted_inputs_are_prefetched() {
     let reader = ReplicaReader::new(&scrubber);
     let in_place = InPlaceReader::new(Default::default());
     let mut preprocessor = PreprocessThread::new(reader, in_place, models, infer, bounded(0).0);
-    let task = |assignment| AssignedTask { assignment, assigned_at: Time(0) };
+    let task = |assignment| AssignedTask::new(assignment, Time(0));
     let inputs = vec![
         assigned(2, 12, &png(255), vec![]),
         assigned(3, 99, b"nowhere", vec![]),
@@ -538,7 +538,7 @@ fn failed_model_load_reports_its_reason_and_leaves_tasks_retryable() {
     }
     assert_eq!(workers.loads.load(Ordering::SeqCst), 1);
     let task = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    workers.tasks.send(AssignedTask { assignment: task, assigned_at: Time(0) }).expect("sent");
+    workers.tasks.send(AssignedTask::new(task, Time(0))).expect("sent");
     let done = workers.results.recv_timeout(TIMEOUT).expect("rows");
     let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
         panic!("{done:?}");

@@ -19,14 +19,18 @@ pub enum Bits {
 /// Encodes a map of this width and height. `fill_line` gets each line in turn, from the top, so that the
 /// whole map is never in memory.
 ///
+/// # Errors
+///
+/// The first error of `fill_line`, which ends the encoding.
+///
 /// # Panics
 ///
 /// Panics if a side is 0.
-pub fn encode(
+pub fn encode<E>(
     (width, height): (u32, u32),
     bits: Bits,
-    mut fill_line: impl FnMut(usize, &mut [u16]),
-) -> Vec<u8> {
+    mut fill_line: impl FnMut(usize, &mut [u16]) -> Result<(), E>,
+) -> Result<Vec<u8>, E> {
     let mut file = Vec::new();
     let mut encoder = png::Encoder::new(&mut file, width, height);
     encoder.set_depth(match bits {
@@ -35,22 +39,21 @@ pub fn encode(
     });
     // Most lines are nearly the line above.
     encoder.set_filter(png::Filter::Up);
-    let write = || -> Result<(), png::EncodingError> {
-        let mut writer = encoder.write_header()?;
-        let mut stream = writer.stream_writer()?;
-        let mut line = vec![0; width as usize];
-        for y in 0..height as usize {
-            fill_line(y, &mut line);
-            stream.write_all(&match bits {
-                Bits::Eight => Vec::from_iter(line.iter().map(|value| *value as u8)),
-                Bits::Sixteen => line.iter().flat_map(|value| value.to_be_bytes()).collect(),
-            })?;
-        }
-        stream.finish()?;
-        writer.finish()
-    };
-    write().expect("the sides are valid, and writing to a Vec cannot fail");
-    file
+    const INFALLIBLE: &str = "the sides are valid, and writing to a Vec cannot fail";
+    let mut writer = encoder.write_header().expect(INFALLIBLE);
+    let mut stream = writer.stream_writer().expect(INFALLIBLE);
+    let mut line = vec![0; width as usize];
+    for y in 0..height as usize {
+        fill_line(y, &mut line)?;
+        let bytes = match bits {
+            Bits::Eight => Vec::from_iter(line.iter().map(|value| *value as u8)),
+            Bits::Sixteen => line.iter().flat_map(|value| value.to_be_bytes()).collect(),
+        };
+        stream.write_all(&bytes).expect(INFALLIBLE);
+    }
+    stream.finish().expect(INFALLIBLE);
+    writer.finish().expect(INFALLIBLE);
+    Ok(file)
 }
 
 /// A decoded map.

@@ -3,7 +3,7 @@
 use dlc_image::{Geometry, InputImage, Plan};
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::manifest::{Activation, InputSpec, Manifest};
-use dlc_model::postprocess::{OutputRequest, maps, postprocessor, resolve};
+use dlc_model::postprocess::{OutputRequest, StopSignal, maps, postprocessor, resolve};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_model::vector;
 use dlc_protocol::model::OutputKind;
@@ -28,7 +28,10 @@ pub(crate) fn warm_up(runner: &Runner, manifest: &mut Manifest) -> Result<(), Ba
     let unusable = |reason: String| SignatureError::WarmUpRow(reason).into();
     let spec = resolve(&OutputRequest::default(), manifest);
     let spec = spec.map_err(|error| unusable(format!("the model {error}")))?;
-    match postprocessor(&spec, manifest, None).rows(tensors, &[geometry]).pop() {
+    match postprocessor(&spec, manifest, None)
+        .rows(tensors, &[geometry], &StopSignal::default())
+        .pop()
+    {
         Some(Outcome::Error(reason)) => Err(unusable(reason)),
         _ => Ok(()),
     }

@@ -3,6 +3,7 @@
 //! A job's [`OutputSpec`] selects one. Each [`OutputKind`] has a module here. To add one, follow
 //! "Add a task" in `src/README.md`.
 
+mod budget;
 pub mod classification;
 pub mod detection;
 pub mod embedding;
@@ -16,6 +17,7 @@ use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_table::Schema;
 
+pub use self::budget::StopSignal;
 use self::classification::{Classification, LabelSet, USUAL_TOP};
 pub use self::request::{
     OutputRequest, RequestError, crops_edges, describe_outputs, parse_threshold, resolve,
@@ -24,14 +26,24 @@ pub use self::request::{
 use crate::manifest::{Manifest, Output, Role};
 use crate::tensor::{NamedTensors, Tensor};
 
+/// The memory that a label takes on its way into a row, with its confidence and its box, in bytes.
+/// The longest label has 200 bytes, and is copied twice.
+const LABELED_ITEM_BYTES: usize = 640;
+
 /// Turns the outputs of a model into rows.
 pub trait Postprocessor {
     /// Returns the names of the outputs that the backend must compute.
     fn outputs(&self) -> Vec<&str>;
 
     /// Returns one outcome per image, in order. The tensors come from an untrusted model, so an
-    /// image whose tensors are unusable gets an error, and nothing panics.
-    fn rows(&self, tensors: Vec<NamedTensors>, geometry: &[Geometry]) -> Vec<Outcome>;
+    /// image whose tensors are unusable gets an error, and nothing panics. An image also gets an
+    /// error if it exceeds its [`budget`] of time and memory, or once `stop` is raised.
+    fn rows(
+        &self,
+        tensors: Vec<NamedTensors>,
+        geometry: &[Geometry],
+        stop: &StopSignal,
+    ) -> Vec<Outcome>;
 }
 
 /// Why the outputs of a model for one image make no row.
@@ -113,6 +125,23 @@ pub enum OutputError {
         /// The length that the linear head takes.
         expected: usize,
     },
+    /// The image has used up its steps.
+    #[error(
+        "the model's output for this image takes too long to turn into a row, because too many \
+         classes or boxes compete for the same pixels: check the model, or use a higher --threshold \
+         for a detector"
+    )]
+    TimeLimit,
+    /// The image has used up its memory.
+    #[error(
+        "the model's output for this image needs more than {} MiB of memory to become a row: use a \
+         model with a smaller output, or a higher --threshold",
+        budget::BYTES_MAX >> 20
+    )]
+    MemoryLimit,
+    /// A [`StopSignal`] was raised.
+    #[error("the job has ended before this row was complete")]
+    Stopped,
 }
 
 impl OutputError {

@@ -41,6 +41,14 @@ impl Tensor {
         Tensor::new(vec![values.len()], values)
     }
 
+    /// Returns the number of elements.
+    pub fn element_count(&self) -> usize {
+        match &self.elements {
+            Elements::Floats(values) => values.len(),
+            Elements::Integers(values) => values.len(),
+        }
+    }
+
     /// Returns the elements as floats.
     pub fn into_floats(self) -> Vec<f32> {
         match self.elements {

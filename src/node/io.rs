@@ -239,6 +239,9 @@ pub enum Output {
     /// Read and decode the inputs of this task, and run its model on them. Completes with
     /// [`NodeEvent::TaskDone`]. Only one task runs at a time.
     Run(Assignment),
+    /// End the running task as soon as possible, because its job takes no more rows. The task still
+    /// completes with [`NodeEvent::TaskDone`], which may lack any of its rows.
+    StopTask,
     /// Check whether this node can read a job's directory, which is below one of its shares.
     /// Completes with [`NodeEvent::SourceChecked`], even if the mount hangs.
     CheckSource {

@@ -369,6 +369,7 @@ impl Node {
         self.announce_health();
         self.forward_requests();
         self.report_replicas();
+        self.stop_needless_task();
         self.unload_idle_models();
         self.load_next_model();
         self.check_sources();
@@ -403,6 +404,17 @@ impl Node {
         let ctx = &mut self.ctx;
         while let Some((job, source)) = self.worker.sources.next_check(ctx.now, &ctx.state.jobs) {
             ctx.outputs.push_back(Output::CheckSource { job, source });
+        }
+    }
+
+    /// Frees this node if the job of its task was cancelled, has failed or has all its rows.
+    fn stop_needless_task(&mut self) {
+        // A job that this node does not know yet may be in a log entry that is still on its way.
+        let jobs = &self.ctx.state.jobs;
+        let has_ended =
+            |job| jobs.job(job).is_some_and(|job| job.cancelled || job.completed.is_some());
+        if self.worker.poll_stop(has_ended) {
+            self.ctx.outputs.push_back(Output::StopTask);
         }
     }
 

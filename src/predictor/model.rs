@@ -8,7 +8,7 @@ use dlc_image::{InputSpec, View};
 use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
-use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError};
+use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError, StopSignal};
 use dlc_protocol::job::{Decoding, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::ModelName;
@@ -128,13 +128,18 @@ impl LoadedModel {
     }
 
     /// Runs the model and the postprocessor, and returns one outcome per view.
-    pub(crate) fn run(&self, views: &[View], spec: &RowSpec) -> Result<Vec<Outcome>, BatchError> {
+    pub(crate) fn run(
+        &self,
+        views: &[View],
+        spec: &RowSpec,
+        stop: &StopSignal,
+    ) -> Result<Vec<Outcome>, BatchError> {
         let images = Vec::from_iter(views.iter().map(|view| view.image.borrowed()));
         let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
         let compute = || {
             let postprocessor = self.postprocessor(spec);
             match self.backend.run(&images, &postprocessor.outputs()) {
-                Ok(tensors) => Ok(postprocessor.rows(tensors, &geometries)),
+                Ok(tensors) => Ok(postprocessor.rows(tensors, &geometries, stop)),
                 Err(error) => Err(BatchError::Backend(self.manifest.name.clone(), error)),
             }
         };

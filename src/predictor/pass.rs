@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use dlc_image::Warning;
+use dlc_model::postprocess::StopSignal;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_util::compute_threads;
@@ -28,6 +29,11 @@ pub struct Pass {
     image_count: usize,
     /// It begins no further work this long after its first tile or crop. The default is no limit.
     pub time_slice: Duration,
+    /// Once this is raised, the pass drops its remaining images, and returns no outcome at all.
+    pub stop: StopSignal,
+    /// Whether a row that is too large for a job becomes an error at once, instead of taking memory
+    /// until the pass ends. The default is `false`.
+    pub limits_rows: bool,
     first_region: OnceLock<Instant>,
 }
 
@@ -91,6 +97,8 @@ impl Pass {
             spec,
             image_count,
             time_slice: Duration::MAX,
+            stop: StopSignal::default(),
+            limits_rows: false,
             first_region: OnceLock::new(),
         }
     }
@@ -104,6 +112,10 @@ impl Pass {
         let result = Mutex::new(PassResult::default());
         let work = || {
             while let Some(batch) = self.feed.take() {
+                // The feed is still drained, because its producer waits for room.
+                if self.stop.is_raised() {
+                    continue;
+                }
                 on_batch(batch.len());
                 self.run_batch(batch, &result);
             }
@@ -122,6 +134,10 @@ impl Pass {
             work();
         });
 
+        // The errors of interrupted images say nothing about those images.
+        if self.stop.is_raised() {
+            return PassResult::default();
+        }
         let mut result = result.into_inner();
         let remainder = self.feed.take_remainder();
         result.outcomes.extend(remainder.failures);
@@ -137,7 +153,7 @@ impl Pass {
     }
 
     fn run_batch(&self, batch: Batch, result: &Mutex<PassResult>) {
-        let mut regions = Regions::new(&self.model, &self.spec);
+        let mut regions = Regions::new(&self.model, &self.spec, &self.stop);
         let mut indices = Vec::new();
         let mut views = Vec::new();
         result.lock().times.own_decoding += batch.iter().map(|(_, image)| image.decoding).sum();
@@ -151,8 +167,11 @@ impl Pass {
             views.push(view);
         }
         if !views.is_empty() && self.has_time() {
-            match self.model.run(&views, &self.spec) {
-                Ok(outcomes) if regions.inputs.is_empty() => {
+            match self.model.run(&views, &self.spec, &self.stop) {
+                Ok(mut outcomes) if regions.inputs.is_empty() => {
+                    if self.limits_rows {
+                        outcomes.iter_mut().for_each(Outcome::limit);
+                    }
                     result.lock().outcomes.extend(indices.into_iter().zip(outcomes));
                 }
                 Ok(outcomes) => regions.record(indices.into_iter().zip(outcomes)),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use dlc_image::{DecodedImage, Geometry, Warning};
 use dlc_model::postprocess::detection::tiles::Tiles;
 use dlc_model::postprocess::detection::{self, DEFAULT_THRESHOLD, Detections};
-use dlc_model::postprocess::schema;
+use dlc_model::postprocess::{StopSignal, schema};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_table::Schema;
@@ -112,7 +112,7 @@ impl RegionInput {
     }
 
     /// Records a model's outcome for the next region. That of a new image is for all of it.
-    pub(crate) fn record(&mut self, outcome: Outcome, spec: &OutputSpec) {
+    pub(crate) fn record(&mut self, outcome: Outcome, spec: &OutputSpec, stop: &StopSignal) {
         match &mut self.stage {
             Stage::New => match detection::of_row(&outcome) {
                 Ok(found) => self.begin_crops(found, spec),
@@ -125,8 +125,10 @@ impl RegionInput {
                 if tiles.box_count() > UNMERGED_BOXES_MAX {
                     self.finish(too_many_boxes());
                 } else if tiles.remaining().len() == 0 {
-                    let found = tiles.merge(spec.threshold.unwrap_or(DEFAULT_THRESHOLD));
-                    self.begin_crops(found, spec);
+                    match tiles.merge(spec.threshold.unwrap_or(DEFAULT_THRESHOLD), stop) {
+                        Ok(found) => self.begin_crops(found, spec),
+                        Err(error) => self.finish(error.into()),
+                    }
                 }
             }
             Stage::Crops(crops) => {

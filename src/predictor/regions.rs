@@ -8,6 +8,7 @@ use std::panic::resume_unwind;
 use std::time::{Duration, Instant};
 
 use dlc_image::{InputSpec, View};
+use dlc_model::postprocess::StopSignal;
 use dlc_protocol::outcome::Outcome;
 use dlc_util::compute_threads;
 
@@ -24,6 +25,7 @@ const OPEN_BYTES_MAX: usize = 256 << 20;
 pub(crate) struct Regions<'a> {
     model: &'a LoadedModel,
     spec: &'a RowSpec,
+    stop: &'a StopSignal,
     /// The images that have not failed with their batch, by index.
     pub(crate) inputs: BTreeMap<u32, Box<RegionInput>>,
     pub(crate) failed_batches: Vec<FailedBatch>,
@@ -42,10 +44,15 @@ struct Step {
 }
 
 impl<'a> Regions<'a> {
-    pub(crate) fn new(model: &'a LoadedModel, spec: &'a RowSpec) -> Regions<'a> {
+    pub(crate) fn new(
+        model: &'a LoadedModel,
+        spec: &'a RowSpec,
+        stop: &'a StopSignal,
+    ) -> Regions<'a> {
         Regions {
             model,
             spec,
+            stop,
             inputs: BTreeMap::new(),
             failed_batches: Vec::new(),
             cutting: Duration::ZERO,
@@ -53,9 +60,10 @@ impl<'a> Regions<'a> {
         }
     }
 
-    /// Takes steps until all images are finished, or `has_time` returns `false`.
+    /// Takes steps until all images are finished, `has_time` returns `false`, or the work is stopped.
     pub(crate) fn run(&mut self, has_time: impl Fn() -> bool) {
         while let Some(first) = self.inputs.values().find(|input| input.outcome().is_none())
+            && !self.stop.is_raised()
             && has_time()
         {
             self.step(first.is_at_crops());
@@ -65,7 +73,8 @@ impl<'a> Regions<'a> {
     /// Records each outcome for the next region of the image with its index.
     pub(crate) fn record(&mut self, outcomes: impl Iterator<Item = (u32, Outcome)>) {
         let output = &self.spec.output;
-        outcomes.for_each(|(index, outcome)| self.input(index).record(outcome, output));
+        let stop = self.stop;
+        outcomes.for_each(|(index, outcome)| self.input(index).record(outcome, output, stop));
     }
 
     /// Gives up the images of a batch that has failed.
@@ -87,7 +96,7 @@ impl<'a> Regions<'a> {
         let Step { regions, views } =
             self.cut(is_at_crops, runners * batch_size, &model.manifest.input);
         self.cutting += started.elapsed();
-        match run_on_all_runners(model, &views, &spec) {
+        match run_on_all_runners(model, &views, &spec, self.stop) {
             Ok(outcomes) => {
                 let mut outcomes = outcomes.into_iter();
                 self.record(regions.into_iter().map(|(index, error)| {
@@ -167,13 +176,15 @@ fn run_on_all_runners(
     model: &LoadedModel,
     views: &[View],
     spec: &RowSpec,
+    stop: &StopSignal,
 ) -> Result<Vec<Outcome>, BatchError> {
     let size = views.len().div_ceil(model.backend.placement().runners).max(1);
     let mut batches = views.chunks(size);
     let Some(first) = batches.next() else { return Ok(Vec::new()) };
     std::thread::scope(|scope| {
-        let others = Vec::from_iter(batches.map(|batch| scope.spawn(|| run(model, batch, spec))));
-        let mut outcomes = run(model, first, spec)?;
+        let others =
+            Vec::from_iter(batches.map(|batch| scope.spawn(|| run(model, batch, spec, stop))));
+        let mut outcomes = run(model, first, spec, stop)?;
         for thread in others {
             outcomes.extend(thread.join().unwrap_or_else(|panic| resume_unwind(panic))?);
         }
@@ -181,14 +192,19 @@ fn run_on_all_runners(
     })
 }
 
-/// Fails only if a runner has died. A region that the model rejects does not affect the others.
-fn run(model: &LoadedModel, views: &[View], spec: &RowSpec) -> Result<Vec<Outcome>, BatchError> {
-    match model.run(views, spec) {
+/// Fails only if a runner has died, or the work is stopped. A region that the model rejects does not affect the others.
+fn run(
+    model: &LoadedModel,
+    views: &[View],
+    spec: &RowSpec,
+    stop: &StopSignal,
+) -> Result<Vec<Outcome>, BatchError> {
+    match model.run(views, spec, stop) {
         Ok(outcomes) => Ok(outcomes),
-        Err(error) if model.has_exited() => Err(error),
+        Err(error) if model.has_exited() || stop.is_raised() => Err(error),
         Err(error) if views.len() == 1 => Ok(vec![Outcome::Error(error.to_string())]),
         Err(_) => {
-            let alone = views.chunks(1).map(|view| run(model, view, spec));
+            let alone = views.chunks(1).map(|view| run(model, view, spec, stop));
             Ok(alone.collect::<Result<Vec<_>, _>>()?.concat())
         }
     }

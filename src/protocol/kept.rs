@@ -3,6 +3,10 @@
 //! No node sees all shards before the first row is computed. So each page reports the types that it
 //! has found, and the log [widens](widen) those of the job. A kept value does not depend on the width
 //! or the unit of its type, and is converted only when a table is written.
+//!
+//! A wider type can make an earlier value much larger: a list of nulls is small, until another row shows
+//! that its elements are structs with many fields. So a column also records the length of its longest
+//! value, and refuses a type or a value that would together be too large for a table's encoder.
 
 mod promotion;
 #[cfg(test)]
@@ -16,6 +20,8 @@ pub use self::types::{KeptField, KeptType, Representation, TimeUnit};
 
 /// An error quotes at most this many characters of a type.
 const TYPE_CHARS_MAX: usize = 120;
+/// One value has at most this many [slots](KeptType::slots_per_element), which take about 32 MiB.
+const SLOTS_MAX: usize = 1 << 21;
 
 /// A column of a table, a partition column, or an extension of the members of a tar archive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,17 +35,29 @@ pub struct KeptColumn {
     pub extent: Option<Extent>,
 }
 
-/// No type holds the values of a column in two files exactly. The message follows a file's name.
+/// Why a column cannot take further values. The message follows a file's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error(
-    "its column `{name}` has another type ({found}) than in the other files or in the table of an \
-     earlier run ({known}), and no type holds all their values: write them with one type, or \
-     begin a new table"
-)]
-pub struct TypeConflict {
-    name: Box<str>,
-    known: Box<str>,
-    found: Box<str>,
+pub enum TypeConflict {
+    /// No type holds the values of the column in two files exactly.
+    #[error(
+        "its column `{name}` has another type ({found}) than in the other files or in the table of \
+         an earlier run ({known}), and no type holds all their values: write them with one type, or \
+         begin a new table"
+    )]
+    Incompatible {
+        /// The name of the column.
+        name: Box<str>,
+        /// The type of the column so far.
+        known: Box<str>,
+        /// The type of the further values.
+        found: Box<str>,
+    },
+    /// A value of the column with this name would be too large in the type of the column.
+    #[error(
+        "the column `{0}` is too large to keep: the length of its longest list, times the number of \
+         fields that an element can have, exceeds two million. Keep another column, or one field of it"
+    )]
+    TooLarge(Box<str>),
 }
 
 impl KeptColumn {
@@ -57,7 +75,7 @@ impl KeptColumn {
     /// Returns a column that also holds the values of `found`.
     ///
     /// # Errors
-    /// A value would change, or the type would be too large.
+    /// A value would change, or the type or a value would be too large.
     pub fn widen(&self, found: &KeptColumn) -> Result<KeptColumn, TypeConflict> {
         let extent = self.extent.zip(found.extent).map(|(known, found)| known.merge(found));
         let [first, second] =
@@ -66,14 +84,22 @@ impl KeptColumn {
         let describe = |kind: &KeptType| kind.to_string().chars().take(TYPE_CHARS_MAX).collect();
         let name = self.name.clone();
         match kind.filter(|kind| *kind == self.kind || kind.is_within_limits()) {
+            Some(kind) if is_too_large(&kind, first.merge(second)) => {
+                Err(TypeConflict::TooLarge(name.into()))
+            }
             Some(kind) => Ok(KeptColumn { name, kind, extent }),
-            None => Err(TypeConflict {
+            None => Err(TypeConflict::Incompatible {
                 name: name.into(),
                 known: describe(&self.kind),
                 found: describe(&found.kind),
             }),
         }
     }
+}
+
+/// Returns whether a value with this `extent` may be too large for a table if it has the type `kind`.
+pub fn is_too_large(kind: &KeptType, extent: Extent) -> bool {
+    extent.elements_bound().saturating_mul(kind.slots_per_element()) > SLOTS_MAX
 }
 
 /// Widens each of the `known` columns by the column at its position in `found`, if there is one.

@@ -74,7 +74,7 @@ impl Outcome {
 
     /// Enforces the limits, visibly: a row beyond [`RESULT_BYTES_MAX`] becomes an error, and a
     /// message beyond [`TEXT_MAX`] ends with an ellipsis.
-    pub(crate) fn limit(&mut self) {
+    pub fn limit(&mut self) {
         match self {
             Outcome::Row(RowBytes(bytes)) if bytes.len() > RESULT_BYTES_MAX => {
                 *self = Outcome::Error(format!(

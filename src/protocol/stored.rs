@@ -15,7 +15,7 @@ use crate::frame::{WireError, decode_large, encode};
 /// The layout that this program writes. The formats share their types, and so their version.
 pub const VERSION: u8 = 3;
 /// The layout of the previous release, which is the only other one that this program reads.
-const PREVIOUS_VERSION: u8 = 2;
+pub const PREVIOUS_VERSION: u8 = 2;
 
 thread_local! {
     /// The argument of [`decode_version`], for which serde has no parameter.
@@ -23,7 +23,10 @@ thread_local! {
 }
 
 /// Decodes a value that was stored in the layout `version`.
-fn decode_version<T: DeserializeOwned>(version: u8, body: &[u8]) -> Result<T, WireError> {
+///
+/// # Errors
+/// The value does not have that layout.
+pub fn decode_version<T: DeserializeOwned>(version: u8, body: &[u8]) -> Result<T, WireError> {
     let outer = DECODED_VERSION.replace(version);
     let value = decode_large(body);
     DECODED_VERSION.set(outer);

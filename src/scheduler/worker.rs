@@ -41,6 +41,8 @@ pub struct Worker {
     leader: Option<NodeId>,
     token: u64,
     running: Option<RunningTask>,
+    /// Whether the driver was asked to end the running task early.
+    is_stopping: bool,
     /// Sent with the next report.
     result: Option<TaskResult>,
     /// The node's models. Call [`Worker::report_now`] after changing them.
@@ -113,6 +115,18 @@ impl Worker {
         self.report_at = now + STATUS_INTERVAL;
         let inputs = assignment.inputs.iter().map(|input| input.index).collect();
         self.running = Some(RunningTask { id: assignment.id, job: assignment.job, inputs });
+        self.is_stopping = false;
+        true
+    }
+
+    /// Returns whether the caller should now end the running task early, because its job
+    /// `has_ended`. It returns `true` at most once for each task.
+    pub fn poll_stop(&mut self, has_ended: impl FnOnce(JobId) -> bool) -> bool {
+        let Some(running) = &self.running else { return false };
+        if self.is_stopping || !has_ended(running.job) {
+            return false;
+        }
+        self.is_stopping = true;
         true
     }
 

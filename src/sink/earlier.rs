@@ -225,7 +225,8 @@ impl EarlierRows {
         }
         // A directory that the table has read may have had the same file.
         for alias in self.roots.aliases_of_address(address.as_bytes()) {
-            if let Some(row) = claims.take(self.file_row(&alias).map_or(&[], std::slice::from_ref)) {
+            if let Some(row) = claims.take(self.file_row(&alias).map_or(&[], std::slice::from_ref))
+            {
                 return compare_image(entry, row);
             }
         }

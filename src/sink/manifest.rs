@@ -14,7 +14,7 @@ use crate::settings::Settings;
 use crate::table::Table;
 
 const FORMAT: &str = "dlc-parts";
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 3;
 
 /// What a writer reads of a manifest.
 #[derive(Deserialize)]

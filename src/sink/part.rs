@@ -16,8 +16,9 @@
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartFile};
 use dlc_protocol::results::Row;
+use dlc_protocol::stored::{PREVIOUS_VERSION, VERSION, decode_version};
 use dlc_protocol::types::Digest;
-use dlc_protocol::{decode, decode_large, encode};
+use dlc_protocol::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 use crate::environment::{Cause, Environment, Storage, StorageError, TableLayout};
@@ -26,7 +27,9 @@ pub use crate::index::PartIndex;
 
 /// No part of ours is larger, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
-const MAGIC: [u8; 8] = *b"dlcpart2";
+const MAGIC: [u8; 8] = *b"dlcpart3";
+/// What release 0.2 has in place of [`MAGIC`]. Such a part stays as it is until its rows change.
+const PREVIOUS_MAGIC: [u8; 8] = *b"dlcpart2";
 /// What release 0.1 has in place of [`MAGIC`].
 const OUTDATED_MAGIC: [u8; 8] = *b"dlcpart1";
 const HEADER_START: usize = 4;
@@ -57,7 +60,7 @@ impl Header {
     fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
-        if header.magic != MAGIC {
+        if ![MAGIC, PREVIOUS_MAGIC].contains(&header.magic) {
             return Err(DamagedPart::NoIndex);
         }
         // Anyone may have written the file, and these sizes decide how much of it is read.
@@ -71,7 +74,8 @@ impl Header {
         if Digest::of(bytes).0 != self.index_digest {
             return Err(DamagedPart::Changed);
         }
-        let index = decode_large(bytes).ok();
+        let version = if self.magic == MAGIC { VERSION } else { PREVIOUS_VERSION };
+        let index = decode_version(version, bytes).ok();
         index.filter(PartIndex::is_plausible).ok_or(DamagedPart::Changed)
     }
 }

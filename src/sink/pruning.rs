@@ -142,9 +142,12 @@ impl Candidate {
         let table = &editor.destination.table;
         let part = table.part(name);
         let is_appending = editor.destination.lease.record.settings.append;
-        let overwritten = if is_appending { self.overwritten_results(table) } else { RangeSet::new() };
+        let overwritten =
+            if is_appending { self.overwritten_results(table) } else { RangeSet::new() };
         // The index alone shows that no row stays, so the part need not be decoded.
-        if overwritten.is_empty() && part.serials.iter().all(|serials| covers(&self.replaced, serials)) {
+        if overwritten.is_empty()
+            && part.serials.iter().all(|serials| covers(&self.replaced, serials))
+        {
             return editor.rewrite(name, &[]);
         }
         let mut unclaimed = unclaimed.filter(|unclaimed| unclaimed.concerns(part, &self.replaced));

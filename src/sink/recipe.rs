@@ -100,9 +100,12 @@ impl Recipe {
         names.first().map(|name| self.describe_option(name))
     }
 
+    fn task(&self) -> Option<OutputKind> {
+        self.options.get("task")?.as_str()?.parse().ok()
+    }
+
     fn is_classifier(&self) -> bool {
-        let task = self.options.get("task").and_then(|task| task.as_str()?.parse().ok());
-        task.is_some_and(OutputKind::is_classifier)
+        self.task().is_some_and(OutputKind::is_classifier)
     }
 
     /// Returns whether the rows, or their crops, have the column `top`.
@@ -116,6 +119,10 @@ impl Recipe {
             Some(_) if name == "labels" => "other --labels".into(),
             Some(pixels) if name == "tile overlap" => format!("an --overlap of {pixels} pixels"),
             Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
+            // These tasks now imply the option, so no command could give the same options as before.
+            None if name == "full-decode" && self.task().is_some_and(OutputKind::has_map) => {
+                "release 0.2, which decoded large JPEGs at a reduced scale for this task".into()
+            }
             Some(Value::Bool(_)) => format!("the option --{name}"),
             Some(value) => format!("the option --{name} {value}"),
             None => format!("no option --{name}"),

@@ -63,7 +63,12 @@ pub(crate) struct Unclaimed {
 }
 
 impl Unclaimed {
-    pub(crate) fn new(editor: &Editor, claimed: RangeSet<u64>, mut doubts: Vec<Row>, vanished: VanishedResults) -> Unclaimed {
+    pub(crate) fn new(
+        editor: &Editor,
+        claimed: RangeSet<u64>,
+        mut doubts: Vec<Row>,
+        vanished: VanishedResults,
+    ) -> Unclaimed {
         let record = &editor.destination.lease.record;
         let settings = &record.settings;
         if settings.append {

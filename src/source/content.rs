@@ -158,6 +158,9 @@ pub enum LineError {
          large: write the column with one type"
     )]
     OtherType(String),
+    /// With this line, a value of a kept column would be too large for a table.
+    #[error("cannot be kept, because {0}")]
+    KeptColumnTooLarge(TypeConflict),
     /// Its kept values have more than this many bytes, for all its addresses together.
     #[error("has more than {0} bytes of kept values: keep less")]
     KeptTooLarge(usize),

@@ -26,6 +26,9 @@ const ROW_GROUP_BYTES: usize = 16 << 20;
 /// Rows become arrays once there are this many, or they have this many bytes.
 const BATCH_ROWS: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
+/// Rows also become arrays once their kept values have this many
+/// [slots](dlc_protocol::kept::KeptType::slots_per_element). Nulls have few bytes and many slots.
+const BATCH_SLOTS: usize = 1 << 20;
 
 pub(crate) struct ParquetEncoder {
     /// Its output is taken after each row group. It is created with the first bytes to write.
@@ -37,6 +40,9 @@ pub(crate) struct ParquetEncoder {
     /// The rows that the writer does not have yet.
     batch: Vec<Vec<Value>>,
     batch_bytes: usize,
+    batch_slots: usize,
+    /// For each field, the slots per element of a kept column, or 0 for any other column.
+    slots_per_element: Vec<usize>,
     group_bytes: usize,
     /// Whether a vector has had another length than its column, so that none can be declared.
     has_uneven_vectors: bool,
@@ -44,6 +50,10 @@ pub(crate) struct ParquetEncoder {
 
 impl ParquetEncoder {
     pub(crate) fn new(schema: &Schema, model: &ModelKey) -> ParquetEncoder {
+        let slots_per_element = schema.fields().map(|field| match field {
+            Field::Kept(_, column) => column.kind.slots_per_element(),
+            _ => 0,
+        });
         ParquetEncoder {
             writer: None,
             preamble: Vec::new(),
@@ -51,6 +61,8 @@ impl ParquetEncoder {
             metadata: vec![("model", model.name.to_string()), ("digest", model.digest.to_string())],
             batch: Vec::new(),
             batch_bytes: 0,
+            batch_slots: 0,
+            slots_per_element: slots_per_element.collect(),
             group_bytes: 0,
             has_uneven_vectors: false,
         }
@@ -61,10 +73,16 @@ impl ParquetEncoder {
         self.has_uneven_vectors |= !cells.has_vector_lengths(schema);
         let row = Vec::from_iter(schema.fields().map(|field| cells.arrow_value(field)));
         let bytes = dlc_protocol::encode(&row).len();
+        for (value, slots) in row.iter().zip(&self.slots_per_element) {
+            self.batch_slots += slots * (1 + value.element_count());
+        }
         self.batch.push(row);
         self.batch_bytes += bytes;
         self.group_bytes += bytes;
-        if self.batch.len() >= BATCH_ROWS || self.batch_bytes >= BATCH_BYTES {
+        if self.batch.len() >= BATCH_ROWS
+            || self.batch_bytes >= BATCH_BYTES
+            || self.batch_slots >= BATCH_SLOTS
+        {
             self.write_batch()?;
         }
         Ok(())
@@ -115,6 +133,7 @@ impl ParquetEncoder {
     fn write_batch(&mut self) -> Result<(), ParquetError> {
         let rows = std::mem::take(&mut self.batch);
         self.batch_bytes = 0;
+        self.batch_slots = 0;
         let columns = self.plain.fields().iter().enumerate().map(|(index, field)| {
             let values = Vec::from_iter(rows.iter().map(|row| &row[index]));
             arrays::build(field.data_type(), &values).map(make_array)

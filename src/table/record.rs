@@ -47,9 +47,24 @@ impl Default for &Value {
 }
 
 impl Value {
-    /// Returns how large the integers and times in it are.
+    /// Returns how large the integers and times in it are, and how long its lists.
     pub fn extent(&self) -> Extent {
-        let include = |extent: Extent, value: &Value| extent.merge(value.extent());
+        self.scalar_extent().merge(Extent::of_elements(self.element_count()))
+    }
+
+    /// Counts the elements of all lists in it, at any depth.
+    pub(crate) fn element_count(&self) -> usize {
+        match self {
+            Value::List(elements) => elements.iter().map(|value| 1 + value.element_count()).sum(),
+            Value::Struct(values) => values.iter().map(Value::element_count).sum(),
+            Value::Fields(fields) => fields.iter().map(|(_, value)| value.element_count()).sum(),
+            Value::Floats(floats) => floats.values().len(),
+            _ => 0,
+        }
+    }
+
+    fn scalar_extent(&self) -> Extent {
+        let include = |extent: Extent, value: &Value| extent.merge(value.scalar_extent());
         match self {
             Value::Nanoseconds(time) => Extent::of_time(*time),
             Value::List(values) | Value::Struct(values) => {

@@ -122,3 +122,39 @@ def test_each_image_of_a_list_has_a_row():
         "a.parquet#0.2": (2, 7),
         "a.parquet#2.0": (3, 9),
     }
+
+
+WIDE = {f"field{number}": 1 for number in range(400)}
+NULLS = [None] * 20_000
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        pytest.param([[[WIDE], [WIDE, *NULLS]]], id="one value"),
+        pytest.param([[[WIDE], NULLS]], id="nulls after the type"),
+        pytest.param([[NULLS, [WIDE]]], id="the type after the nulls"),
+        pytest.param([[NULLS], [[WIDE]]], id="two files"),
+    ],
+)
+def test_a_list_of_nulls_does_not_grow_with_the_fields_of_its_elements(files):
+    """Each null takes room for all 400 fields in the encoder. One of the two inputs must give way."""
+    Path("1.png").write_bytes(png(1))
+    for number, values in enumerate(files):
+        lines = [json.dumps({"path": "1.png", "tags": value}) + "\n" for value in values]
+        Path(f"{number}.jsonl").write_text("".join(lines))
+    assert subprocess.run(infer_command("./*.jsonl", "--keep", "tags")).returncode == 3
+    [error] = [row["error"] for row in read_rows("table") if row["error"]]
+    assert "`tags` is too large to keep" in error
+    assert [row["number"] for row in read_rows("table") if row["number"]] == [1]
+
+
+def test_null_values_of_a_fixed_size_count_with_that_size():
+    values = pa.array([[None] * 1_000, [None]], pa.list_(pa.binary(60_000)))
+    write("shard.parquet", [1, 2], blobs=values)
+    command = infer_command("shard.parquet", "--column", "image", "--keep", "blobs")
+    assert subprocess.run(command).returncode == 3
+    assert {row["file"]: row["number"] for row in read_rows("table")} == {
+        "shard.parquet#0": None,
+        "shard.parquet#1": 2,
+    }

@@ -13,7 +13,7 @@ import numpy as np
 import onnx
 import pyarrow.parquet as pq
 import pytest
-from conftest import COLORS, ROOT, command
+from conftest import COLORS, ROOT, command, wait_until
 from PIL import Image, ImageOps
 
 import dlc
@@ -242,3 +242,47 @@ def test_the_example_cuts_out_the_upright_image(scenes):
     subprocess.run([sys.executable, example, "reds", scenes, "cut-outs"], check=True)
     pixels = np.asarray(Image.open("cut-outs/6.png.png"))
     np.testing.assert_allclose(pixels[..., 3], pixels[..., 0], atol=6)
+
+
+@pytest.mark.parametrize("task, planes", [("segmentation", 3), ("matting", 1), ("depth", 1)])
+def test_a_map_is_computed_from_the_full_size_of_a_jpeg(task, planes):
+    model = dlc.Model.from_onnx(write_mixer(np.eye(3)[:planes]), stretch, task=task)
+    noise = np.random.default_rng(0).integers(0, 256, (130, 130, 3), np.uint8)
+    Path("large").mkdir()
+    Image.fromarray(noise).resize((1_100, 1_100), Image.Resampling.NEAREST).save("large/0.jpg")
+    assert dlc.infer(model, "large").equals(dlc.infer(model, "large", full_decode=True))
+
+
+def write_tied_classes(count):
+    """Writes a segmentation in which each of `count` classes may win each pixel."""
+    body = f"""
+        mean = ReduceMean<axes = [1, 2, 3]>(x)
+        shape = Constant<value = int64[4] {{1, {count}, 2, 2}}>()
+        y = Expand(mean, shape)"""
+    signature = f"(float[n, 3, 8, 8] x) => (float[n, {count}, 2, 2] y)"
+    text = f'<ir_version: 8, opset_import: ["" : 17]> model {signature} {{ {body} }}'
+    Path("tied").mkdir()
+    onnx.save(onnx.parser.parse_model(text), "tied/tied.onnx")
+    Path("tied/preprocessor_config.json").write_text('{"size": 8}')
+    return "tied/tied.onnx"
+
+
+def test_cancel_frees_the_nodes_from_masks_that_take_long(node):
+    """Each task is within the limits, and would take far longer than this test waits."""
+    Image.new("L", (6_000, 6_000)).save("photos/large.png")
+    Path("photos/list.txt").write_text("large.png\n" * 300)
+
+    def ask(*arguments):
+        return json.loads(command("--node", node, "--json", *arguments))
+
+    model = write_tied_classes(256)
+    job = ask("infer", model, "./photos/list.txt", "100", "--task", "segmentation")["job"]
+    addresses = [member["addr"] for member in ask("list_mem")["members"]]
+
+    def count(address, counter):
+        return json.loads(command("--node", address, "--json", "stats"))[counter]
+
+    busy = wait_until(lambda: [at for at in addresses if count(at, "images_classified")])[0]
+    ask("cancel", str(job))
+    wait_until(lambda: count(busy, "tasks"))
+    assert count(busy, "images_classified") < 100

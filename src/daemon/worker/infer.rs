@@ -41,6 +41,7 @@ pub(crate) struct InferenceTask {
 impl InferenceTask {
     fn run(&mut self, deaths: &mut RunnerDeaths, shared: &Shared) -> TaskResult {
         self.pass.time_slice = TIME_SLICE;
+        self.pass.limits_rows = true;
         let PassResult { mut outcomes, failed_batches, suspended, warnings, times } =
             self.pass.run(|size| {
                 shared.inference.begin_batch();

@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
+use dlc_model::postprocess::StopSignal;
 use dlc_node::io::NodeEvent;
 use dlc_predictor::decoder::DecodeSpec;
 use dlc_predictor::{Feed, Pass, RowSpec, decoder};
@@ -42,6 +43,14 @@ pub(crate) struct AssignedTask {
     pub(crate) assignment: Assignment,
     /// When this node received it.
     pub(crate) assigned_at: Time,
+    /// The `node` thread raises this when the task's job has ended.
+    pub(crate) stop: StopSignal,
+}
+
+impl AssignedTask {
+    pub(crate) fn new(assignment: Assignment, assigned_at: Time) -> AssignedTask {
+        AssignedTask { assignment, assigned_at, stop: StopSignal::default() }
+    }
 }
 
 /// A task with inputs that have not arrived. Dropping it closes its feed.
@@ -161,7 +170,8 @@ impl PreprocessThread {
 
     /// Hands a task to `infer`, with those of its inputs that are prefetched. Sends fail only during
     /// shutdown, which closes the channel of tasks too.
-    pub(crate) fn begin(&mut self, AssignedTask { mut assignment, assigned_at }: AssignedTask) {
+    pub(crate) fn begin(&mut self, task: AssignedTask) {
+        let AssignedTask { mut assignment, assigned_at, stop } = task;
         decoder::set_isolated(assignment.isolates_decoder);
         let Some(loaded) = self.models.get(&assignment.model, assigned_at) else {
             // The model's runner has just exited, or the model was evicted.
@@ -173,11 +183,14 @@ impl PreprocessThread {
             Err(error) => return self.postpone(&assignment, &error.to_string()),
         };
         let spec = RowSpec { output: assignment.output.clone(), labels };
+        let mut pass =
+            Pass::new(loaded.clone(), spec, assignment.inputs.len(), self.drained.0.clone());
+        pass.stop = stop;
         let inference = InferenceTask {
             id: assignment.id,
             job: assignment.job,
             model: assignment.model.clone(),
-            pass: Pass::new(loaded.clone(), spec, assignment.inputs.len(), self.drained.0.clone()),
+            pass,
             assigned_at,
             waited: Arc::default(),
             resumption: Resumption::of(&assignment),

@@ -21,7 +21,7 @@ use dlc_inference::ModelLoader;
 use dlc_model::backend::Device;
 use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
-use dlc_model::postprocess::{OutputRequest, detection, embedding, maps};
+use dlc_model::postprocess::{OutputRequest, StopSignal, detection, embedding, maps};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::model::OutputKind;
@@ -100,7 +100,7 @@ impl fmt::Display for Agreement {
         let Agreement { images, pixels, .. } = self;
         write!(f, "agrees with the original on {images} test images: ")?;
         write!(f, "input tensors within {pixels:.2} of 255 levels")?;
-        if self.reduced_pixels > self.pixels {
+        if self.reduced_pixels > self.pixels && self.map.is_none() {
             write!(f, " ({:.2} for a large JPEG without --full-decode)", self.reduced_pixels)?;
         }
         if let Some(error) = self.outputs {
@@ -313,7 +313,11 @@ impl Verifier<'_> {
         views: &[View],
     ) -> Result<Vec<Outcome>, ExportError> {
         let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
-        Ok(self.predictor.model().postprocessor(&self.spec(request)?).rows(outputs, &geometries))
+        Ok(self.predictor.model().postprocessor(&self.spec(request)?).rows(
+            outputs,
+            &geometries,
+            &StopSignal::default(),
+        ))
     }
 
     /// Makes the third check. A raw row is the outputs themselves, which have been checked.

@@ -13,8 +13,11 @@ use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 use ndarray::Array2;
 use serde::{Deserialize, Serialize};
 
+use super::budget::Budget;
 use super::embedding::{self, Embedding};
-use super::{OutputError, Postprocessor, label_of, selected_output, tensor};
+use super::{
+    LABELED_ITEM_BYTES, OutputError, Postprocessor, StopSignal, label_of, selected_output, tensor,
+};
 use crate::linear::LinearHead;
 use crate::manifest::{Activation, Manifest, Output, Role, check_label};
 use crate::tensor::NamedTensors;
@@ -22,6 +25,8 @@ use crate::vector::{normalize, top_k};
 
 /// The usual value of `--top`, as in top-5 accuracy.
 pub const USUAL_TOP: u32 = 5;
+/// The memory to rank one class: its confidence, and a pair of its index and its confidence.
+const BYTES_PER_CLASS: usize = size_of::<f32>() + size_of::<(usize, f32)>();
 
 // The positions of the values in a row. The embedding follows them.
 const LABEL: usize = 0;
@@ -99,8 +104,14 @@ impl<'a> Classification<'a> {
         }
     }
 
-    fn rows_from_embeddings(&self, head: &LinearHead, tensors: &[NamedTensors]) -> Vec<Outcome> {
-        let embeddings = Vec::from_iter(tensors.iter().map(|image| self.embedding.extract(image)));
+    fn rows_from_embeddings(
+        &self,
+        head: &LinearHead,
+        tensors: &[NamedTensors],
+        stop: &StopSignal,
+    ) -> Vec<Outcome> {
+        let extract = |image| self.embedding.extract(image, &mut Budget::new(stop));
+        let embeddings = Vec::from_iter(tensors.iter().map(extract));
         let expected = head.weights.ncols();
         // The rows of unusable embeddings stay zero, and their logits are not used.
         let mut matrix = Array2::zeros((embeddings.len(), expected));
@@ -121,13 +132,17 @@ impl<'a> Classification<'a> {
                 }
                 let mut confidences = logits.to_vec();
                 activation.apply(&mut confidences);
-                let ranking = self.rank("layer", &confidences)?;
+                let ranking = self.rank("layer", &confidences, &mut Budget::new(stop))?;
                 Ok(row(self.spec, ranking, Some(self.embedding.to_value(embedding))))
             });
         outcomes.map(|outcome| outcome.unwrap_or_else(Outcome::from)).collect()
     }
 
-    fn row_from_scores(&self, tensors: &NamedTensors) -> Result<Outcome, OutputError> {
+    fn row_from_scores(
+        &self,
+        tensors: &NamedTensors,
+        budget: &mut Budget,
+    ) -> Result<Outcome, OutputError> {
         let Some(Output { name, activation: Some(activation), .. }) = self.scores else {
             return Err(OutputError::Missing);
         };
@@ -135,6 +150,7 @@ impl<'a> Classification<'a> {
         if !scores.is_vector() || scores.shape.contains(&0) {
             return Err(OutputError::shape(name, scores, "one score per label"));
         }
+        budget.reserve(scores.element_count(), BYTES_PER_CLASS)?;
         let mut confidences = scores.clone().into_floats();
         let activation = self.activation_for_task(*activation, confidences.len());
         activation.apply(&mut confidences);
@@ -144,9 +160,9 @@ impl<'a> Classification<'a> {
             }
             confidences = vec![1.0 - positive, *positive];
         }
-        let embedding = self.spec.has_embedding.then(|| self.embedding.extract(tensors));
+        let embedding = self.spec.has_embedding.then(|| self.embedding.extract(tensors, budget));
         let embedding = embedding.transpose()?.map(|values| self.embedding.to_value(values));
-        Ok(row(self.spec, self.rank(name, &confidences)?, embedding))
+        Ok(row(self.spec, self.rank(name, &confidences, budget)?, embedding))
     }
 
     /// The task of the job decides how logits become probabilities, if it is not the model's `own`.
@@ -160,7 +176,12 @@ impl<'a> Classification<'a> {
     }
 
     /// Returns the top labels in descending order, at least one.
-    fn rank(&self, output: &str, confidences: &[f32]) -> Result<Vec<Prediction>, OutputError> {
+    fn rank(
+        &self,
+        output: &str,
+        confidences: &[f32],
+        budget: &mut Budget,
+    ) -> Result<Vec<Prediction>, OutputError> {
         if !self.labels.is_empty() && self.labels.len() != confidences.len() {
             let expected = self.labels.len();
             return Err(OutputError::LabelCount { expected, actual: confidences.len() });
@@ -168,6 +189,7 @@ impl<'a> Classification<'a> {
         let above = |threshold| confidences.iter().filter(|value| **value > threshold).count();
         let limits = [self.spec.top.map(|top| top as usize), self.spec.threshold.map(above)];
         let count = limits.into_iter().flatten().min().unwrap_or(1).max(1);
+        budget.reserve(count.min(confidences.len()), LABELED_ITEM_BYTES)?;
         let classes =
             top_k(confidences, count).ok_or_else(|| OutputError::NotFinite(output.into()));
         let mut ranking = Vec::new();
@@ -191,11 +213,12 @@ impl Postprocessor for Classification<'_> {
         names
     }
 
-    fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry]) -> Vec<Outcome> {
+    fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry], stop: &StopSignal) -> Vec<Outcome> {
         if let Some(head) = self.head {
-            return self.rows_from_embeddings(head, &tensors);
+            return self.rows_from_embeddings(head, &tensors, stop);
         }
-        let rows = tensors.iter().map(|tensors| self.row_from_scores(tensors));
+        let rows =
+            tensors.iter().map(|tensors| self.row_from_scores(tensors, &mut Budget::new(stop)));
         rows.map(|row| row.unwrap_or_else(Outcome::from)).collect()
     }
 }

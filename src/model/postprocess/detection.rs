@@ -10,7 +10,8 @@ use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
 use self::layouts::{Candidate, Outputs};
-use super::{OutputError, Postprocessor, label_of};
+use super::budget::Budget;
+use super::{LABELED_ITEM_BYTES, OutputError, Postprocessor, StopSignal, label_of};
 use crate::manifest::{Detector, Manifest};
 use crate::tensor::NamedTensors;
 
@@ -113,13 +114,19 @@ impl<'a> Decoder<'a> {
         Decoder { manifest, threshold: spec.threshold.unwrap_or(DEFAULT_THRESHOLD) }
     }
 
-    fn decode(&self, tensors: NamedTensors, image: Geometry) -> Result<Detections, OutputError> {
+    fn decode(
+        &self,
+        tensors: NamedTensors,
+        image: Geometry,
+        budget: &mut Budget,
+    ) -> Result<Detections, OutputError> {
         let Manifest { input, labels, detector, .. } = self.manifest;
         let detector = detector.ok_or(OutputError::Missing)?;
         let Detector { layout, iou, boxes_max, .. } = detector;
         let plan = Plan::new(input, image.size());
         let outputs = Outputs { tensors, manifest: self.manifest };
-        let decoded = outputs.decode(layout, unit_square(&plan, &detector), self.threshold)?;
+        let decoded =
+            outputs.decode(layout, unit_square(&plan, &detector), self.threshold, budget)?;
         let mut candidates = decoded.candidates;
         let corners = candidates.iter().flat_map(|candidate| candidate.corners);
         let extent = corners.fold(0.0, f32::max);
@@ -130,10 +137,12 @@ impl<'a> Decoder<'a> {
         let count = boxes_max.map_or(decoded.queries, |count| count as usize);
         match iou {
             Some(iou) => {
-                candidates = suppress(&candidates, iou, detector.suppresses_across_classes, count)
+                candidates =
+                    suppress(&candidates, iou, detector.suppresses_across_classes, count, budget)?
             }
             None => candidates.truncate(count),
         }
+        budget.reserve(candidates.len(), LABELED_ITEM_BYTES)?;
         let to_detection = |Candidate { class, confidence, corners }| {
             let mut corners = to_image_pixels(corners, &plan, image);
             // Each family's own pipeline does the same: transformers leaves boxes as they are.
@@ -154,9 +163,15 @@ impl Postprocessor for Decoder<'_> {
         outputs.map(|output| output.name.as_str()).collect()
     }
 
-    fn rows(&self, tensors: Vec<NamedTensors>, geometry: &[Geometry]) -> Vec<Outcome> {
+    fn rows(
+        &self,
+        tensors: Vec<NamedTensors>,
+        geometry: &[Geometry],
+        stop: &StopSignal,
+    ) -> Vec<Outcome> {
         let images = tensors.into_iter().zip(geometry);
-        let detections = images.map(|(tensors, image)| self.decode(tensors, *image));
+        let detections =
+            images.map(|(tensors, image)| self.decode(tensors, *image, &mut Budget::new(stop)));
         detections.map(|detections| detections.map_or_else(Outcome::from, row)).collect()
     }
 }
@@ -175,18 +190,23 @@ fn suppress(
     iou_max: f32,
     is_across_classes: bool,
     count_max: usize,
-) -> Vec<Candidate> {
+    budget: &mut Budget,
+) -> Result<Vec<Candidate>, OutputError> {
     let mut kept: Vec<Candidate> = Vec::new();
     for candidate in candidates.iter().take(CANDIDATES_MAX) {
+        if kept.len() == count_max {
+            break;
+        }
+        budget.spend(kept.len())?;
         let covers = |better: &Candidate| {
             (is_across_classes || better.class == candidate.class)
                 && iou(better.corners, candidate.corners) > iou_max
         };
-        if kept.len() < count_max && !kept.iter().any(covers) {
+        if !kept.iter().any(covers) {
             kept.push(*candidate);
         }
     }
-    kept
+    Ok(kept)
 }
 
 /// Returns the intersection over union of two boxes, or NaN if both are empty.

@@ -3,16 +3,19 @@
 use dlc_image::Geometry;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
-use super::{OutputError, Postprocessor, finite_values, tensor};
+use super::budget::Budget;
+use super::{OutputError, Postprocessor, StopSignal, finite_values, tensor};
 use crate::manifest::Manifest;
 use crate::tensor::NamedTensors;
 use crate::vector::normalize;
 
 /// The position of the embedding in a row. The values before it are those of a classifier.
 const POSITION: usize = 3;
+/// A value is copied four times on its way into a row.
+const BYTES_PER_VALUE: usize = 4 * size_of::<f32>();
 
 pub(super) fn column() -> Column {
     Column::new("embedding", POSITION, ColumnType::list(ColumnType::Float))
@@ -33,12 +36,22 @@ impl<'a> Embedding<'a> {
     }
 
     /// Returns the model's own values: its vector, or the first of its tokens.
-    pub(super) fn extract(&self, tensors: &NamedTensors) -> Result<Vec<f32>, OutputError> {
+    pub(super) fn extract(
+        &self,
+        tensors: &NamedTensors,
+        budget: &mut Budget,
+    ) -> Result<Vec<f32>, OutputError> {
         let name = self.output.ok_or(OutputError::Missing)?;
         let tensor = tensor(tensors, name)?;
         let vector = match tensor.shape[..] {
-            _ if tensor.is_vector() && !tensor.shape.contains(&0) => tensor.clone(),
-            [(1..), (1..)] => tensor.slice(0),
+            _ if tensor.is_vector() && !tensor.shape.contains(&0) => {
+                budget.reserve(tensor.element_count(), BYTES_PER_VALUE)?;
+                tensor.clone()
+            }
+            [(1..), length @ (1..)] => {
+                budget.reserve(length, BYTES_PER_VALUE)?;
+                tensor.slice(0)
+            }
             _ => return Err(OutputError::shape(name, tensor, "one vector, or a list of tokens")),
         };
         finite_values(name, vector)
@@ -58,8 +71,9 @@ impl Postprocessor for Embedding<'_> {
         self.output.into_iter().collect()
     }
 
-    fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry]) -> Vec<Outcome> {
-        let embeddings = tensors.iter().map(|tensors| self.extract(tensors));
+    fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry], stop: &StopSignal) -> Vec<Outcome> {
+        let embeddings =
+            tensors.iter().map(|tensors| self.extract(tensors, &mut Budget::new(stop)));
         let to_row = |embedding| row(self.to_value(embedding));
         embeddings.map(|embedding| embedding.map_or_else(Outcome::from, to_row)).collect()
     }
@@ -98,7 +112,9 @@ pub fn declared_length(spec: &OutputSpec, manifest: &Manifest) -> Option<u32> {
     }
     let name = Embedding::new(spec, manifest).output?;
     let shape = manifest.outputs.iter().find(|output| output.name == name)?.shape.as_ref()?;
-    u32::try_from(*shape.iter().rfind(|size| **size != 1)?).ok()
+    let length = u32::try_from(*shape.iter().rfind(|size| **size != 1)?).ok()?;
+    // Each error row takes the space of the declared length, which the model chooses freely.
+    (length as usize <= RESULT_BYTES_MAX / size_of::<f32>()).then_some(length)
 }
 
 /// Declares that all embeddings in a table with `schema` have this `length`.

@@ -19,12 +19,16 @@ use ndarray::{Array3, Axis};
 
 pub use self::drawing::{Area, draw, legend};
 use self::grid::Grid;
-use super::{OutputError, Postprocessor, finite_values, label_of, selected_output};
+use super::budget::Budget;
+use super::{OutputError, Postprocessor, StopSignal, finite_values, label_of, selected_output};
 use crate::manifest::{Activation, Manifest, Output, Role};
 use crate::tensor::{Elements, NamedTensors, Tensor};
 
 /// A 16-bit PNG holds the indices of this many classes.
 const CLASSES_MAX: usize = 1 << 16;
+/// Each pixel of a mask may take this many steps, so a model with at most 256 classes is never too
+/// slow. A model with more classes is too slow only if that many of them can win the same pixels.
+const STEPS_PER_PIXEL: usize = 256;
 /// Opacities leave their range by less than this, after a cubic resize. Logits that stayed within it
 /// would never tell a subject from its background.
 const OVERSHOOT_MAX: f32 = 0.25;
@@ -118,20 +122,27 @@ impl<'a> Mapper<'a> {
         Mapper { kind: spec.kind, manifest, output }
     }
 
-    fn row(&self, mut tensors: NamedTensors, image: Geometry) -> Result<Outcome, OutputError> {
+    fn row(
+        &self,
+        mut tensors: NamedTensors,
+        image: Geometry,
+        budget: &mut Budget,
+    ) -> Result<Outcome, OutputError> {
         let output = self.output.ok_or(OutputError::Missing)?;
         let tensor = tensors.remove(&output.name).ok_or(OutputError::Missing)?;
         let plan = Plan::new(&self.manifest.input, image.size());
         let extent = plan.image_extent().ok_or(OutputError::Cropped)?;
         let mut planes = self.planes(&output.name, tensor, plan.tensor_size())?;
         if self.kind != OutputKind::Depth && planes.len_of(Axis(0)) == 1 {
+            // A segmentation makes two planes of this one.
+            budget.reserve(planes.len(), 2 * size_of::<f32>())?;
             planes = self.interpret_single_plane(output, planes)?;
         }
         let grid = Grid::new(planes, extent, image.size());
         let values = match self.kind {
-            OutputKind::Segmentation => segment(&grid, &self.manifest.labels)?,
-            OutputKind::Matting => matte(&grid),
-            _ => quantize_depth(&grid),
+            OutputKind::Segmentation => segment(&grid, &self.manifest.labels, budget)?,
+            OutputKind::Matting => matte(&grid, budget)?,
+            _ => quantize_depth(&grid, budget)?,
         };
         let size = [image.width, image.height].map(|side| Value::Integer(side.into()));
         Ok(Record(size.into_iter().chain(values).collect()).encode())
@@ -184,29 +195,38 @@ impl Postprocessor for Mapper<'_> {
         self.output.iter().map(|output| output.name.as_str()).collect()
     }
 
-    fn rows(&self, tensors: Vec<NamedTensors>, geometry: &[Geometry]) -> Vec<Outcome> {
-        let rows =
-            tensors.into_iter().zip(geometry).map(|(tensors, image)| self.row(tensors, *image));
+    fn rows(
+        &self,
+        tensors: Vec<NamedTensors>,
+        geometry: &[Geometry],
+        stop: &StopSignal,
+    ) -> Vec<Outcome> {
+        let rows = tensors
+            .into_iter()
+            .zip(geometry)
+            .map(|(tensors, image)| self.row(tensors, *image, &mut Budget::new(stop)));
         rows.map(|row| row.unwrap_or_else(Outcome::from)).collect()
     }
 }
 
 /// Resizes the scores before it takes the best class, as transformers does. Resizing the classes would
 /// give other edges.
-fn segment(grid: &Grid, labels: &[String]) -> Result<Vec<Value>, OutputError> {
+fn segment(grid: &Grid, labels: &[String], budget: &mut Budget) -> Result<Vec<Value>, OutputError> {
     let classes = grid.plane_count();
     if !labels.is_empty() && labels.len() != classes {
         return Err(OutputError::LabelCount { expected: labels.len(), actual: classes });
     }
     let mut counts = vec![0; classes];
-    let mut contenders = grid.contenders();
+    let mut contenders = grid.contenders(budget)?;
     let bits = if classes <= 256 { Bits::Eight } else { Bits::Sixteen };
     let mask = maps::encode(grid.image_size(), bits, |y, line| {
-        contenders.fill_line(y, line);
+        budget.grant(STEPS_PER_PIXEL * line.len());
+        contenders.fill_line(y, line, budget)?;
         for run in line.chunk_by(u16::eq) {
             counts[usize::from(run[0])] += run.len() as u64;
         }
-    });
+        Ok(())
+    })?;
     let pixels = counts.iter().sum::<u64>() as f64;
     let area = |class: usize| {
         let fraction = Value::Float((counts[class] as f64 / pixels) as f32);
@@ -216,25 +236,31 @@ fn segment(grid: &Grid, labels: &[String]) -> Result<Vec<Value>, OutputError> {
     Ok(vec![Value::Bytes(mask), Value::List(areas)])
 }
 
-fn matte(grid: &Grid) -> Vec<Value> {
+fn matte(grid: &Grid, budget: &mut Budget) -> Result<Vec<Value>, OutputError> {
     let mask = maps::encode(grid.image_size(), Bits::Eight, |y, line| {
+        budget.spend(line.len())?;
         for (level, opacity) in line.iter_mut().zip(grid.line(y)) {
             *level = (255.0 * opacity.clamp(0.0, 1.0) + 0.5) as u16;
         }
-    });
-    vec![Value::Bytes(mask)]
+        Ok(())
+    })?;
+    Ok(vec![Value::Bytes(mask)])
 }
 
-fn quantize_depth(grid: &Grid) -> Vec<Value> {
+fn quantize_depth(grid: &Grid, budget: &mut Budget) -> Result<Vec<Value>, OutputError> {
     let depths = grid.without_padding();
+    // The model chooses the size of this map, which may not compress, and is copied into the row.
+    budget.reserve(depths.len(), 3 * size_of::<u16>())?;
     let (min, max) = range_of(depths.iter());
     let span = (f64::from(max) - f64::from(min)).max(f64::MIN_POSITIVE);
     let size = (depths.ncols() as u32, depths.nrows() as u32);
     let map = maps::encode(size, Bits::Sixteen, |y, line| {
+        budget.spend(line.len())?;
         for (level, depth) in line.iter_mut().zip(depths.row(y)) {
             let share = (f64::from(*depth) - f64::from(min)) / span;
             *level = (share * f64::from(u16::MAX)).round() as u16;
         }
-    });
-    vec![Value::Bytes(map), Value::Float(min), Value::Float(max)]
+        Ok(())
+    })?;
+    Ok(vec![Value::Bytes(map), Value::Float(min), Value::Float(max)])
 }

@@ -7,7 +7,8 @@ use dlc_protocol::job::{OutputSpec, SelectedOutput};
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
-use super::{OutputError, Postprocessor, tensor};
+use super::budget::Budget;
+use super::{OutputError, Postprocessor, StopSignal, tensor};
 use crate::tensor::{Elements, NamedTensors, Tensor};
 
 /// The columns that a table has by itself. An output of such a name gets a prefix.
@@ -44,9 +45,10 @@ impl Postprocessor for Raw<'_> {
         self.0.iter().map(|output| output.name.as_str()).collect()
     }
 
-    fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry]) -> Vec<Outcome> {
+    fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry], stop: &StopSignal) -> Vec<Outcome> {
         let row = |tensors: NamedTensors| {
-            let values = self.0.iter().map(|output| to_value(output, &tensors));
+            let mut budget = Budget::new(stop);
+            let values = self.0.iter().map(|output| to_value(output, &tensors, &mut budget));
             let values = values.collect::<Result<_, _>>();
             values.map_or_else(Outcome::from, |values| Record(values).encode())
         };
@@ -54,7 +56,11 @@ impl Postprocessor for Raw<'_> {
     }
 }
 
-fn to_value(output: &SelectedOutput, tensors: &NamedTensors) -> Result<Value, OutputError> {
+fn to_value(
+    output: &SelectedOutput,
+    tensors: &NamedTensors,
+    budget: &mut Budget,
+) -> Result<Value, OutputError> {
     let name = &output.name;
     let tensor = tensor(tensors, name)?;
     let has_type = match &tensor.elements {
@@ -65,9 +71,28 @@ fn to_value(output: &SelectedOutput, tensors: &NamedTensors) -> Result<Value, Ou
         Elements::Integers(_) => output.is_integer,
     };
     match column_shape(&tensor.shape, output.rank.into()) {
-        Some(shape) if has_type => Ok(nest(&Tensor { shape, elements: tensor.elements.clone() })),
+        Some(shape) if has_type => {
+            reserve(&shape, output, budget)?;
+            Ok(nest(&Tensor { shape, elements: tensor.elements.clone() }))
+        }
         _ => Err(OutputError::shape(name, tensor, "what its manifest declares")),
     }
+}
+
+/// Pays for the value that [`nest`] makes of an output with this `shape`.
+fn reserve(
+    shape: &[usize],
+    output: &SelectedOutput,
+    budget: &mut Budget,
+) -> Result<(), OutputError> {
+    // Each list and each integer is a value of its own, which is then encoded.
+    let value_bytes = 2 * size_of::<Value>();
+    let mut count = 1;
+    for size in shape {
+        budget.reserve(count, value_bytes)?;
+        count = count.saturating_mul(*size);
+    }
+    budget.reserve(count, if output.is_integer { value_bytes } else { 4 * size_of::<f32>() })
 }
 
 /// Returns a shape with `rank` dimensions for the same elements. The column of an output without a

@@ -221,6 +221,8 @@ fn resolve_single(
             if crops_edges(manifest) {
                 return Err(RequestError::Cropped(kind));
             }
+            // A reduced scale changes each pixel a little, and a map has a result for each pixel.
+            spec.is_full_decode = true;
         }
         OutputKind::Raw => {
             if selected.is_empty() {

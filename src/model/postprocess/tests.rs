@@ -30,7 +30,11 @@ fn manifest(lines: &str) -> Manifest {
 fn json_row(manifest: &Manifest, request: &OutputRequest, tensors: &[(&str, Tensor)]) -> Value {
     let spec = resolve(request, manifest).expect("a suitable request");
     let tensors = tensors.iter().map(|(name, tensor)| (name.to_string(), tensor.clone())).collect();
-    let rows = postprocessor(&spec, manifest, None).rows(vec![tensors], &[Geometry::new(200, 100)]);
+    let rows = postprocessor(&spec, manifest, None).rows(
+        vec![tensors],
+        &[Geometry::new(200, 100)],
+        &StopSignal::default(),
+    );
     let mut row = dlc_table::row_json("", &rows[0], None, &schema(&spec)).expect("valid");
     row.as_object_mut().expect("an object").remove("file");
     row
@@ -49,7 +53,7 @@ fn label_set() -> LabelSet {
 fn run(postprocessor: &dyn Postprocessor, name: &str, images: &[&[f32]]) -> Vec<Outcome> {
     let tensors = |values: &&[f32]| [(name.into(), Tensor::vector(values.to_vec()))].into();
     let geometry = vec![Geometry::new(1, 1); images.len()];
-    postprocessor.rows(images.iter().map(tensors).collect(), &geometry)
+    postprocessor.rows(images.iter().map(tensors).collect(), &geometry, &StopSignal::default())
 }
 
 fn top_labels(outcome: &Outcome) -> String {
@@ -232,7 +236,7 @@ fn a_box_in_a_region_is_clipped_to_it_and_has_the_pixels_of_the_image() {
     let anchor = matrix(&[[10.0], [25.0], [10.0], [20.0], [0.9], [0.0]]);
     let region = Geometry { left: 1_000, top: 300, width: 200, height: 100 };
     let tensors = vec![[("boxes".into(), anchor)].into()];
-    let rows = postprocessor(&spec, &model, None).rows(tensors, &[region]);
+    let rows = postprocessor(&spec, &model, None).rows(tensors, &[region], &StopSignal::default());
     let found = detection::of_row(&rows[0]).unwrap();
     assert_eq!(found.boxes[0].corners, [1_010.0, 300.0, 1_030.0, 320.0]);
 }
@@ -372,4 +376,91 @@ fn options_that_would_have_no_effect_or_mislabel_an_output_are_refused() {
         let error = resolve(&request, model).expect_err(expected).to_string();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+/// Returns the error of an image of 4,000 x 3,000 pixels, for which a model has this one output.
+fn error_of(
+    model: &Manifest,
+    request: &OutputRequest,
+    output: Tensor,
+    stop: &StopSignal,
+) -> String {
+    let spec = resolve(request, model).expect("a suitable request");
+    let tensors = vec![[(model.outputs[0].name.clone(), output)].into()];
+    let rows =
+        postprocessor(&spec, model, None).rows(tensors, &[Geometry::new(4_000, 3_000)], stop);
+    rows[0].row().err().unwrap_or("no error").into()
+}
+
+fn segmenter() -> Manifest {
+    manifest("task = 'segmentation'\nlabels = []\noutputs = [{ name = 'y', role = 'map' }]")
+}
+
+fn filled(shape: &[usize], value: f32) -> Tensor {
+    Tensor::new(shape.into(), vec![value; shape.iter().product()])
+}
+
+#[test]
+fn a_mask_of_very_many_tied_classes_exceeds_its_time() {
+    let tied = filled(&[1 << 16, 2, 2], 0.0);
+    let error = error_of(&segmenter(), &OutputRequest::default(), tied, &StopSignal::default());
+    assert_eq!(error, OutputError::TimeLimit.to_string());
+}
+
+#[test]
+fn a_small_output_cannot_make_a_huge_row() {
+    let unlabeled = |output: &str| manifest(&format!("labels = []\noutputs = [{output}]"));
+    let classifier = unlabeled("{ name = 'y', role = 'scores', activation = 'none' }");
+    let all_labels = OutputRequest { threshold: Some(0.5), ..OutputRequest::default() };
+    let integers = Tensor { shape: vec![5 << 20], elements: Elements::Integers(vec![0; 5 << 20]) };
+    let counter = manifest("task = 'raw'\noutputs = [{ name = 'y', integer = true }]");
+    let boxes = Tensor::new(vec![500_000, 6], [0.0, 0.0, 9.0, 9.0, 0.9, 0.0].repeat(500_000));
+    for (model, request, output) in [
+        (classifier, all_labels, filled(&[1 << 20], 1.0)),
+        (counter, OutputRequest::default(), integers),
+        (yolo("layout = 'end-to-end'"), OutputRequest::default(), boxes),
+    ] {
+        let error = error_of(&model, &request, output, &StopSignal::default());
+        assert_eq!(error, OutputError::MemoryLimit.to_string());
+    }
+}
+
+#[test]
+fn a_raised_signal_stops_a_postprocessor() {
+    let stop = StopSignal::default();
+    stop.raise();
+    let error = error_of(&segmenter(), &OutputRequest::default(), filled(&[2, 2, 2], 0.0), &stop);
+    assert_eq!(error, OutputError::Stopped.to_string());
+}
+
+/// Merges `count` boxes, whose corners follow from their numbers, in an image of 6,400 pixels a side.
+fn merge(count: u32, corners: impl Fn(f32) -> [f32; 4]) -> Result<usize, OutputError> {
+    let tiling = dlc_protocol::job::Tiling { size: 100, overlap: 0 };
+    let mut tiles = detection::tiles::Tiles::new(Geometry::new(6_400, 6_400), tiling);
+    // The last region is the whole image.
+    while tiles.remaining().len() > 1 {
+        tiles.add(Vec::new());
+    }
+    let found = |number| detection::Detection {
+        label: "x".into(),
+        confidence: 0.9,
+        corners: corners(number as f32),
+        crop: None,
+    };
+    tiles.add((0..count).map(found).collect());
+    Ok(tiles.merge(0.5, &StopSignal::default())?.boxes.len())
+}
+
+#[test]
+fn merging_tiles_is_limited_only_where_boxes_crowd() {
+    let lattice = |pitch: f32| {
+        move |number: f32| {
+            let x = pitch * (number % 300.0);
+            let y = pitch * (number / 300.0).floor();
+            [x, y, x + pitch / 2.0, y + pitch / 2.0]
+        }
+    };
+    assert_eq!(merge(90_000, lattice(20.0)), Ok(90_000), "a forest is no attack");
+    assert_eq!(merge(90_000, lattice(0.25)), Err(OutputError::TimeLimit));
+    assert_eq!(merge(5_000, |_| [0.0, 0.0, 6_400.0, 6_400.0]), Err(OutputError::MemoryLimit));
 }

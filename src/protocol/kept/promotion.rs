@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::types::{KeptField, KeptType, Representation, TimeUnit};
+use crate::stored::since_v3;
 
 /// Each width of a float, with the bits of the integers that it holds exactly.
 const FLOAT_BITS: [(u8, u8); 3] = [(16, 11), (32, 24), (64, 53)];
@@ -19,17 +20,30 @@ pub struct Extent {
     integer_bits: u8,
     /// The significant bits of the largest time, in nanoseconds.
     time_bits: u8,
+    /// The significant bits of the largest number of list elements in one value, at any depth.
+    #[serde(deserialize_with = "since_v3")]
+    element_bits: u8,
 }
 
 impl Extent {
     /// Returns the extent of one integer.
     pub fn of_integer(number: i128) -> Extent {
-        Extent { integer_bits: significant_bits(number), time_bits: 0 }
+        Extent { integer_bits: significant_bits(number), ..Extent::default() }
     }
 
     /// Returns the extent of one timestamp or duration.
     pub fn of_time(nanoseconds: i128) -> Extent {
-        Extent { integer_bits: 0, time_bits: significant_bits(nanoseconds) }
+        Extent { time_bits: significant_bits(nanoseconds), ..Extent::default() }
+    }
+
+    /// Returns the extent of one value whose lists have `count` elements together.
+    pub fn of_elements(count: usize) -> Extent {
+        Extent { element_bits: significant_bits(count as i128), ..Extent::default() }
+    }
+
+    /// Returns a number that is larger than the number of list elements in any value.
+    pub(super) fn elements_bound(self) -> usize {
+        2_usize.saturating_pow(self.element_bits.into())
     }
 
     /// Returns the extent of the values of both.
@@ -37,6 +51,7 @@ impl Extent {
         Extent {
             integer_bits: self.integer_bits.max(other.integer_bits),
             time_bits: self.time_bits.max(other.time_bits),
+            element_bits: self.element_bits.max(other.element_bits),
         }
     }
 
@@ -65,7 +80,7 @@ impl KeptType {
 
     /// Returns the extent of the values that release 0.1 may have kept with this type.
     pub(super) fn legacy_extent(&self) -> Extent {
-        Extent { integer_bits: self.integer_bits().unwrap_or(0), time_bits: 0 }
+        Extent { integer_bits: self.integer_bits().unwrap_or(0), ..Extent::default() }
     }
 
     /// Returns the bits of an integer type, without its sign.

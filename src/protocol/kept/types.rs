@@ -119,6 +119,38 @@ impl KeptType {
         )
     }
 
+    /// Returns the most *slots* that a value of this type, or one element of a list in that value,
+    /// takes in the arrays of Arrow. A slot stands for about 16 bytes of memory in an encoder.
+    ///
+    /// A struct has a slot for each of its fields, even if the struct is null. A few bytes of a
+    /// dataset can therefore stand for a thousand slots.
+    pub fn slots_per_element(&self) -> usize {
+        let mut widest = 0;
+        self.count_slots(&mut widest).max(widest)
+    }
+
+    /// Returns the slots of a value without the elements of its lists, and raises `widest` to the
+    /// slots of each such element.
+    fn count_slots(&self, widest: &mut usize) -> usize {
+        let mut element_slots = 0;
+        let mut slots = 1;
+        match self.plain() {
+            KeptType::FixedBinary(bytes) => slots += usize::from(*bytes) / 16,
+            KeptType::Struct(fields) => {
+                for (_, field) in fields {
+                    slots += field.count_slots(widest);
+                }
+            }
+            KeptType::List(element) => element_slots = element.count_slots(widest),
+            KeptType::Map(entry) => {
+                element_slots = 1 + entry[0].count_slots(widest) + entry[1].count_slots(widest);
+            }
+            _ => {}
+        }
+        *widest = element_slots.max(*widest);
+        slots
+    }
+
     /// Returns whether it is small and shallow enough for the log.
     pub fn is_within_limits(&self) -> bool {
         let bytes = encode(self);

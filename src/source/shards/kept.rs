@@ -2,14 +2,14 @@
 //!
 //! A column that a shard lacks comes from its [directories](super::partitions), or else is null.
 
-use dlc_protocol::kept::{self, Extent, KeptColumn, KeptType};
+use dlc_protocol::kept::{self, Extent, KeptColumn, KeptType, TypeConflict};
 use dlc_protocol::listing::FilePart;
 use dlc_protocol::selection::{Format, Selection};
 use dlc_table::Value;
 
 use super::error::ShardError;
 use super::partitions::Partition;
-use super::piece::{Piece, Sample};
+use super::piece::{Content, Piece, Sample};
 use crate::content::ContentError;
 use crate::source::Source;
 
@@ -69,12 +69,32 @@ pub(super) fn read_piece(
             samples.iter_mut().for_each(|sample| sample.kept[position] = value.clone());
             Some(kind)
         });
-        found.push(describe(column, kind.unwrap_or(KeptType::Null), samples, position));
+        let kind = kind.unwrap_or(KeptType::Null);
+        reject_large_values(column, &kind, samples, position);
+        found.push(describe(column, kind, samples, position));
     }
     if kept::widen(known, &found).map_err(ContentError::from)? == *known {
         found.clear();
     }
     Ok((piece, found))
+}
+
+/// Gives an error row to each sample whose value at `position` is too large in the type `kind`.
+/// Otherwise that value would cost the whole piece its rows.
+fn reject_large_values(
+    known: &KeptColumn,
+    kind: &KeptType,
+    samples: &mut [Sample],
+    position: usize,
+) {
+    for sample in samples {
+        let extent = sample.kept[position].extent();
+        if kept::is_too_large(kind, extent) {
+            let cause = TypeConflict::TooLarge(known.name.as_str().into()).to_string();
+            sample.content = Content::Invalid { name: sample.content.name(), cause };
+            sample.kept.fill(Value::Null);
+        }
+    }
 }
 
 /// Returns the column that the values at `position` make up, which have the type `kind`.

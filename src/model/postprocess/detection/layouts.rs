@@ -3,6 +3,7 @@
 use ndarray::{Array2, ArrayView1, ArrayView2, s};
 
 use crate::manifest::{Layout, Manifest, Role};
+use crate::postprocess::budget::Budget;
 use crate::postprocess::{OutputError, finite_values};
 use crate::tensor::NamedTensors;
 use crate::vector::{sigmoid, softmax};
@@ -36,6 +37,7 @@ impl Outputs<'_> {
         layout: Layout,
         unit_square: [f32; 4],
         threshold: f32,
+        budget: &mut Budget,
     ) -> Result<Decoded, OutputError> {
         let boxes = match layout {
             Layout::Torchvision => self.join_lists()?,
@@ -45,15 +47,25 @@ impl Outputs<'_> {
         let mut candidates = Vec::new();
         let mut add = |(class, confidence): (usize, f32), corners| {
             if confidence > threshold {
+                // The vector grows by doubling, and sorting it takes a copy.
+                budget.reserve(1, 3 * size_of::<Candidate>())?;
                 candidates.push(Candidate { class, confidence, corners });
             }
+            Ok::<(), OutputError>(())
         };
         match layout {
             Layout::Detr | Layout::RtDetr => {
                 let logits = self.logits(layout, boxes)?;
                 for (query, logits) in boxes.outer_iter().zip(logits.outer_iter()) {
                     let corners = scale(from_center(query), unit_square);
-                    query_classes(layout, logits).into_iter().for_each(|class| add(class, corners));
+                    if layout == Layout::Detr {
+                        add(best_object_class(logits), corners)?;
+                        continue;
+                    }
+                    // RT-DETR judges each class on its own, so one query can propose several.
+                    for (class, logit) in logits.iter().enumerate() {
+                        add((class, sigmoid(*logit)), corners)?;
+                    }
                 }
             }
             Layout::Yolov5 | Layout::Yolov8 => {
@@ -62,14 +74,14 @@ impl Outputs<'_> {
                 for anchor in boxes.outer_iter() {
                     let (class, probability) = best(anchor.slice(s![first_class..]));
                     let objectness = if layout == Layout::Yolov5 { anchor[4] } else { 1.0 };
-                    add((class, objectness * probability), from_center(anchor));
+                    add((class, objectness * probability), from_center(anchor))?;
                 }
             }
             Layout::EndToEnd | Layout::Torchvision => {
                 self.check_columns(boxes, 6)?;
                 // Exporters fill the unused rows with zeros or with -1.
                 for found in boxes.outer_iter().filter(|found| found[4] > threshold) {
-                    add((to_class(found[5])?, found[4]), [found[0], found[1], found[2], found[3]]);
+                    add((to_class(found[5])?, found[4]), [found[0], found[1], found[2], found[3]])?;
                 }
             }
         }
@@ -163,15 +175,13 @@ impl Outputs<'_> {
     }
 }
 
-/// Returns the classes that one query proposes, with their confidences.
-fn query_classes(layout: Layout, logits: ArrayView1<f32>) -> Vec<(usize, f32)> {
-    if layout == Layout::RtDetr {
-        return logits.iter().copied().map(sigmoid).enumerate().collect();
-    }
+/// Returns the class that a query of DETR proposes, and its confidence. The last class means that
+/// there is no object.
+fn best_object_class(logits: ArrayView1<f32>) -> (usize, f32) {
     let mut probabilities = logits.to_vec();
     softmax(&mut probabilities);
     probabilities.pop();
-    vec![best(ArrayView1::from(&probabilities))]
+    best(ArrayView1::from(&probabilities))
 }
 
 /// Returns the index and the value of the first maximum.

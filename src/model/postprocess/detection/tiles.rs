@@ -3,12 +3,14 @@
 //! Both follow the defaults of `get_sliced_prediction` in SAHI 0.12 (Akyon et al., "Slicing Aided
 //! Hyper Inference and Fine-tuning for Small Object Detection", 2022).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dlc_image::Geometry;
 use dlc_protocol::job::Tiling;
 
 use super::{Detection, Detections, area, clip, intersection, iou};
+use crate::postprocess::budget::Budget;
+use crate::postprocess::{OutputError, StopSignal};
 
 /// Two boxes of one class are the same object from this overlap on.
 const MATCH_MIN: f32 = 0.5;
@@ -17,6 +19,11 @@ const MATCH_MIN: f32 = 0.5;
 const MERGING_THRESHOLD_MIN: f32 = 0.1;
 /// The index of the boxes has at most this many cells along each side of the image.
 const INDEX_CELLS: u32 = 64;
+/// The memory of a cell of that index, apart from its boxes, in bytes.
+const CELL_BYTES: usize = 128;
+/// Each box that remains may be compared with this many neighbors on average. A detector returns at
+/// most some hundred boxes per tile, and a box touches up to four cells.
+const STEPS_PER_BOX: usize = 4_096;
 
 /// The tiles of one image, and the boxes of those that are done.
 pub struct Tiles {
@@ -73,7 +80,12 @@ impl Tiles {
 
     /// Greedy non-maximum merging: each box, best first, absorbs the remaining boxes of its class that
     /// match it. `threshold` is the confidence that all boxes exceed.
-    pub fn merge(&mut self, threshold: f32) -> Detections {
+    ///
+    /// # Errors
+    /// So many boxes lie near each other that merging them takes too much time or memory, or `stop`
+    /// is raised.
+    pub fn merge(&mut self, threshold: f32, stop: &StopSignal) -> Result<Detections, OutputError> {
+        let budget = &mut Budget::new(stop);
         let mut boxes = std::mem::take(&mut self.boxes);
         // Corners are not negative, so their bits have their order.
         boxes.sort_by_key(|found| found.corners.map(f32::to_bits));
@@ -81,16 +93,16 @@ impl Tiles {
         let is_merging = threshold >= MERGING_THRESHOLD_MIN;
         let overlap = if is_merging { intersection_over_smaller } else { iou };
         let cell_side = self.size.max(self.image.width.max(self.image.height) / INDEX_CELLS);
-        let mut remaining = BoxIndex::new(&boxes, cell_side);
+        let mut remaining = BoxIndex::new(&boxes, cell_side, budget)?;
         let mut merged = Vec::new();
         for (rank, best) in boxes.iter().enumerate() {
             if !remaining.take(rank) {
                 continue;
             }
             let mut corners = best.corners;
-            for other in
-                remaining.take_near(best, |other| overlap(best.corners, other) >= MATCH_MIN)
-            {
+            budget.grant(STEPS_PER_BOX);
+            let matches = |other| overlap(best.corners, other) >= MATCH_MIN;
+            for other in remaining.take_near(best, matches, budget)? {
                 // A box that no longer matches the grown box is dropped all the same.
                 if is_merging && overlap(corners, other) >= MATCH_MIN {
                     corners = enclose(corners, other);
@@ -98,7 +110,7 @@ impl Tiles {
             }
             merged.push(Detection { corners, ..best.clone() });
         }
-        Detections { width: self.image.width, height: self.image.height, boxes: merged }
+        Ok(Detections { width: self.image.width, height: self.image.height, boxes: merged })
     }
 }
 
@@ -123,14 +135,22 @@ struct BoxIndex<'a> {
 }
 
 impl<'a> BoxIndex<'a> {
-    fn new(boxes: &'a [Detection], cell_side: u32) -> BoxIndex<'a> {
+    fn new(
+        boxes: &'a [Detection],
+        cell_side: u32,
+        budget: &mut Budget,
+    ) -> Result<BoxIndex<'a>, OutputError> {
         let mut cells: BTreeMap<Cell, Vec<usize>> = BTreeMap::new();
         for (rank, found) in boxes.iter().enumerate() {
             for cell in cells_of(found, cell_side) {
-                cells.entry(cell).or_default().push(rank);
+                let ranks = cells.entry(cell).or_default();
+                // A vector that grows by doubling takes up to twice the size of its elements.
+                let bytes = if ranks.is_empty() { CELL_BYTES } else { 2 * size_of::<usize>() };
+                budget.reserve(1, bytes)?;
+                ranks.push(rank);
             }
         }
-        BoxIndex { boxes, is_taken: vec![false; boxes.len()], cell_side, cells }
+        Ok(BoxIndex { boxes, is_taken: vec![false; boxes.len()], cell_side, cells })
     }
 
     /// Removes a box, and returns whether it was still there.
@@ -143,11 +163,21 @@ impl<'a> BoxIndex<'a> {
         &mut self,
         found: &'a Detection,
         matches: impl Fn([f32; 4]) -> bool,
-    ) -> Vec<[f32; 4]> {
-        let boxes = self.boxes;
-        let near = cells_of(found, self.cell_side).flat_map(|cell| &self.cells[&cell]).copied();
-        let ranks = BTreeSet::from_iter(near.filter(|rank| matches(boxes[*rank].corners)));
-        ranks.into_iter().filter(|rank| self.take(*rank)).map(|rank| boxes[rank].corners).collect()
+        budget: &mut Budget,
+    ) -> Result<Vec<[f32; 4]>, OutputError> {
+        let mut ranks = Vec::new();
+        for cell in cells_of(found, self.cell_side) {
+            let neighbors = &self.cells[&cell];
+            budget.spend(neighbors.len())?;
+            for &rank in neighbors {
+                if !self.is_taken[rank] && matches(self.boxes[rank].corners) {
+                    self.is_taken[rank] = true;
+                    ranks.push(rank);
+                }
+            }
+        }
+        ranks.sort_unstable();
+        Ok(ranks.into_iter().map(|rank| self.boxes[rank].corners).collect())
     }
 }
 

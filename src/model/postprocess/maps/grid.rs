@@ -7,6 +7,9 @@ use std::ops::Range;
 
 use ndarray::{Array3, ArrayView2, Axis, s};
 
+use crate::postprocess::OutputError;
+use crate::postprocess::budget::Budget;
+
 /// Strides round the sides of a map, so its aspect ratio differs from its input's by up to this factor.
 const ROUNDING_FACTOR: f64 = 1.15;
 /// Beyond this factor, two axes are no picture of the input. They may be tokens and their dimensions.
@@ -134,12 +137,14 @@ impl Grid {
         [line(down.before), line(down.after)]
     }
 
-    pub(super) fn contenders(&self) -> Contenders<'_> {
-        Contenders {
+    pub(super) fn contenders(&self, budget: &mut Budget) -> Result<Contenders<'_>, OutputError> {
+        budget.reserve(self.planes.len_of(Axis(2)), size_of::<Vec<Contender>>())?;
+        Ok(Contenders {
             grid: self,
             upper_line: None,
             cells: vec![Vec::new(); self.planes.len_of(Axis(2))],
-        }
+            paid_capacity: 0,
+        })
     }
 }
 
@@ -152,16 +157,26 @@ pub(super) struct Contenders<'a> {
     /// The line of the planes below which `cells` lie.
     upper_line: Option<usize>,
     /// For each column, the classes that may win, with their upper and their lower corners.
-    cells: Vec<Vec<(u16, [f32; 4])>>,
+    cells: Vec<Vec<Contender>>,
+    /// The capacity of `cells` for which the budget has paid. Each line uses that memory again.
+    paid_capacity: usize,
 }
+
+type Contender = (u16, [f32; 4]);
 
 impl Contenders<'_> {
     /// Writes the classes of line `y` of the image. Of equal scores, the first one wins.
-    pub(super) fn fill_line(&mut self, y: usize, line: &mut [u16]) {
+    pub(super) fn fill_line(
+        &mut self,
+        y: usize,
+        line: &mut [u16],
+        budget: &mut Budget,
+    ) -> Result<(), OutputError> {
         let down = self.grid.down.taps[y];
         if self.upper_line.replace(down.before) != Some(down.before) {
-            self.collect(down);
+            self.collect(down, budget)?;
         }
+        budget.spend(self.grid.across.taps.iter().map(|tap| self.cells[tap.before].len()).sum())?;
         for (winner, across) in line.iter_mut().zip(&self.grid.across.taps) {
             let mut best = f32::NEG_INFINITY;
             for &(class, [a, b, c, d]) in &self.cells[across.before] {
@@ -172,9 +187,10 @@ impl Contenders<'_> {
                 }
             }
         }
+        Ok(())
     }
 
-    fn collect(&mut self, down: Tap) {
+    fn collect(&mut self, down: Tap, budget: &mut Budget) -> Result<(), OutputError> {
         let grid = self.grid;
         let Range { start, end } = grid.across.content;
         let corners_of = |class| {
@@ -191,13 +207,19 @@ impl Contenders<'_> {
             }
         }
         self.cells.iter_mut().for_each(Vec::clear);
+        let mut capacity = self.paid_capacity;
         for class in 0..grid.plane_count() {
             let cells = self.cells[start..].iter_mut().zip(&bounds);
             for ((cell, bound), corners) in cells.zip(corners_of(class)) {
                 if corners.iter().any(|score| score >= bound) {
+                    capacity -= cell.capacity();
                     cell.push((class as u16, corners));
+                    capacity += cell.capacity();
                 }
             }
+            budget.reserve(capacity - self.paid_capacity, size_of::<Contender>())?;
+            self.paid_capacity = capacity;
         }
+        Ok(())
     }
 }

@@ -142,10 +142,8 @@ impl JsonColumns {
 
     /// The types change only if all `cells` can be kept.
     fn keep(&mut self, cells: &[Json]) -> Result<Vec<Value>, LineError> {
-        let converted = cells.iter().zip(&self.kept).map(|(cell, column)| {
-            json_values::convert(*cell, column)
-                .ok_or_else(|| LineError::OtherType(column.name.clone()))
-        });
+        let converted =
+            cells.iter().zip(&self.kept).map(|(cell, column)| json_values::convert(*cell, column));
         let (values, widened) = converted.collect::<Result<(Vec<_>, Vec<_>), _>>()?;
         self.kept = widened;
         Ok(values)

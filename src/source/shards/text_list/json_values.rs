@@ -1,22 +1,28 @@
 //! Converts JSON to kept values, and infers their types as pyarrow does, but never rounds a number.
 
-use dlc_protocol::kept::{Extent, KeptColumn, KeptType};
+use dlc_protocol::kept::{Extent, KeptColumn, KeptType, TypeConflict};
 use dlc_table::Value;
 
 use super::json::{Json, JsonKind};
+use crate::content::LineError;
 
 /// The objects in one value have at most this many distinct fields together.
 const FIELDS_MAX: usize = 1_000;
 /// An integer that exceeds 64 bits becomes a decimal with this many digits.
 const DECIMAL_DIGITS: u8 = 38;
 
-/// Returns the value of `json`, and `column` with a type that also holds it, if there is one.
-pub(super) fn convert(json: Json, column: &KeptColumn) -> Option<(Value, KeptColumn)> {
-    let value = to_value(json)?;
+/// Returns the value of `json`, and `column` with a type that also holds it.
+pub(super) fn convert(json: Json, column: &KeptColumn) -> Result<(Value, KeptColumn), LineError> {
+    let other_type = || LineError::OtherType(column.name.clone());
+    let value = to_value(json).ok_or_else(other_type)?;
     let extent = value.extent();
     let mut found = KeptColumn { extent: Some(extent), ..KeptColumn::new(&column.name) };
-    Inference { extent, fields: 0 }.include(&value, &mut found.kind)?;
-    Some((value, column.widen(&found).ok()?))
+    Inference { extent, fields: 0 }.include(&value, &mut found.kind).ok_or_else(other_type)?;
+    match column.widen(&found) {
+        Ok(widened) => Ok((value, widened)),
+        Err(TypeConflict::Incompatible { .. }) => Err(other_type()),
+        Err(conflict @ TypeConflict::TooLarge(_)) => Err(LineError::KeptColumnTooLarge(conflict)),
+    }
 }
 
 fn to_value(json: Json) -> Option<Value> {

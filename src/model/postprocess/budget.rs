@@ -1,0 +1,79 @@
+//! Limits the work of a postprocessor on one image.
+//!
+//! A postprocessor runs in the node, outside the sandbox, and an untrusted model chooses the shapes
+//! and the values of its tensors. A model of a few hundred bytes can return 65,536 tied classes for
+//! each pixel, or a billion boxes. So all work that grows faster than the tensors themselves is paid
+//! for from a [`Budget`], before it is done.
+//!
+//! The budget counts steps and bytes instead of measuring them. An image therefore gets the same row
+//! on every machine, however busy that machine is.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::OutputError;
+
+/// Any image may take this many steps. A step is about one comparison of two scores or boxes, so
+/// these take one or two seconds. They are enough to suppress the largest set of candidate boxes.
+const BASE_STEPS: u64 = 1 << 29;
+/// The memory that one image may use beside its tensors, in bytes.
+pub(super) const BYTES_MAX: usize = 256 << 20;
+
+/// Asks the work on a task to end early, because nobody needs its rows any more. All clones of a
+/// signal are the same signal.
+#[derive(Clone, Debug, Default)]
+pub struct StopSignal(Arc<AtomicBool>);
+
+impl StopSignal {
+    /// Asks the work to end. This cannot be undone.
+    pub fn raise(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the work should end.
+    pub fn is_raised(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The steps and the memory that are left for one image.
+pub(super) struct Budget<'a> {
+    steps_left: u64,
+    bytes_left: usize,
+    stop: &'a StopSignal,
+}
+
+impl Budget<'_> {
+    pub(super) fn new(stop: &StopSignal) -> Budget<'_> {
+        Budget { steps_left: BASE_STEPS, bytes_left: BYTES_MAX, stop }
+    }
+
+    /// Adds the `steps` that a part of the image deserves, such as one line of its pixels. Work that
+    /// is granted piece by piece fails early if it is out of proportion.
+    pub(super) fn grant(&mut self, steps: usize) {
+        self.steps_left += steps as u64;
+    }
+
+    /// Pays for `steps` of work.
+    ///
+    /// # Errors
+    /// Too few steps are left, or the task should stop.
+    pub(super) fn spend(&mut self, steps: usize) -> Result<(), OutputError> {
+        if self.stop.is_raised() {
+            return Err(OutputError::Stopped);
+        }
+        self.steps_left =
+            self.steps_left.checked_sub(steps as u64).ok_or(OutputError::TimeLimit)?;
+        Ok(())
+    }
+
+    /// Pays for the memory of `count` items of `item_bytes` each.
+    ///
+    /// # Errors
+    /// Too little memory is left, or the task should stop.
+    pub(super) fn reserve(&mut self, count: usize, item_bytes: usize) -> Result<(), OutputError> {
+        let bytes = count.saturating_mul(item_bytes);
+        self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or(OutputError::MemoryLimit)?;
+        self.spend(count)
+    }
+}

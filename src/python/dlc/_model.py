@@ -12,6 +12,7 @@ from typing import Any, Callable, Iterator, Mapping, Sequence, TypedDict, get_ar
 
 from ._errors import InvalidInputError, UnsupportedModelError
 from ._options import Task
+from ._replacement import replace_directory
 
 # The subdirectory by which the command line recognizes such a model: see src/import/file_names.rs.
 _EXPORT = "dlc-export"
@@ -119,17 +120,13 @@ class Model:
         """Makes `directory` a MODEL for the command line, which then needs no Python.
 
         It writes only the subdirectory `dlc-export`, and replaces a model that was saved there.
+        Whatever interrupts it, the earlier model or the new one remains.
         """
         target = Path(directory).expanduser() / _EXPORT
         if target.exists() and not (target / "description.json").exists():
             raise InvalidInputError(f"{target} is not a saved model: choose another directory")
         target.parent.mkdir(parents=True, exist_ok=True)
-        # An interrupted copy must not leave half of a model, or destroy the earlier one.
-        with tempfile.TemporaryDirectory(prefix=f".{_EXPORT}-", dir=target.parent) as scratch:
-            complete = shutil.copytree(self._directory / _EXPORT, Path(scratch, "new"))
-            if target.exists():
-                target.rename(Path(scratch, "old"))
-            complete.rename(target)
+        replace_directory(self._directory / _EXPORT, target)
 
 
 def _remove(directory: str, owner: int) -> None:

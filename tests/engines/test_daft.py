@@ -3,6 +3,7 @@
 import io
 
 import daft
+import numpy as np
 import psutil
 from PIL import Image
 
@@ -40,3 +41,24 @@ def test_decoded_images_give_the_rows_of_their_files(case):
     expected = frame.select(case.predictor.daft(frame["bytes"])).to_pylist()
     assert frame.select(case.predictor.daft(decoded)).to_pylist() == expected
     case.predictor.close()
+
+
+def test_each_type_of_pixels_gives_the_same_rows_also_through_arrow(cases):
+    predictor = cases["embedder"].predictor
+    pixels = np.full((1, 6, 3), [9, 90, 200], np.uint8)
+    (expected,) = predictor([Image.fromarray(pixels)]).to_pylist()
+    kinds = daft.DataType
+    # Only an image shows that a single line of pixels has its channels last.
+    for array, kind in [
+        (pixels, kinds.image("RGB")),
+        (pixels, kinds.image("RGB", 1, 6)),
+        (pixels.repeat(5, 0), kinds.tensor(kinds.uint8())),
+        (pixels.repeat(5, 0), kinds.tensor(kinds.uint8(), (5, 6, 3))),
+    ]:
+        frame = daft.from_pydict({"bytes": [array, None]})
+        frame = frame.select(frame["bytes"].cast(kind))
+        in_daft = frame.select(predictor.daft(frame["bytes"])).to_pylist()
+        for row, null in [in_daft, predictor(frame.to_arrow()).to_pylist()]:
+            np.testing.assert_allclose(row["embedding"], expected["embedding"], atol=1e-6)
+            assert "is null" in null["error"]
+    predictor.close()

@@ -12,6 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 import ray
 import workers
+from PIL import Image
 from ray.cluster_utils import Cluster
 
 
@@ -49,6 +50,20 @@ def test_other_formats_and_empty_blocks_work_too(cases, inputs):
     assert collect(rows)["label"].to_pylist() == ["2", "2"]
     nothing = read(inputs).filter(lambda _: False)
     assert nothing.map_batches(case.predictor, batch_format="pyarrow").count() == 0
+
+
+def test_a_gray_image_among_color_images_gets_the_row_of_its_file(cases, tmp_path):
+    predictor = cases["embedder"].predictor
+    for number, mode in enumerate(["RGB", "L", "RGBA"]):
+        Image.new("RGB", (12, 9), "orange").convert(mode).save(tmp_path / f"{number}.png")
+    images = ray.data.read_images(str(tmp_path), include_paths=True).sort("path")
+    images = images.rename_columns({"image": "bytes"}).repartition(1)
+    for batch_format in ["pyarrow", "numpy", "pandas"]:
+        rows = collect(images.map_batches(predictor, batch_format=batch_format))
+        expected = predictor({"bytes": rows["path"]})
+        assert rows["error"].null_count == 3
+        np.testing.assert_allclose(rows["embedding"].to_pylist(), expected["embedding"].to_pylist())
+    predictor.close()
 
 
 def test_a_worker_maps_the_weights_and_loads_them_once(large_predictor, inputs):

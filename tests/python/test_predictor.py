@@ -144,7 +144,7 @@ def test_mistakes_are_reported_before_any_worker_starts(predictor):
         with pytest.raises(error):
             dlc.Predictor(model, **options)
     twice = pa.table([PATHS] * 3, names=["path", "a", "a"])
-    for batch in ["photos", [1, 2], {"a": PATHS, "b": PATHS}, twice, [Image.new("F", (2, 2))]]:
+    for batch in ["photos", pa.array([1, 2]), {"a": PATHS, "b": PATHS}, twice]:
         with pytest.raises(dlc.InvalidInputError):
             predictor(batch)
     assert not subprocesses()

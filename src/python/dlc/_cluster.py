@@ -7,7 +7,7 @@ import tempfile
 import uuid
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Iterator, NamedTuple
+from typing import TYPE_CHECKING, Any, Iterator, Mapping, NamedTuple
 
 from . import _command, _inputs
 from ._errors import InvalidInputError, NotFoundError, UnavailableError
@@ -74,7 +74,9 @@ class Cluster:
                 stack.callback(self._run, "delete", "--dataset", name, progress=False)
                 dataset = dataset._replace(argument=name)
             submitted = self._infer(model_name, dataset, extra, Path(scratch), progress)
-        return Job(self, submitted["job"])
+        job = Job(self, submitted["job"])
+        job._cell_errors = dataset.errors
+        return job
 
     def job(self, id: int) -> Job:
         """Returns the job with this id, whichever process has submitted it."""
@@ -121,6 +123,8 @@ class Job:
         self.id = id
         self._cluster = cluster
         self._summary: Summary | None = None
+        # Only the process that has submitted the job knows why a cell could not be used.
+        self._cell_errors: Mapping[int, str] = {}
 
     def __repr__(self) -> str:
         return f"<dlc.Job {self.id}>"
@@ -146,7 +150,8 @@ class Job:
             JobFailedError: The job has failed or was cancelled.
         """
         if self._summary is None:
-            self._summary = summarize(self._cluster._run("wait", str(self.id), progress=progress))
+            ended = self._cluster._run("wait", str(self.id), progress=progress)
+            self._summary = summarize(ended, self._cell_errors)
         return self
 
     def summary(self) -> Summary:

@@ -1,4 +1,4 @@
-"""Draws rows with their images, for a notebook. Labels and file names are untrusted."""
+"""Draws rows with their images, for a notebook. The rows and the images are untrusted."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import io
 from html import escape
 from typing import Any
 
+from ._addresses import redact, redact_words
+from ._batches import to_batch
 from ._errors import InvalidInputError
-from ._images import import_pillow
 from ._maps import COLORS, draw_map
 from ._originals import ImageFinder, open_images
-from ._tables import to_table
+from ._pixels import PIXELS_MAX, import_pillow
+from ._previews import UNTILED_PIXELS_MAX, open_image
 
 # The longer side of an image on the page in CSS pixels, and the pixels that each of them has.
 _TILE_SIDE = 220
@@ -21,8 +23,6 @@ _DIM = "color:#777"
 _BAD = "color:#d64541"
 _FRAME = f"height:{_TILE_SIDE}px;display:grid;place-items:center;overflow:hidden;background:#8882"
 _LABELS_MAX = 5
-# As for `--tile`.
-_PIXELS_MAX = 400 << 20
 _VALUE_CHARS_MAX = 40
 # The columns that are drawn in some other way than as a value.
 _DRAWN = {"file", "error", "label", "confidence", "top", "input_label"}
@@ -58,7 +58,11 @@ def show(table: Any, images: Any = None, *, column: str | None = None, limit: in
     Raises:
         InvalidInputError: The table has no rows of dlc, or does not belong to the images.
     """
-    rows = to_table(table)
+    rows = to_batch(table).table
+    # Once Ray is imported, reading a value of this type would unpickle it.
+    rows = rows.select(
+        [at for at, field in enumerate(rows.schema) if "pickled" not in str(field.type)]
+    )
     if "error" not in rows.column_names:
         raise InvalidInputError("`table` must have the rows of `infer` or of a `Predictor`")
     import_pillow()
@@ -76,13 +80,14 @@ def show(table: Any, images: Any = None, *, column: str | None = None, limit: in
 def _tile(row: dict[str, Any], position: int, find: ImageFinder) -> str:
     name = str(row.get("file", f"row {position}"))
     if row["error"]:
-        picture = _line(row["error"], f"{_BAD};padding:10px")
+        error = redact_words(str(row["error"]).replace(name, redact(name)))
+        picture = _line(error, f"{_BAD};padding:10px")
         lines = []
     else:
         picture = _picture(row, position, find)
         lines = _describe_labels(row) + _describe_boxes(row) + _describe_areas(row)
         lines += _describe_others(row)
-    caption = "".join([*lines, _line(name, _DIM)])
+    caption = "".join([*lines, _line(redact(name), _DIM)])
     return (
         f'<figure style="margin:0;overflow-wrap:anywhere"><div style="{_FRAME}">{picture}</div>'
         f'<figcaption style="text-align:left">{caption}</figcaption></figure>'
@@ -95,35 +100,32 @@ def _line(text: str, style: str = "") -> str:
     return f'<div style="{style}">{text}</div>'
 
 
-def _open(file: Any) -> Any:
-    """Pillow's own limit is lower than that of dlc, and has no parameter."""
-    module = import_pillow().Image
-    own_limit = module.MAX_IMAGE_PIXELS
-    module.MAX_IMAGE_PIXELS = _PIXELS_MAX
-    try:
-        return module.open(file)
-    finally:
-        module.MAX_IMAGE_PIXELS = own_limit
-
-
 def _picture(row: dict[str, Any], position: int, find: ImageFinder) -> str:
-    pillow = import_pillow()
-    side = _TILE_SIDE * _DENSITY
     try:
-        with _open(find(row, position)) as original:
-            original.draft("RGB", (side, side))
-            image = pillow.ImageOps.exif_transpose(original).convert("RGB")
-    except (OSError, ValueError, LookupError, pillow.Image.DecompressionBombError) as error:
-        return _line(f"no preview: {error}", f"{_DIM};padding:10px")
-    scale = side / max(image.size)
-    image = image.resize([max(1, round(length * scale)) for length in image.size])
-    image = draw_map(image, row)
-    _draw_boxes(image, row)
+        image = draw_map(_thumbnail(row, position, find), row)
+        _draw_boxes(image, row)
+    except Exception as error:
+        # Damaged files and rows make Pillow and Arrow raise exceptions of many types.
+        return _line(f"no preview: {redact_words(str(error))}", f"{_DIM};padding:10px")
     file = io.BytesIO()
     image.save(file, "JPEG", quality=85, subsampling=0)
     source = "data:image/jpeg;base64," + base64.b64encode(file.getvalue()).decode()
     size = f'width="{image.width // _DENSITY}" height="{image.height // _DENSITY}"'
     return f'<img alt="" {size} style="margin:0" src="{source}">'
+
+
+def _thumbnail(row: dict[str, Any], position: int, find: ImageFinder) -> Any:
+    """Returns the upright original in RGB, at the size at which it is shown."""
+    side = _TILE_SIDE * _DENSITY
+    # Only a detector runs on tiles.
+    pixels_max = PIXELS_MAX if "boxes" in row else UNTILED_PIXELS_MAX
+    image = open_image(find(row, position), pixels_max=pixels_max, draft_side=side)
+    image = import_pillow().ImageOps.exif_transpose(image)
+    if image.mode.startswith("I"):
+        # The model has seen the high bytes, whereas Pillow would clip the values to white.
+        image = image.convert("I").point(lambda value: value / 256)
+    scale = side / max(image.size)
+    return image.convert("RGB").resize([max(1, round(length * scale)) for length in image.size])
 
 
 def _classes(row: dict[str, Any]) -> list[tuple[str, list[dict[str, Any]]]]:
@@ -180,9 +182,9 @@ def _describe_labels(row: dict[str, Any]) -> list[str]:
     ]
     truth = row.get("input_label")
     if isinstance(truth, str) and truth != row["label"]:
-        lines.append(_line(f"true: {truth}", _BAD))
+        lines.append(_line(f"true: {redact_words(truth)}", _BAD))
     elif truth is not None and not isinstance(truth, str):
-        lines.append(_line(f"input_label: {truth}"))
+        lines.append(_line(f"input_label: {redact_words(str(truth))}"))
     return lines
 
 
@@ -191,7 +193,7 @@ def _describe_others(row: dict[str, Any]) -> list[str]:
     for name, value in row.items():
         is_index = name.startswith("__")
         if not (name in _DRAWN or is_index or isinstance(value, (bytes, dict))):
-            text = f"{len(value):,} values" if isinstance(value, list) else str(value)
+            text = f"{len(value):,} values" if isinstance(value, list) else redact_words(str(value))
             lines.append(_line(f"{name}: {text[:_VALUE_CHARS_MAX]}"))
     return lines
 

@@ -58,8 +58,9 @@ def infer(
             file, or a `Model`.
         inputs: Whatever `dlc infer` takes: a directory, a glob, shards, a list file, or their
             `s3://` address. Or a list of shards or directories. Or a list of paths, addresses,
-            encoded images, Pillow images or uint8 arrays, or a column of them in an Arrow, pandas
-            or Polars table or a Hugging Face `Dataset`. Their rows keep the order of the inputs.
+            encoded images, Pillow images or arrays of pixels, or a column of them in an Arrow,
+            pandas or Polars table or a Hugging Face `Dataset`. Their rows keep the order of the
+            inputs, and a cell that cannot be used gets an error row.
         out: A directory or an `s3://` prefix that gets the rows as Parquet parts. Only the inputs
             that it lacks are computed, and the result is then a `Summary`.
         progress: Whether to draw progress bars. The default draws them on a terminal and in a
@@ -88,7 +89,8 @@ def infer(
                 "`out` recognizes inputs by their paths, which encoded images lack: write the "
                 "table to a Parquet file, and pass its path"
             )
-        return summarize(Cluster()._infer(model_name, dataset, extra, scratch, progress))
+        ended = Cluster()._infer(model_name, dataset, extra, scratch, progress)
+        return summarize(ended, dataset.errors)
 
 
 def infer_batches(
@@ -123,7 +125,7 @@ def _rows_file(
     file = scratch / "rows.parquet"
     try:
         ended = Cluster()._infer(model, dataset, [f"--out={file}"], scratch, progress)
-        rows = summarize(ended).rows
+        rows = summarize(ended, dataset.errors).rows
         if dataset.kept is not None and rows != dataset.kept.num_rows:
             raise DlcError(f"the job has {rows} rows for {dataset.kept.num_rows} inputs")
         yield file

@@ -6,24 +6,38 @@
 | a list of shards or directories | a glob with their names |
 | a list or a table of paths and addresses | `-`, with a Parquet list on standard input |
 | a list or a table of images | a temporary directory with one file per row |
+
+A cell that cannot be used becomes a null in that list, or an empty file in that directory. It so
+gets an error row in its place, into which `Dataset.complete` writes the real cause.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Mapping, NamedTuple
 
+from ._batches import Batch, to_batch
+from ._cells import Cell, Unusable, from_arrow, locate
 from ._companions import append_columns, append_index, index_of
 from ._errors import InvalidInputError
-from ._images import content_of
 from ._options import Options, as_list, check_names
 from ._shards import to_glob
-from ._tables import check_columns, find_images, is_text, to_table
+from ._tables import check_columns, check_image_type, find_column, find_images_in_memory, is_text
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+# The formats of src/image/decode.rs: PNG, JPEG, WebP, GIF, BMP, PNM, HEIF, TIFF, raw files and TGA.
+_IMAGE_HEADER = re.compile(
+    rb"\x89PNG | \xff\xd8\xff | .{8}WEBP | GIF8 | BM | P[1-7]\s | .{4}ftyp | II[*+]\0 | MM\0[*+]"
+    rb"| IIR[OS] | IIU\0 | MMOR | FUJIFILM | \0MRM | FOVb | .{6}HEAPCCDR"
+    rb"| .[\0\x01][\x01-\x03\x09-\x0b]",
+    re.DOTALL | re.VERBOSE,
+)
+_HEADER_BYTES = 32
 
 
 class Dataset(NamedTuple):
@@ -40,14 +54,30 @@ class Dataset(NamedTuple):
     kept: pa.Table | None = None
     # The index of a frame, in the same order.
     frame_index: pa.Table | None = None
+    # By row: why a cell cannot be used.
+    errors: Mapping[int, str] = {}
 
     def complete(self, rows: Any, offset: int) -> Any:
-        """Adds those two to a table or a batch, whose first row is that of the input `offset`."""
+        """Adds those three to a table or a batch, whose first row is that of the input `offset`."""
+        if self.errors:
+            rows = _replace_errors(rows, self.errors, offset)
         if self.kept is not None:
             rows = append_columns(rows, self.kept.slice(offset, rows.num_rows))
         if self.frame_index is not None:
             rows = append_index(rows, self.frame_index.slice(offset, rows.num_rows))
         return rows
+
+
+def _replace_errors(rows: Any, reasons: Mapping[int, str], offset: int) -> Any:
+    import pyarrow as pa
+
+    position = rows.schema.get_field_index("error")
+    field = rows.schema.field(position)
+    errors = rows.column(position).to_pylist()
+    for row, error in enumerate(errors):
+        if error is not None:
+            errors[row] = reasons.get(offset + row, error)
+    return rows.set_column(position, field, pa.array(errors, field.type))
 
 
 def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool) -> Dataset:
@@ -67,22 +97,38 @@ def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool)
     if limit is not None and (not hasattr(limit, "__index__") or limit < 1):
         raise InvalidInputError(f"`limit` must be a positive integer, not {limit!r}")
     keep = as_list(options.get("keep"))
-    table = to_table(inputs, column=options.get("column"), keep=keep, limit=limit)
+    batch = to_batch(inputs, column=options.get("column"), keep=keep, limit=limit)
+    table = batch.table
     if table.num_rows == 0:
         raise InvalidInputError("there are no inputs: the list or table is empty")
     check_columns(table.column_names, as_list(options.get("column")) + keep)
+    column = _likely_column(batch, options)
+    batch.check_kept(keep, column)
+    if column in keep and batch.odd_cells.get(column):
+        # Only the column of the inputs may lose cells, so the command line must choose no other.
+        options = {**options, "column": column}
     if not returns_rows:
-        return _write_table(table, options, scratch)
+        return _write_batch(batch, options, scratch)
     index = index_of(inputs)
-    dataset = _write_table(table, {**options, "keep": []}, scratch)
+    dataset = _write_batch(batch, {**options, "keep": []}, scratch)
     return dataset._replace(kept=table.select(keep), frame_index=index)
 
 
-def _write_table(table: pa.Table, options: Options, scratch: Path) -> Dataset:
+def _likely_column(batch: Batch, options: Options) -> str | None:
+    """Returns `None` if only the command line can tell, by the values, which text has the paths."""
+    with suppress(InvalidInputError):
+        return find_column(batch.table.schema, options.get("column"))
+    return None
+
+
+def _write_batch(batch: Batch, options: Options, scratch: Path) -> Dataset:
     keep = as_list(options.get("keep"))
-    column = find_images(table.schema, options.get("column"))
+    column = find_images_in_memory(batch.table.schema, options.get("column"))
     if column is None:
-        return Dataset("-", options, _write_list(table, keep, scratch))
+        odd_cells = batch.odd_cells.get(_likely_column(batch, options) or "", {})
+        errors = {row: _why_not_listed(cell) for row, cell in odd_cells.items()}
+        return Dataset("-", options, _write_list(batch.table, keep, scratch), errors=errors)
+    check_image_type(column, batch.table[column])
     if keep:
         raise InvalidInputError(
             "a submitted job cannot `keep` columns beside encoded images: its rows are in the "
@@ -90,7 +136,17 @@ def _write_table(table: pa.Table, options: Options, scratch: Path) -> Dataset:
         )
     remaining = options.copy()
     remaining.pop("column", None)
-    return Dataset(str(_write_images(table[column], scratch)), remaining, is_temporary=True)
+    directory = scratch / "images"
+    errors = _write_images(batch, column, directory)
+    return Dataset(str(directory), remaining, is_temporary=True, errors=errors)
+
+
+def _why_not_listed(cell: Cell) -> str:
+    if isinstance(cell, Unusable):
+        return cell.reason
+    if isinstance(cell, str):
+        return "the path is not valid UTF-8: rename the file, or pass its directory"
+    return "the cell is no path, unlike most of its column: pass only paths, or only images"
 
 
 def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
@@ -104,14 +160,24 @@ def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
             # Polars exports views, which older releases of pyarrow cannot write.
             values = values.cast(pa.large_string())
         if is_text(values.type) and name not in keep:
-            columns[name] = _expand_home(values.cast(pa.large_string()))
+            columns[name] = _expand_home(_without_invalid_text(values.cast(pa.large_string())))
         elif name in (*keep, "label"):
             columns[name] = values
-    if not any(is_text(values.type) for values in columns.values()):
-        raise InvalidInputError(f"the inputs have no paths or images, only {table.schema.types}")
     file = scratch / "list.parquet"
     pq.write_table(pa.table(columns), file)
     return file
+
+
+def _without_invalid_text(texts: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Arrow may hold text that is not UTF-8, and one such value would spoil the Parquet file."""
+    import pyarrow as pa
+
+    try:
+        texts.validate(full=True)
+    except pa.ArrowInvalid:
+        cells = [cell if isinstance(cell, str) else None for cell in from_arrow(texts)]
+        return pa.chunked_array([cells], texts.type)
+    return texts
 
 
 def _expand_home(paths: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -121,21 +187,29 @@ def _expand_home(paths: pa.ChunkedArray) -> pa.ChunkedArray:
     return pc.replace_substring_regex(paths, "^~/", home)
 
 
-def _write_images(images: pa.ChunkedArray, scratch: Path) -> Path:
-    """Decoders go by the content, so the extension only marks each file as an input."""
-    directory = scratch / "images"
+def _write_images(batch: Batch, column: str, directory: Path) -> dict[int, str]:
+    """Writes one file per row. Returns why some of the files are empty, by their rows."""
     directory.mkdir()
-    for row, cell in enumerate(images):
-        content = content_of(cell.as_py())
-        if isinstance(content, str):
-            content = _read_file(content)
-        (directory / f"{row:09}.jpg").write_bytes(content or b"")
-    return directory
+    errors = {}
+    for row, cell in enumerate(batch.cells(column)):
+        image = locate(cell, column)
+        if isinstance(image, Path):
+            image = _read_image(image)
+        if isinstance(image, Unusable):
+            errors[row] = image.reason
+            image = b""
+        # Decoders go by the content, so the extension only marks each file as an input.
+        (directory / f"{row:09}.jpg").write_bytes(image)
+    return errors
 
 
-def _read_file(path: str) -> bytes:
-    """What cannot be read counts as empty, and so gets an error row."""
-    file = Path(os.path.expanduser(path))
-    with suppress(OSError):
-        return file.read_bytes() if file.is_file() else b""
-    return b""
+def _read_image(path: Path) -> bytes | Unusable:
+    """The author of a table may name any file, and what is read here may be uploaded."""
+    try:
+        with path.open("rb") as file:
+            if not _IMAGE_HEADER.match(file.read(_HEADER_BYTES)):
+                return Unusable("the file is not an image in a format that dlc reads")
+            file.seek(0)
+            return file.read()
+    except OSError as error:
+        return Unusable(f"the file cannot be read: {error.strerror}")

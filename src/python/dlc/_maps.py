@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import io
 from typing import Any
 
-from ._images import import_pillow
+from ._pixels import import_pillow
+from ._previews import open_image
 
 # For the classes of an image, in their order.
 COLORS = ["#ffd43b", "#69db7c", "#74c0fc", "#ffa8a8", "#e599f7", "#66d9e8", "#ffc078"]
@@ -21,7 +21,7 @@ def draw_map(image: Any, row: dict[str, Any]) -> Any:
     if not isinstance(png, dict) or "width" not in row or "boxes" in row:
         return image
     pillow = import_pillow()
-    values = pillow.Image.open(io.BytesIO(png["bytes"]))
+    values = open_image(bytes(memoryview(png["bytes"])), formats=["PNG"])
     if "areas" in row:
         return _color_classes(image, values.convert("I"))
     if "depth_min" in row:

@@ -1,53 +1,85 @@
-"""Finds the image of a row among the inputs of its job."""
+"""Finds the image of a row among the inputs of its job.
+
+Anybody may have written the rows. So a row leads only to regular files on this machine, and only
+to those among the inputs, as far as the caller has named them.
+"""
 
 from __future__ import annotations
 
-import io
 import os
 import re
-import tarfile
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Callable, Dict, Sequence, Union
+from typing import TYPE_CHECKING, Any, Callable, Dict, Sequence, Union
 
+from ._addresses import local_file, redact
+from ._archives import Archive
+from ._batches import Batch, to_batch
+from ._cells import Cell, Unusable, locate, to_cell
 from ._errors import InvalidInputError
-from ._images import content_of
 from ._shards import to_glob
-from ._tables import check_columns, find_column, has_images, is_text, to_table
+from ._tables import check_columns, find_column, find_images_in_memory, has_images, is_text
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-# Takes a row and its position, and returns what Pillow can open. It raises an `OSError` or a
-# `LookupError` if there is no such image.
-ImageFinder = Callable[[Dict[str, Any], int], Union[Path, IO[bytes]]]
+# Takes a row and its position, and returns an encoded image or its regular file. It raises an
+# exception if there is no such image.
+ImageFinder = Callable[[Dict[str, Any], int], Union[Path, bytes]]
 
 _IN_PARQUET = re.compile(r"(.*)#(\d+)(?:\.(\d+))?")
-_IN_ARCHIVE = re.compile(r"(.*?\.(?:tar|tar\.gz|tgz|tar\.zst))[/#](.+)")
+_IN_ARCHIVE = re.compile(r"(.*?\.(?:tar|tgz|tzst)(?:\.(?:gz|gzip|zst|zstd))?)[/#](.+)", re.I)
+# The entries of such a file may be anywhere.
+_LIST = re.compile(r"\.(parquet|parq|pq|csv|tsv|jsonl?|ndjson|txt)(\.\w+)?$", re.I)
 # The `file` of an image that was passed in memory.
 _NUMBERED = re.compile(r"\d{9}\.jpg")
 # A kept column with such a name may have got a prefix.
 _RESULT_NAMES = {"label", "width", "height", "error"}
+_PARQUET_BATCH_ROWS = 16
 
 
 def open_images(rows: pa.Table, images: Any, column: str | None) -> ImageFinder:
-    """`images` is what `infer` or a `Predictor` took, or `None` for the working directory."""
+    """`images` is what `infer` or a `Predictor` took, or `None` for any file on this machine."""
     dataset = "." if images is None else to_glob(images) or images
+    if not isinstance(dataset, (str, os.PathLike)):
+        return _open_batch(rows, to_batch(images, column=column), column)
+    if "file" not in rows.column_names:
+        raise InvalidInputError("the rows have no `file`: pass the batch that has given them")
+    root = _existing_directory(dataset)
+    is_list = _LIST.search(str(dataset)) and not os.path.isdir(dataset)
+    boundary = Path("/") if images is None or is_list else root
+    files = _Files(root, boundary, column)
+    return lambda row, _: files.find(row["file"])
+
+
+def _open_batch(rows: pa.Table, batch: Batch, column: str | None) -> ImageFinder:
+    schema = batch.table.schema
+    check_columns(schema.names, [column] if column else [])
     has_names = "file" in rows.column_names
-    if isinstance(dataset, (str, os.PathLike)):
-        if not has_names:
-            raise InvalidInputError("the rows have no `file`: pass the batch that has given them")
-        root = _existing_directory(dataset)
-        return lambda row, _: _open_file(root, row["file"], column)
-    table = to_table(images, column=column)
-    check_columns(table.column_names, [column] if column else [])
-    if has_names and not any(has_images(kind) for kind in table.schema.types):
-        return lambda row, _: _open_cell(row["file"])
-    cells = table[find_column(table.schema, column)]
+    if has_names and find_images_in_memory(schema, column) is None:
+        entries = _entries(batch.table, column)
+        return lambda row, _: _open_entry(row["file"], entries)
+    name = find_column(schema, column)
     names = rows["file"].slice(0, 1).to_pylist() if has_names else []
     if names and _NUMBERED.fullmatch(str(names[0])):
-        return lambda row, _: _open_cell(cells[int(Path(row["file"]).stem)].as_py())
-    positions = _match_rows(rows, table)
-    return lambda _, position: _open_cell(cells[positions[position]].as_py())
+        return lambda row, _: _open_cell(batch.cell(name, int(Path(row["file"]).stem)), name)
+    positions = _match_rows(rows, batch.table)
+    return lambda _, position: _open_cell(batch.cell(name, positions[position]), name)
+
+
+def _entries(inputs: pa.Table, column: str | None) -> set[str]:
+    """Returns the texts that could be the `file` of a row, in which `infer` has expanded `~/`."""
+    entries = set()
+    for field, values in zip(inputs.schema, inputs.columns):
+        if is_text(field.type) and column in (None, field.name):
+            entries.update(values.to_pylist())
+    in_home = [entry for entry in entries if entry and entry.startswith("~/")]
+    return entries | {os.path.expanduser("~/") + entry[2:] for entry in in_home}
+
+
+def _open_entry(name: str, entries: set[str]) -> Path:
+    if name not in entries:
+        raise InvalidInputError("the file is not among the inputs")
+    return local_file(name)
 
 
 def _match_rows(rows: pa.Table, inputs: pa.Table) -> Sequence[int]:
@@ -77,40 +109,51 @@ def _existing_directory(dataset: Any) -> Path:
     return next(it for it in [path, *path.parents] if os.path.isdir(it))
 
 
-def _open_cell(cell: Any) -> Path | IO[bytes]:
-    content = content_of(cell)
-    return Path(content).expanduser() if isinstance(content, str) else io.BytesIO(content or b"")
+def _open_cell(cell: Cell, column: str) -> Path | bytes:
+    image = locate(cell, column)
+    if isinstance(image, Unusable):
+        raise InvalidInputError(image.reason)
+    return image
 
 
-def _open_file(root: Path, name: str, column: str | None) -> Path | IO[bytes]:
-    if os.path.isfile(root / name):
-        return root / name
-    if parts := _IN_ARCHIVE.fullmatch(name):
-        return _read_member(root / parts[1], parts[2])
-    if parts := _IN_PARQUET.fullmatch(name):
-        element = int(parts[3]) if parts[3] else None
-        return _open_cell(_read_cell(root / parts[1], int(parts[2]), element, column))
-    raise FileNotFoundError(f"{name} is not in {root}")
+class _Files:
+    """The files and shards whose names begin at `root`. No name may lead out of `boundary`."""
+
+    def __init__(self, root: Path, boundary: Path, column: str | None) -> None:
+        self._root = root
+        self._boundary = Path(os.path.abspath(boundary))
+        self._column = column
+        self._archives: dict[Path, Archive] = {}
+
+    def find(self, name: str) -> Path | bytes:
+        if name.startswith("file:/") or "://" in name:
+            return self._regular_file(str(local_file(name)))
+        if os.path.isfile(self._root / name):
+            return self._regular_file(name)
+        if parts := _IN_ARCHIVE.fullmatch(name):
+            shard = self._regular_file(parts[1])
+            if shard not in self._archives:
+                self._archives[shard] = Archive(shard)
+            return self._archives[shard].read(parts[2])
+        if parts := _IN_PARQUET.fullmatch(name):
+            element = int(parts[3]) if parts[3] else None
+            return _read_cell(self._regular_file(parts[1]), int(parts[2]), element, self._column)
+        raise FileNotFoundError(f"{redact(name)} is not in {self._root}")
+
+    def _regular_file(self, name: str) -> Path:
+        path = self._root / name
+        # After a link, `..` could lead anywhere.
+        may_leave = ".." in Path(name).parts and self._boundary != Path("/")
+        if may_leave or self._boundary not in Path(os.path.abspath(path)).parents:
+            raise InvalidInputError(
+                f"the file is not below {self._boundary}: pass the list that names it, or omit "
+                "`images` if you trust the table"
+            )
+        return local_file(str(path))
 
 
-def _read_member(shard: Path, name: str) -> IO[bytes]:
-    import pyarrow as pa
-
-    try:
-        # Arrow decompresses by the extension, also zstd, which `tarfile` lacks.
-        with pa.input_stream(shard) as stream:
-            archive = tarfile.open(fileobj=stream, mode="r" if stream.seekable() else "r|")
-            for member in archive:
-                if member.isfile() and Path(member.name) == Path(name):
-                    content = archive.extractfile(member)
-                    return io.BytesIO(content.read() if content else b"")
-    except (tarfile.TarError, EOFError) as error:
-        raise OSError(f"{shard} is damaged: {error}") from error
-    raise FileNotFoundError(f"{name} is not in {shard}")
-
-
-def _read_cell(shard: Path, row: int, element: int | None, column: str | None) -> Any:
-    """With an `element`, the column has lists of images."""
+def _read_cell(shard: Path, row: int, element: int | None, column: str | None) -> bytes:
+    """Returns an image in a Parquet file. With an `element`, the column has lists."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -120,10 +163,28 @@ def _read_cell(shard: Path, row: int, element: int | None, column: str | None) -
             lists = [field for field in schema if hasattr(field.type, "value_field")]
             schema = pa.schema([field.with_type(field.type.value_type) for field in lists])
         name = find_column(schema, column)
-        for group in range(reader.num_row_groups):
-            count = reader.metadata.row_group(group).num_rows
-            if row < count:
-                cell = reader.read_row_group(group, [name])[name][row].as_py()
-                return cell[element] if cell and element is not None else cell
+        kind = schema.field(name).type
+        # Reading a value of another type could unpickle it.
+        if not has_images(kind) or "pickled" in str(kind):
+            raise InvalidInputError(f"the column {name!r} has no encoded images")
+        value = _read_value(reader, name, row)
+    cell = to_cell(value[element] if value and element is not None else value)
+    content = cell["bytes"] if isinstance(cell, dict) else cell
+    # A path in the shard would be the `file` of its row, so this row has not come from one.
+    if not isinstance(content, bytes):
+        raise InvalidInputError(f"the row {row} of the shard has no encoded image")
+    return content
+
+
+def _read_value(reader: Any, column: str, row: int) -> Any:
+    """Decodes a few rows at a time, because a row group may have gigabytes."""
+    for group in range(reader.num_row_groups):
+        count = reader.metadata.row_group(group).num_rows
+        if row >= count:
             row -= count
+            continue
+        for batch in reader.iter_batches(_PARQUET_BATCH_ROWS, row_groups=[group], columns=[column]):
+            if row < batch.num_rows:
+                return batch[column][row].as_py()
+            row -= batch.num_rows
     return None

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import base64
 import os
-import re
 import tempfile
 import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterable, Iterator, Sequence
-from urllib.parse import unquote
 
 from . import _command, _subprocess
+from ._batches import has_named_columns, to_batch
+from ._cells import Cell, Unusable, from_daft, locate
 from ._companions import append_index, free_names, index_of
 from ._errors import InvalidInputError
-from ._images import content_of, to_cell
 from ._options import RowOptions, as_list, check_names, model_argument, to_arguments
-from ._tables import check_columns, find_column, has_named_columns, to_table
+from ._tables import check_columns, check_image_type, find_column
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -28,8 +27,6 @@ if TYPE_CHECKING:
 _REQUEST_IMAGES_MAX = 1_024
 _REQUEST_BYTES_MAX = 64 << 20
 _DAFT_BATCH_ROWS = 256
-# Spark and Daft list local files this way.
-_FILE_SCHEME = re.compile("^file:/+")
 
 
 class Predictor:
@@ -89,12 +86,12 @@ class Predictor:
     def __call__(self, batch: Any) -> pa.Table:
         """Returns one row per image, in order: the kept columns, and then those of `schema`.
 
-        `batch` is a list or a table, as `dlc.infer` takes them, but has no addresses. An image that
-        is null or cannot be decoded gets an `error`. A kept column whose name is taken gets the
-        prefix `input_`.
+        `batch` is a list or a table, as `dlc.infer` takes them, but has no addresses. A cell that
+        cannot be used gets an `error`, and does not affect the other rows. A kept column whose name
+        is taken gets the prefix `input_`.
 
         Raises:
-            InvalidInputError: The batch lacks a column, or has no images.
+            InvalidInputError: The batch lacks a column, or its type cannot hold images.
             DlcError: This machine cannot run the model.
         """
         import pyarrow as pa
@@ -104,14 +101,17 @@ class Predictor:
         # Without `keep`, no column may be left out.
         names = map(str, batch) if has_named_columns(batch) else []
         keep = list(names) if self._keep is None else self._keep
-        table = to_table(batch, column=self._column, keep=keep)
+        inputs = to_batch(batch, column=self._column, keep=keep)
+        table = inputs.table
         if table.num_columns == 0:
             return self.schema.empty_table()
         column = self._find_column(table.schema)
+        check_image_type(column, table[column])
         kept = table.select(self._kept_names(table.column_names, column))
+        inputs.check_kept(kept.column_names, column)
         kept = kept.rename_columns(free_names(kept.column_names, self.schema.names))
         index = index_of(batch)
-        rows = self._predict(table[column], column)
+        rows = self._predict(inputs.cells(column), column)
         schema = pa.schema([*kept.schema, *self.schema])
         rows = pa.Table.from_arrays(kept.columns + rows.columns, schema=schema)
         return rows if index is None else append_index(rows, index)
@@ -156,11 +156,7 @@ class Predictor:
         def predict(series: Any) -> Any:
             # Daft invents a name for the result of an expression.
             name = "image" if series.name().startswith("__") else series.name()
-            if series.datatype().is_image() or series.datatype().is_fixed_shape_image():
-                cells = pa.array([to_cell(pixels) for pixels in series.to_pylist()])
-            else:
-                cells = series.to_arrow()
-            rows = fetch()._predict(cells, name)
+            rows = fetch()._predict(from_daft(series), name)
             columns = [values.combine_chunks() for values in rows.columns]
             return pa.StructArray.from_arrays(columns, fields=list(rows.schema))
 
@@ -179,23 +175,22 @@ class Predictor:
     def _kept_names(self, names: list[str], column: str) -> list[str]:
         return [name for name in names if name != column] if self._keep is None else self._keep
 
-    def _predict(self, images: pa.Array | pa.ChunkedArray, column: str) -> pa.Table:
+    def _predict(self, cells: Iterable[Cell], column: str) -> pa.Table:
         import pyarrow as pa
 
         batches = []
-        for message in _requests(images, column):
+        for message in _requests(cells, column):
             response = _subprocess.request(self._digest, self._package, message)
             batches.append(pa.ipc.open_stream(response).read_next_batch())
         return pa.Table.from_batches(batches) if batches else self.schema.empty_table()
 
 
-def _requests(images: Iterable[Any], column: str) -> Iterator[bytes]:
+def _requests(cells: Iterable[Cell], column: str) -> Iterator[bytes]:
     letters = bytearray()
     frames: list[bytes] = []
     size = 0
-    for cell in images:
-        # Ray's tensors become arrays.
-        letter, data = _encode(content_of(to_cell(cell.as_py())), column)
+    for cell in cells:
+        letter, data = _encode(locate(cell, column))
         letters += letter
         frames += _subprocess.frame(data)
         size += len(data)
@@ -208,33 +203,12 @@ def _requests(images: Iterable[Any], column: str) -> Iterator[bytes]:
         yield b"".join(_subprocess.frame(bytes(letters)) + frames)
 
 
-def _encode(image: Any, column: str) -> tuple[bytes, bytes]:
-    if image is None:
-        return b"e", f"the column `{column}` is null".encode()
-    if isinstance(image, bytes):
-        return b"b", image
-    if not isinstance(image, str):
-        raise InvalidInputError(
-            f"the column {column!r} has a {type(image).__name__}, but must have encoded images or "
-            "local paths: pass it before anything decodes them"
-        )
-    return _encode_path(image)
-
-
-def _encode_path(text: str) -> tuple[bytes, bytes]:
-    path = _FILE_SCHEME.sub("/", text)
-    if re.match(r"\w+://", path):
-        return b"e", b"a predictor reads no addresses: let the engine download the image"
-    # Python and Spark escape the characters of such a URI, and Daft does not.
-    if path not in (text, unquote(path)) and os.path.exists(unquote(path)):
-        if os.path.exists(path):
-            return b"e", b"the URI names two files, with and without its escapes: pass a plain path"
-        path = unquote(path)
-    # The subprocess has the working directory of its start.
-    absolute = os.fsencode(Path(os.path.expanduser(path)).absolute())
-    if not os.path.lexists(absolute):
-        return b"e", b"this machine cannot find the file " + absolute
-    return b"p", absolute
+def _encode(image: bytes | Path | Unusable) -> tuple[bytes, bytes]:
+    if isinstance(image, Unusable):
+        return b"e", image.reason.encode()
+    if isinstance(image, Path):
+        return b"p", os.fsencode(image)
+    return b"b", image
 
 
 def _outline(field: Any) -> pa.Field:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-from typing import Any
+from typing import Any, Sequence
 
+from ._addresses import redact
+from ._cells import to_cell
 from ._errors import InvalidInputError
 
 # See src/protocol/format.rs.
@@ -16,20 +18,16 @@ _BUCKET = "s3://"
 
 
 def to_glob(inputs: Any) -> str | None:
-    """Returns `None` unless `inputs` is a list that begins with a shard or a directory."""
-    is_list = isinstance(inputs, (list, tuple)) and len(inputs) > 0
-    if not is_list or not isinstance(inputs[0], (str, os.PathLike)):
+    """Returns `None` unless `inputs` is a list of shards or directories."""
+    if not isinstance(inputs, (list, tuple)) or not _names_datasets(inputs):
         return None
-    first = _absolute(inputs[0])
-    if "*" in first and not first.startswith("http") and not os.path.exists(first):
+    if _is_glob(inputs[0]):
         raise InvalidInputError("a list cannot have globs: pass one, such as `{a,b}/*.jpg`")
-    if not _ending(inputs[0]):
-        return None
     for entry in inputs:
-        if not isinstance(entry, (str, os.PathLike)) or _ending(entry) != _ending(inputs[0]):
+        if _ending(entry) != _ending(inputs[0]):
             raise InvalidInputError(
-                f"the list has both {inputs[0]!r} and {entry!r}: name only images, only existing "
-                "directories, or only shards with the same extension"
+                f"the list has both {redact(str(inputs[0]))!r} and {redact(str(entry))!r}: name "
+                "only images, only existing directories, or only shards with the same extension"
             )
     ending = _ending(inputs[0])
     paths = list(dict.fromkeys(_absolute(entry) for entry in inputs))
@@ -43,6 +41,43 @@ def to_glob(inputs: Any) -> str | None:
     return re.sub(r"([][*?{}\\])", r"\\\1", root) + "{" + choices + "}" + ending
 
 
+def _names_datasets(entries: Sequence[Any]) -> bool:
+    """A list of images may begin with a stray directory or text file, which gets an error row."""
+    if not entries or not _is_dataset(entries[0]):
+        return False
+    others = [entry for entry in entries if not _is_dataset(entry)]
+    images = sum(map(_could_be_image, others))
+    return len(entries) - len(others) > images
+
+
+def _is_dataset(entry: Any) -> bool:
+    return bool(_ending(entry)) or _is_glob(entry)
+
+
+def _could_be_image(entry: Any) -> bool:
+    """A path that has no extension and does not exist is more likely a mistyped directory."""
+    path = _to_path(entry)
+    if path is None:
+        return True
+    return "://" in path or "." in os.path.basename(path) or os.path.exists(path)
+
+
+def _is_glob(entry: Any) -> bool:
+    path = _to_path(entry) or ""
+    return "*" in path and not path.startswith("http") and not os.path.exists(path)
+
+
+def _to_path(entry: Any) -> str | None:
+    """Returns `None` for an entry that cannot be the name of a file."""
+    path = to_cell(entry) if isinstance(entry, (str, os.PathLike)) else None
+    try:
+        if isinstance(path, str) and b"\0" not in os.fsencode(path):
+            return os.path.expanduser(path)
+    except UnicodeError:
+        pass
+    return None
+
+
 def _absolute(entry: Any) -> str:
     path: str = os.path.expanduser(entry)
     return path.rstrip("/") if "://" in path else os.path.abspath(path)
@@ -50,8 +85,8 @@ def _absolute(entry: Any) -> str:
 
 def _ending(entry: Any) -> str:
     """Returns the extension of a shard, a slash for a directory, and otherwise nothing."""
-    path = os.path.expanduser(entry)
-    if "://" in path and not path.startswith(_BUCKET):
+    path = _to_path(entry)
+    if path is None or "://" in path and not path.startswith(_BUCKET):
         return ""
     if extension := _EXTENSION.search(path):
         return extension[0]

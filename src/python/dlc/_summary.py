@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from typing import Any, NamedTuple
+from collections import Counter
+from typing import Any, Mapping, NamedTuple
 
 from ._errors import (
     DlcWarning,
@@ -37,8 +38,11 @@ class Summary(NamedTuple):
     removed: int = 0
 
 
-def summarize(ended: dict[str, Any]) -> Summary:
-    """Reads the JSON object of `wait` or `infer --out`, and warns of what has no result."""
+def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
+    """Reads the JSON object of `wait` or `infer --out`, and warns of what has no result.
+
+    `cell_errors` are the real causes of the rows that the job has got as nulls or empty files.
+    """
     computed = ended.get("computed", ended["count"])
     rows = ended.get("rows", computed)
     counts = {name: ended.get(name, 0) for name in ["errors", "skipped", "stale", "removed"]}
@@ -46,7 +50,7 @@ def summarize(ended: dict[str, Any]) -> Summary:
     omissions = ended["omissions"]
     if summary.errors:
         text = f"{summary.errors:,} of {computed:,} rows have an `error` instead of a result"
-        _warn(ErrorRowsWarning, text, omissions["errors"])
+        _warn(ErrorRowsWarning, text, _group(cell_errors) or omissions["errors"])
     if ended.get("protected"):
         text = (
             f"the table would lose more than a tenth of its results, so {ended['protected']:,} rows "
@@ -66,6 +70,14 @@ def summarize(ended: dict[str, Any]) -> Summary:
         groups = omissions["skipped"]["files"] + omissions["skipped"]["others"]
         _warn(SkippedFilesWarning, f"paths that were skipped: {summary.skipped:,}", groups)
     return summary
+
+
+def _group(cell_errors: Mapping[int, str]) -> list[dict[str, Any]]:
+    first_rows = {cause: row for row, cause in reversed(list(cell_errors.items()))}
+    return [
+        {"count": count, "cause": cause, "example": f"row {first_rows[cause]}"}
+        for cause, count in Counter(cell_errors.values()).most_common()
+    ]
 
 
 def _warn(category: type[DlcWarning], text: str, groups: list[dict[str, Any]]) -> None:

@@ -1,0 +1,61 @@
+"""The only place where this package lets Pillow decode a file. The file is untrusted."""
+
+from __future__ import annotations
+
+import io
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Iterator, Sequence
+
+from ._errors import InvalidInputError
+from ._pixels import PIXELS_MAX, import_pillow
+
+# The limit of the command line without `--tile`.
+UNTILED_PIXELS_MAX = 64 << 20
+# Pillow's names for the formats that dlc reads. Some of its others start programs, such as
+# Ghostscript. HEIF needs a plugin. TGA is last, because it has no signature.
+_FORMATS = ("JPEG", "PNG", "WEBP", "GIF", "BMP", "TIFF", "PPM", "AVIF", "HEIF", "TGA")
+
+
+def open_image(
+    file: Path | bytes,
+    *,
+    formats: Sequence[str] = _FORMATS,
+    pixels_max: int = UNTILED_PIXELS_MAX,
+    draft_side: int | None = None,
+) -> Any:
+    """Returns the decoded image. A JPEG may be reduced to no less than `draft_side` pixels.
+
+    Raises:
+        InvalidInputError: The file has none of the `formats`, or more than `pixels_max` pixels.
+    """
+    pillow = import_pillow()
+    pillow.Image.init()
+    available = [name for name in formats if name in pillow.Image.OPEN]
+    stream = io.BytesIO(file) if isinstance(file, bytes) else file.open("rb")
+    with stream, _pixel_limit_of_dlc():
+        try:
+            image = pillow.Image.open(stream, formats=available)
+        except pillow.UnidentifiedImageError:
+            raise InvalidInputError(f"the image is none of {', '.join(available)}") from None
+        width, height = image.size
+        if draft_side:
+            image.draft("RGB", (draft_side, draft_side))
+        if width * height > PIXELS_MAX or image.width * image.height > pixels_max:
+            raise InvalidInputError(f"the image is too large: it has {width} × {height} pixels")
+        image.load()
+        # Pillow reads the orientation of a TIFF from its file, which is about to be closed.
+        image.getexif()
+    return image
+
+
+@contextmanager
+def _pixel_limit_of_dlc() -> Iterator[None]:
+    """Pillow's own limit is lower than that of dlc, and has no parameter."""
+    module = import_pillow().Image
+    own_limit = module.MAX_IMAGE_PIXELS
+    module.MAX_IMAGE_PIXELS = PIXELS_MAX
+    try:
+        yield
+    finally:
+        module.MAX_IMAGE_PIXELS = own_limit

@@ -69,10 +69,14 @@ def test_a_bomb_is_refused_before_it_is_decoded():
     assert all("too large" in html for html in galleries_of_original(bomb) + galleries_of_map(bomb))
     for kind in [tarfile.REGTYPE, tarfile.GNUTYPE_LONGNAME]:
         member = tarfile.TarInfo("a.png")
-        member.type, member.size = kind, 1 << 32
+        member.type, member.size = kind, 1 << 28
         Path("bomb.tar").write_bytes(member.tobuf())
         os.truncate("bomb.tar", 512 + member.size)
         assert "exceeds 64 MiB" in show("bomb.tar/a.png")
+    member.type = tarfile.REGTYPE
+    zeros = pa.compress(bytes(1 << 20), "zstd", asbytes=True)
+    Path("bomb.tar").write_bytes(pa.compress(member.tobuf(), "zstd", asbytes=True) + zeros * 200)
+    assert "expands" in show("bomb.tar/b.png")
 
 
 def test_a_member_is_shown_only_if_its_name_is_unique():

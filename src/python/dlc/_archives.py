@@ -38,6 +38,7 @@ class Archive:
             # Like dlc, this goes on after the zeros between concatenated archives.
             archive = tarfile.open(fileobj=stream, mode="r:", ignore_zeros=True)
             for member in archive:
+                stream.renew_budget()
                 if member.isfile() and not member.issparse():
                     self._members[str(Path(member.name))].append((member.offset_data, member.size))
 
@@ -64,18 +65,20 @@ class _BoundedStream:
         self._stream = stream
         self._length_max = length_max
         self._position = 0
+        self._budget = _MEMBER_BYTES_MAX
+
+    def renew_budget(self) -> None:
+        """Allows the reads for one more member, whose headers may come in many pieces."""
+        self._budget = _MEMBER_BYTES_MAX
 
     def tell(self) -> int:
         return self._position
 
     def read(self, count: int) -> bytes:
-        if not 0 <= count <= _MEMBER_BYTES_MAX:
+        if not 0 <= count <= self._budget:
             raise OSError(f"a member exceeds {_MEMBER_BYTES_MAX >> 20} MiB")
-        if self._position > self._length_max:
-            raise OSError(f"the archive expands to more than {_EXPANSION_MAX} times its size")
-        data: bytes = self._stream.read(count)
-        self._position += len(data)
-        return data
+        self._budget -= count
+        return self._advance(count)
 
     def seek(self, position: int) -> None:
         # Otherwise a member with a negative size would make the scan go round forever.
@@ -84,8 +87,15 @@ class _BoundedStream:
         if self._stream.seekable():
             self._position = self._stream.seek(position)
         while self._position < position:
-            if not self.read(min(position - self._position, _SKIPPED_BYTES)):
+            if not self._advance(min(position - self._position, _SKIPPED_BYTES)):
                 raise EOFError("it ends within a member")
+
+    def _advance(self, count: int) -> bytes:
+        if self._position > self._length_max:
+            raise OSError(f"the archive expands to more than {_EXPANSION_MAX} times its size")
+        data: bytes = self._stream.read(count)
+        self._position += len(data)
+        return data
 
 
 @contextmanager

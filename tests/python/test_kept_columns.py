@@ -150,7 +150,7 @@ def test_a_list_of_nulls_does_not_grow_with_the_fields_of_its_elements(files):
 
 
 def test_null_values_of_a_fixed_size_count_with_that_size():
-    values = pa.array([[None] * 1_000, [None]], pa.list_(pa.binary(60_000)))
+    values = pa.array([[None] * 200_000, [None]], pa.list_(pa.binary(4096)))
     write("shard.parquet", [1, 2], blobs=values)
     command = infer_command("shard.parquet", "--column", "image", "--keep", "blobs")
     assert subprocess.run(command).returncode == 3

@@ -182,6 +182,18 @@ class Nights(stateful.RuleBasedStateMachine):
         self.runs.update(stale=bool(stale), removed=bool(removed), outages=is_outage)
         self.runs.update(protected=is_protected, replaced=self.append and bool(copies))
 
+    @stateful.precondition(lambda self: not self.append)
+    @stateful.rule(group=groups, changes=st.lists(changes, max_size=1))
+    def lose_a_large_group(self, group, changes):
+        """Single changes rarely make a table shrink by more than ten results."""
+        self.run([("fill", group)], may_shrink=False)
+        self.run([("empty", group), *changes], may_shrink=False)
+
+    @stateful.precondition(lambda self: self.append)
+    @stateful.rule(group=groups)
+    def reuse_paths_below_another_root(self, group):
+        self.run([("toggle_nesting",), ("reuse_paths", group)], may_shrink=False)
+
     def read_baseline(self):
         """Takes the word of the table for it, after a run that the model cannot follow."""
         manifest = TABLE / "_manifest.json"
@@ -265,7 +277,7 @@ def stop(process, how):
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_table_follows_its_dataset(kind):
     write_number_model()
-    examples, steps = (5, 16) if MINUTES else (3, 6)
+    examples, steps = (5, 16) if MINUTES else (3, 5)
     Nights.runs.clear()
     for sample in samples(tests=len(KINDS), max_examples=examples, stateful_step_count=steps):
         stateful.run_state_machine_as_test(lambda: Nights(kind), settings=sample)

@@ -210,11 +210,11 @@ def test_gray_and_16_bit_arrays_give_the_rows_of_their_png_files(dtype):
         assert rows["embedding"][0].as_py() == pytest.approx(expected[-1].as_py())
 
 
-def test_a_tensor_that_may_be_one_image_or_three_is_refused(predictor):
+def test_a_tensor_is_one_image_only_in_the_layout_of_torch(predictor):
     planes = np.zeros((3, 16, 16), np.uint8)
     with pytest.raises(dlc.InvalidInputError, match="several gray images"):
-        predictor(planes.view(Tensor))
-    assert len(predictor([planes.view(Tensor)])) == 1
+        predictor(planes.T.view(Tensor))
+    assert len(predictor(planes.view(Tensor))) == len(predictor([planes.view(Tensor)])) == 1
     for batch in [planes, list(planes.view(Tensor)), {"image": planes.view(Tensor)}]:
         assert predictor(batch)["error"].to_pylist() == [None] * 3
 

@@ -72,11 +72,13 @@ def is_one_image(array: Any) -> bool:
     if array.ndim != 3:
         return bool(array.ndim == 2)
     first, _, last = array.shape
-    # Two channels are more often two gray images than one image with alpha.
-    if _is_tensor(array) and {first, last} & {3, 4}:
+    # This is torch's own layout of a color image. Two channels are more often two gray images.
+    if _is_tensor(array) and first in (3, 4):
+        return True
+    if _is_tensor(array) and last in (3, 4):
         raise InvalidInputError(
             f"a tensor of {list(array.shape)} could be one color image or several gray images: "
-            "pass `[tensor]` for one image, or `list(tensor)` for several"
+            "pass `tensor.permute(2, 0, 1)` for one image, or `list(tensor)` for several"
         )
     return first == 1 or last in (1, 3, 4)
 

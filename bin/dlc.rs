@@ -90,6 +90,7 @@ fn help_template() -> String {
 fn main() -> ExitCode {
     // An exported model is verified in a runner of this program.
     dlc_inference::run_if_sandboxed();
+    dlc_source::run_if_sandboxed();
     if let Some(program) =
         std::env::args_os().nth(1).filter(|argument| SERVERS.iter().any(|name| argument == name))
     {

@@ -3,6 +3,8 @@
 //! They are compared as text. So each has one *normalized* form: an absolute path or
 //! `s3://BUCKET/PREFIX`, without `.`, `..` or a trailing slash.
 
+pub use crate::redaction::redact;
+
 /// The start of a root or a share that is in an S3 bucket.
 pub const S3_SCHEME: &str = "s3://";
 
@@ -29,22 +31,6 @@ pub fn authority(url: &str) -> &str {
     rest.split(['/', '?', '#']).next().unwrap_or_default()
 }
 
-/// Returns `address` as logs and summaries may show it: without a user, a password and parameters.
-/// Any parameter may be a token, whatever its name. A path stays as it is.
-pub fn redact(address: &str) -> String {
-    let Some((scheme, rest)) = address.split_once("://") else { return address.into() };
-    let authority = authority(address);
-    // A password with an unescaped `/`, `?` or `#` looks like an invalid port.
-    let port = authority.rsplit([']', '@']).next().and_then(|host| host.split_once(':'));
-    let is_cut_off = port.is_some_and(|(_, port)| port.parse::<u16>().is_err());
-    let user_end = if is_cut_off { rest.rfind('@') } else { authority.rfind('@') };
-    let rest = &rest[user_end.map_or(0, |end| end + 1)..];
-    match rest.find(['?', '#', ';']) {
-        Some(end) => format!("{scheme}://{}...", &rest[..=end]),
-        None => format!("{scheme}://{rest}"),
-    }
-}
-
 /// Normalizes `path`. Returns `None` if it is relative, contains `..`, or names no valid bucket.
 pub fn normalize_root(path: &str) -> Option<String> {
     if let Some(address) = path.strip_prefix(S3_SCHEME) {
@@ -66,18 +52,6 @@ pub fn normalize_root(path: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_redacted_address_has_no_password_and_no_parameters() {
-        for (address, shown) in [
-            ("https://me:p@ss@host:8/a@2x.jpg", "https://host:8/a@2x.jpg"),
-            ("ftp://me:pa/s#s@host/a b.jpg?token=1", "ftp://host/a b.jpg?..."),
-            ("http://[::1]/a@2x.jpg;jsessionid=1", "http://[::1]/a@2x.jpg;..."),
-            ("/data/me:1@a?.jpg", "/data/me:1@a?.jpg"),
-        ] {
-            assert_eq!(redact(address), shown);
-        }
-    }
 
     #[test]
     fn shares_match_whole_components() {

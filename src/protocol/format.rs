@@ -1,11 +1,15 @@
 //! What the name of a file, or the end of a glob, says about the way in which it holds inputs.
 
+use std::path::Path;
+
 use serde::{Deserialize, Serialize};
 
-/// The compressions of archives and lists that can be read.
+/// The extensions of the compressions that can be read. The content of a file decides which it has.
 const COMPRESSIONS: [&str; 4] = ["gz", "gzip", "zst", "zstd"];
-/// Those that cannot.
-const OTHER_COMPRESSIONS: [&str; 7] = ["br", "bz2", "deflate", "lz4", "lzma", "snappy", "xz"];
+/// The extensions of other compressions that the first bytes of a file show.
+const DETECTED_COMPRESSIONS: [&str; 4] = ["bz2", "lz4", "lzma", "xz"];
+/// The extensions of the compressions that have no signature, so that only the name shows them.
+const UNMARKED_COMPRESSIONS: [&str; 3] = ["br", "deflate", "snappy"];
 
 /// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,7 +38,7 @@ pub enum Format {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
 pub enum UnsupportedFormat {
-    /// Such as `.tar.xz`.
+    /// Such as `.csv.br`.
     #[error("its compression is not supported: decompress it, or compress it with gzip or zstd")]
     Compression,
     /// Such as a bare `.gz`.
@@ -59,7 +63,8 @@ impl Format {
     pub fn of(path: &str) -> Format {
         let (stem, extension) = split_extension(path);
         let is_readable = COMPRESSIONS.contains(&&*extension);
-        if !is_readable && !OTHER_COMPRESSIONS.contains(&&*extension) {
+        let is_unmarked = UNMARKED_COMPRESSIONS.contains(&&*extension);
+        if !is_readable && !is_unmarked && !DETECTED_COMPRESSIONS.contains(&&*extension) {
             return Format::of_extension(&extension);
         }
         match Format::of_extension(&split_extension(stem).1) {
@@ -68,20 +73,19 @@ impl Format {
             Format::Images if is_readable => Format::Unsupported(UnsupportedFormat::UnknownContent),
             // It may be a directory, such as `example.com.br`.
             Format::Images => Format::Images,
-            format if is_readable => format,
-            _ => Format::Unsupported(UnsupportedFormat::Compression),
+            _ if is_unmarked => Format::Unsupported(UnsupportedFormat::Compression),
+            format => format,
         }
     }
 
     fn of_extension(extension: &str) -> Format {
         match extension {
-            "tar" | "tgz" | "tzst" => Format::Tar,
+            "tar" | "tbz" | "tbz2" | "tgz" | "txz" | "tzst" => Format::Tar,
             "parquet" | "parq" | "pq" => Format::Parquet,
             "csv" => Format::Csv,
             "tsv" => Format::Tsv,
             "jsonl" | "ndjson" | "json" => Format::JsonLines,
             "txt" => Format::Lines,
-            "tbz" | "tbz2" | "txz" => Format::Unsupported(UnsupportedFormat::Compression),
             "7z" | "rar" | "zip" => Format::Unsupported(UnsupportedFormat::Archive),
             "arrow" | "avro" | "feather" | "h5" | "hdf5" | "ipc" | "lance" | "ods" | "orc"
             | "tfrecord" | "tfrecords" | "xls" | "xlsx" => {
@@ -97,10 +101,25 @@ impl Format {
     }
 }
 
-/// Returns whether the name of an archive or a text list says that it is compressed.
-pub fn is_compressed(path: &str) -> bool {
+/// Returns whether the name of a text list says that it is compressed.
+pub fn has_compressed_name(path: &str) -> bool {
     let extension = split_extension(path).1;
-    COMPRESSIONS.contains(&&*extension) || matches!(&*extension, "tgz" | "tzst")
+    COMPRESSIONS.contains(&&*extension) || DETECTED_COMPRESSIONS.contains(&&*extension)
+}
+
+/// Returns whether `path` has the extension of an image format, supported or not.
+pub fn has_image_extension(path: &Path) -> bool {
+    const EXTENSIONS: [&str; 23] = [
+        "jpg", "jpeg", "png", "jpe", "jfif", "webp", "gif", "bmp", "tif", "tiff", "heic", "heif",
+        "hif", "avif", "jxl", "jp2", "psd", "pbm", "pgm", "ppm", "pam", "pnm", "tga",
+    ];
+    const CAMERA_RAW_EXTENSIONS: [&str; 26] = [
+        "3fr", "arw", "cr2", "cr3", "crw", "dcr", "dng", "erf", "fff", "iiq", "kdc", "mef", "mos",
+        "mrw", "nef", "nrw", "orf", "pef", "raf", "raw", "rw2", "rwl", "sr2", "srf", "srw", "x3f",
+    ];
+    let extension = path.extension().unwrap_or_default();
+    let mut known = EXTENSIONS.iter().chain(&CAMERA_RAW_EXTENSIONS);
+    known.any(|known| extension.eq_ignore_ascii_case(known))
 }
 
 /// Returns a glob for the shards with the extension of `path`, which is relative to their root.
@@ -129,7 +148,8 @@ mod tests {
             ("df.parquet.gzip", Format::Parquet),
             ("a.tar/photos", Format::Images),
             ("example.com.br", Format::Images),
-            ("a.csv.bz2", Format::Unsupported(UnsupportedFormat::Compression)),
+            ("a.csv.bz2", Format::Csv),
+            ("a.csv.br", Format::Unsupported(UnsupportedFormat::Compression)),
             ("a.csv.zip", Format::Unsupported(UnsupportedFormat::Archive)),
             ("*.gz", Format::Unsupported(UnsupportedFormat::UnknownContent)),
         ] {

@@ -59,6 +59,7 @@ pub mod patterns;
 pub mod peer;
 pub mod publication;
 pub mod raft;
+mod redaction;
 pub mod results;
 pub mod scheduler;
 pub mod scheme;

@@ -15,7 +15,7 @@ const TEXT_BYTES_MAX: usize = 256;
 /// The entries of a [`Tally`] that have one cause.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// The cause of the example. Those of the others may have other numbers in them.
+    /// The cause of the example. The other entries may have other numbers and quoted paths.
     pub cause: String,
     /// The number of entries.
     pub count: u64,
@@ -28,7 +28,7 @@ pub struct Group {
 pub struct Tally(Vec<Group>);
 
 impl Tally {
-    /// Counts one path. A URL is redacted, because summaries end up in logs.
+    /// Counts one path. It is redacted, because summaries end up in logs.
     pub fn add(&mut self, cause: &str, path: &str) {
         let example = shorten(&redact(path));
         self.add_group(Group { cause: shorten(cause), count: 1, example });
@@ -69,8 +69,10 @@ impl Tally {
     }
 }
 
-/// Iterates over the words of a cause, except sizes, offsets and other numbers.
+/// Iterates over the words of a cause, except sizes, offsets and other numbers, and except a path in
+/// double quotes at its end.
 fn words(cause: &str) -> impl Iterator<Item = &str> {
+    let cause = cause.split('"').next().unwrap_or_default();
     let is_number = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
     cause.split([' ', '(']).filter(move |word| !is_number(word))
 }
@@ -139,6 +141,14 @@ mod tests {
         tally.add(".mp4", "c");
         tally.add("it has 9x9 pixels (1 MB)", "d");
         assert_eq!(describe(&tally), ["2 b", "1 a", "1 c"]);
+    }
+
+    #[test]
+    fn causes_that_differ_only_in_a_final_path_are_one_group() {
+        let mut tally = Tally::default();
+        tally.add(r#"no such file: tried "/a b.png""#, "a b.png");
+        tally.add(r#"no such file: tried "/c.png""#, "c.png");
+        assert_eq!(describe(&tally), ["2 a b.png"]);
     }
 
     #[test]

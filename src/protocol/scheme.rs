@@ -53,7 +53,10 @@ pub enum SchemeError {
 /// It has another scheme.
 pub fn check_scheme(address: &str) -> Result<(), SchemeError> {
     let scheme = address.split_once("://").unwrap_or_default().0;
-    if scheme.is_empty() || scheme.contains('/') || is_in_bucket(address) {
+    // An error repeats the scheme, so it must not be a password or a parameter before a nested URL.
+    let is_scheme =
+        scheme.chars().all(|letter| letter.is_alphanumeric() || "+-._".contains(letter));
+    if scheme.is_empty() || !is_scheme || is_in_bucket(address) {
         return Ok(());
     }
     Err(match scheme.to_ascii_lowercase().as_str() {
@@ -81,7 +84,7 @@ mod tests {
             let message = check_scheme(&format!("{scheme}://secret@b/a")).unwrap_err().to_string();
             assert!(message.contains(advice) && !message.contains("secret"), "{message}");
         }
-        for address in ["s3://b/a", "photos", "12:30/a", "./gs://b"] {
+        for address in ["s3://b/a", "photos", "12:30/a", "./gs://b", "host?sig=1&next=gs://b"] {
             assert_eq!(check_scheme(address), Ok(()));
         }
     }

@@ -5,7 +5,9 @@ use std::num::NonZero;
 use serde::{Deserialize, Serialize};
 
 use crate::address::normalize_root;
-pub use crate::format::{Format, UnsupportedFormat, glob_like, is_compressed};
+pub use crate::format::{
+    Format, UnsupportedFormat, glob_like, has_compressed_name, has_image_extension,
+};
 use crate::kept::KeptColumn;
 use crate::model::FileRef;
 use crate::parts::SettingsTag;

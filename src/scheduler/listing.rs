@@ -623,12 +623,12 @@ fn describe_absence(listing: &Listing, skipped: &Skipped) -> String {
         Some(glob) => format!("in {}", join_glob(root, Some(glob))),
         None => format!("below {root}"),
     };
-    let example = all.files.groups().first().map(|group| group.example.clone());
-    let advice = match example {
-        Some(example) => format!(
-            "check the path, and any mount below it. Other files were skipped, such as {example}"
-        ),
-        None => "check the path, and any mount below it".into(),
-    };
-    format!("there are no images {place}: {advice}")
+    let mut text = format!("there are no images {place}: check the path, and any mount below it");
+    if let Some(files) = all.files.groups().first() {
+        text += &format!(". Other files were skipped, such as {}", files.example);
+    }
+    if let Some(others) = all.others.groups().first() {
+        text += &format!(". The path {} was skipped ({})", others.example, others.cause);
+    }
+    text
 }

@@ -23,6 +23,11 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
         let has_dots = entry.split('/').any(|name| matches!(name, "." | ".."));
         return if has_dots { Err(FileError::DotsInKey) } else { Ok(entry.into()) };
     }
+    // As a path, this would lose a slash, and nothing would tell its user from a directory's name.
+    let server = entry.strip_prefix("//").and_then(|rest| rest.split('/').next());
+    if server.is_some_and(|server| server.contains('@')) {
+        return Err(FileError::NoScheme);
+    }
     let path = &*local_path(entry);
     check_scheme(path)?;
     let mut links_left = LINKS_MAX;

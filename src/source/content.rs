@@ -15,7 +15,7 @@ const DETAIL_CHARS_MAX: usize = 200;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ContentError {
     /// Its first header is invalid.
-    #[error("it is not a tar archive. If it is compressed, name it .tar.gz or .tar.zst")]
+    #[error("it is not a tar archive: copy or write it again")]
     NotTar,
     /// It ends within a member, or without the marker for the end.
     #[error("it is truncated: copy or write it again")]
@@ -41,9 +41,12 @@ pub enum ContentError {
     /// A list begins like UTF-16 or UTF-32.
     #[error("it is in UTF-16, or is no text: save it as UTF-8")]
     NotUtf8,
-    /// A list begins like a compressed file.
-    #[error("it is compressed: decompress it, or add .gz or .zst to its name")]
+    /// A list begins like a compressed file even after it was decompressed.
+    #[error("it is compressed twice: decompress it")]
     NotText,
+    /// An archive or a list has the compression with this name.
+    #[error("it is compressed with {0}, which dlc cannot read: decompress it, or use gzip or zstd")]
+    UnsupportedCompression(String),
     /// A `.json` file is an array, or has an object on several lines.
     #[error("it is not JSON Lines: write one object per line, as `jq -c '.[]'` does")]
     JsonDocument,
@@ -181,7 +184,10 @@ impl ContentError {
     /// Returns whether the options of the job are at fault, rather than the file.
     pub(crate) fn is_about_selection(&self) -> bool {
         use ContentError::*;
-        let is_about_bytes = matches!(self, Truncated | DamagedStream(_) | ExcessiveExpansion(_));
+        let is_about_bytes = matches!(
+            self,
+            Truncated | DamagedStream(_) | ExcessiveExpansion(_) | UnsupportedCompression(_)
+        );
         let is_about_text = matches!(self, Line(..) | NotUtf8 | NotText | NoRows);
         !is_about_bytes
             && !is_about_text

@@ -1,52 +1,84 @@
 //! Finds the format of a dataset whose path does not name one, such as a directory.
 //!
-//! A single image makes it a dataset of images, so only a dataset of shards is listed to its end.
+//! A directory may have both images and shards: previews beside a WebDataset, or a backup and a
+//! table of labels beside photographs. The first of these rules that applies decides. None depends
+//! on the order of the listing.
+//!
+//! | the directory has | it is read as |
+//! |---|---|
+//! | more than 100 images | images. The listing stops there |
+//! | no images | shards |
+//! | shards that do not [outweigh](Source::shards_outweigh) its images | images |
+//! | up to 10 images, or no more images than shards | shards |
+//! | anything else | it is refused, because either could be meant |
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::path::Path;
 
-use dlc_protocol::listing::RelativePath;
-use dlc_protocol::selection::{Format, UnsupportedFormat};
+use dlc_protocol::listing::{FilePart, ListedFile, Locator, RelativePath};
+use dlc_protocol::selection::{Format, Selection, UnsupportedFormat};
 
-use crate::error::RootError;
+use crate::error::{FileError, RootError, SourceError};
 use crate::managed_tables::TableCheck;
 use crate::names::{has_image_extension, shard_format};
 use crate::progress::record_progress;
 use crate::shard_files::is_hidden;
+use crate::shards::{FIRST_PIECE_BYTES, first_cursor, list_shard};
 use crate::source::Source;
 use crate::store::{Entry, EntryKind, Skip};
 
+/// A directory with more images is a directory of images, whatever else it has.
+const COUNTED_IMAGES_MAX: usize = 100;
+/// This many images may lie beside any number of shards.
+const STRAY_IMAGES_MAX: usize = 10;
+/// Beside more images than this, a single shard is a backup or a description of them.
+const IMAGES_BESIDE_ONE_SHARD_MAX: usize = 2;
+/// Shards outweigh the images only if they have more than this many inputs per image.
+const INPUTS_PER_IMAGE_MIN: u64 = 2;
+/// The inputs of a format's shards are estimated from this many of the largest.
+const SAMPLED_SHARDS: usize = 3;
+
+/// The files of a dataset that has few images.
+#[derive(Default)]
+struct Census {
+    images: Vec<RelativePath>,
+    shards: BTreeMap<Format, Shards>,
+}
+
+/// The shards in one format.
+struct Shards {
+    first: RelativePath,
+    count: usize,
+    bytes: u64,
+    largest: Vec<FilePart>,
+}
+
+impl Shards {
+    fn add(&mut self, path: RelativePath, kind: EntryKind) {
+        self.count += 1;
+        let EntryKind::Skipped(Skip::Shard(stamp)) = kind else { return };
+        self.bytes = self.bytes.saturating_add(stamp.bytes);
+        self.largest.push(FilePart::whole(path, stamp));
+        self.largest.sort_by_key(|file| (Reverse(file.stamp.bytes), file.path.clone()));
+        self.largest.truncate(SAMPLED_SHARDS);
+    }
+}
+
 impl Source {
-    /// Selects the shards of a source that has no images.
+    /// Selects the shards of a source that has no images, or only stray ones.
     ///
     /// # Errors
-    /// The root has failed, or has shards of several kinds, or columns are selected from images.
+    /// The root has failed, or it is unclear which of its files are meant, or columns are selected
+    /// from images.
     pub fn detect_format(self) -> Result<Source, RootError> {
         if self.format() != Format::Images {
             return Ok(self);
         }
-        let root = self.store.path();
-        let Some(mut examples) = self.find_shards()? else {
-            // In a repeated run, the column may be that of an earlier dataset.
-            let has_column = self.selection.column.is_some() && !self.selection.is_repeated();
-            let has_columns = has_column || !self.selection.kept.is_empty();
-            return if has_columns { Err(RootError::NoColumns(root.into())) } else { Ok(self) };
-        };
-        // A spreadsheet or a ZIP file is mentioned only if there is nothing to read.
-        if !examples.keys().all(is_attachment) {
-            examples.retain(|format, _| !is_attachment(format));
-        }
-        let mut examples = examples.into_iter();
-        match (examples.next(), examples.next()) {
-            (None, _) => Ok(self),
-            (Some((Format::Unsupported(cause), path)), _) => {
-                Err(RootError::Format(root.join(path.as_path()), cause))
-            }
-            (Some((format, _)), None) => self.with_format(format),
-            (Some((_, first)), Some((_, second))) => {
-                TableCheck::default().check(self.store(), Path::new(""))?;
-                Err(RootError::MixedShards(root.into(), first, second))
-            }
+        match self.take_census()? {
+            Some(census) if self.has_only_stray_images(&census)? => self.with_shards(census.shards),
+            _ => self.with_images(),
         }
     }
 
@@ -65,29 +97,143 @@ impl Source {
         Ok(false)
     }
 
-    /// Returns the first shard in each format, or `None` if there is an image.
-    fn find_shards(&self) -> Result<Option<BTreeMap<Format, RelativePath>>, RootError> {
+    fn with_images(self) -> Result<Source, RootError> {
+        // In a repeated run, the column may be that of an earlier dataset.
+        let has_column = self.selection.column.is_some() && !self.selection.is_repeated();
+        if has_column || !self.selection.kept.is_empty() {
+            return Err(RootError::NoColumns(self.store.path().into()));
+        }
+        Ok(self)
+    }
+
+    fn with_shards(self, mut shards: BTreeMap<Format, Shards>) -> Result<Source, RootError> {
+        let root = self.store.path();
+        // A spreadsheet or a ZIP file is mentioned only if there is nothing to read.
+        if !shards.keys().all(is_attachment) {
+            shards.retain(|format, _| !is_attachment(format));
+        }
+        let mut examples = shards.into_iter().map(|(format, shards)| (format, shards.first));
+        match (examples.next(), examples.next()) {
+            (None, _) => Ok(self),
+            (Some((Format::Unsupported(cause), path)), _) => {
+                Err(RootError::Format(root.join(path.as_path()), cause))
+            }
+            (Some((format, _)), None) => self.with_format(format),
+            (Some((_, first)), Some((_, second))) => {
+                TableCheck::default().check(self.store(), Path::new(""))?;
+                Err(RootError::MixedShards(root.into(), first, second))
+            }
+        }
+    }
+
+    /// Returns `None` as soon as there are more than [`COUNTED_IMAGES_MAX`] images.
+    fn take_census(&self) -> Result<Option<Census>, RootError> {
         let glob = self.glob()?;
-        let mut examples = BTreeMap::new();
+        let mut census = Census::default();
         for entry in self.entries(None)? {
             record_progress();
             let Entry { path, kind } = entry?;
             let name = path.as_path();
             match kind {
-                EntryKind::File(_) => return Ok(None),
-                EntryKind::Failed(_) if has_image_extension(name) => return Ok(None),
-                EntryKind::Failed(_) | EntryKind::Skipped(Skip::NotAnImage | Skip::Unusable(_)) => {
+                EntryKind::File(_) => census.images.push(path),
+                EntryKind::Failed(_) if has_image_extension(name) => census.images.push(path),
+                EntryKind::Failed(_) | EntryKind::Skipped(Skip::Shard(_) | Skip::Unusable(_)) => {
                     if let Some(format) = shard_format(name)
                         && !is_hidden(name, glob.as_ref())
                     {
-                        examples.entry(format).or_insert(path);
+                        let first = path.clone();
+                        let none = Shards { first, count: 0, bytes: 0, largest: Vec::new() };
+                        census.shards.entry(format).or_insert(none).add(path, kind);
                     }
                 }
                 EntryKind::Skipped(_) => {}
             }
+            if census.images.len() > COUNTED_IMAGES_MAX {
+                return Ok(None);
+            }
         }
-        Ok(Some(examples))
+        Ok(Some(census))
     }
+
+    fn has_only_stray_images(&self, census: &Census) -> Result<bool, RootError> {
+        let Some(image) = census.images.first() else { return Ok(true) };
+        for (format, shards) in &census.shards {
+            if !self.shards_outweigh(*format, shards, &census.images)? {
+                continue;
+            }
+            if census.images.len() <= STRAY_IMAGES_MAX.max(shards.count) {
+                return Ok(true);
+            }
+            let root = self.store.path().into();
+            return Err(RootError::ImagesAndShards(root, image.clone(), shards.first.clone()));
+        }
+        Ok(false)
+    }
+
+    /// Returns whether `shards` have far more inputs than there are `images`, apart from the inputs
+    /// that are only copies or descriptions of those. Reads the first piece of a few shards.
+    fn shards_outweigh(
+        &self,
+        format: Format,
+        shards: &Shards,
+        images: &[RelativePath],
+    ) -> Result<bool, RootError> {
+        let shards_min = if images.len() > IMAGES_BESIDE_ONE_SHARD_MAX { 2 } else { 1 };
+        if matches!(format, Format::Unsupported(_)) || shards.count < shards_min {
+            return Ok(false);
+        }
+        let source = self.with_format(format)?;
+        // A column to keep that the shards lack must not make them look empty.
+        let source =
+            source.selecting(&Selection { kept: Vec::new(), ..(*source.selection).clone() });
+        let names = images.iter().filter_map(|image| image.as_path().file_name());
+        let names = BTreeSet::from_iter(names.map(OsString::from));
+        let mut shards_with_inputs = 0;
+        let mut sampled = Sampled::default();
+        for shard in &shards.largest {
+            let Sampled { inputs, bytes } = source.sample(shard, &names)?;
+            shards_with_inputs += usize::from(inputs > 0);
+            sampled.inputs += inputs;
+            sampled.bytes += bytes;
+        }
+        let inputs = sampled.inputs.saturating_mul(shards.bytes) / sampled.bytes.max(1);
+        Ok(shards_with_inputs >= shards_min && inputs > INPUTS_PER_IMAGE_MIN * images.len() as u64)
+    }
+
+    /// Counts the inputs at the start of `shard` that are not among the files of the root, whose
+    /// images have these `names`.
+    fn sample(&self, shard: &FilePart, names: &BTreeSet<OsString>) -> Result<Sampled, RootError> {
+        record_progress();
+        let listed = list_shard(self, &first_cursor(shard), &[])?;
+        // An outage must not make the shards look empty. A damaged shard has no inputs.
+        if let Some(SourceError::File(FileError::Download(cause))) = listed.error
+            && cause.is_transient()
+        {
+            let address = self.store.path().join(shard.path.as_path()).display().to_string();
+            return Err(RootError::Bucket { address, cause });
+        }
+        let is_further_input = |file: &&ListedFile| match &file.locator {
+            Err(_) => false,
+            Ok(Locator::Address(path)) if Path::new(&**path).starts_with(self.store.path()) => {
+                false
+            }
+            Ok(_) => Path::new(&file.key).file_name().is_none_or(|name| !names.contains(name)),
+        };
+        let inputs = listed.page.files.iter().filter(is_further_input).count() as u64;
+        let image_bytes = listed.images.iter().map(|(_, image)| image.len() as u64).sum();
+        let bytes = match listed.page.findings.next {
+            Some(_) => FIRST_PIECE_BYTES.max(image_bytes).min(shard.stamp.bytes),
+            None => shard.stamp.bytes,
+        };
+        Ok(Sampled { inputs, bytes })
+    }
+}
+
+/// The number of inputs in about this many bytes of shards.
+#[derive(Default)]
+struct Sampled {
+    inputs: u64,
+    bytes: u64,
 }
 
 fn is_attachment(format: &Format) -> bool {

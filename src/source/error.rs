@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_image::ImageError;
+use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::listing::{Access, RelativePath};
 use dlc_protocol::scheme::SchemeError;
 use dlc_protocol::selection::{UnsupportedFormat, glob_like};
@@ -14,6 +15,7 @@ use rustix::io::Errno;
 use crate::content::ContentError;
 use crate::glob::GlobError;
 use crate::http::HttpConfigError;
+use crate::names::has_image_extension;
 use crate::s3::{ConfigError, S3Error};
 use crate::table_kind::TableKind;
 use crate::web::WebError;
@@ -89,7 +91,7 @@ pub enum FileError {
     )]
     DotsInKey,
     /// The bucket no longer has the object.
-    #[error("the object is missing: it was deleted, or a list names it wrongly")]
+    #[error("the object is missing: it was deleted")]
     ObjectMissing,
     /// The request for the object has failed.
     #[error(transparent)]
@@ -97,6 +99,16 @@ pub enum FileError {
     /// The entry of a list is below no share.
     #[error("the path or address is not shared: add its directory or prefix with --share")]
     NotShared,
+    /// Nothing is at this path or address, which the entry of a list names. It is redacted.
+    #[error("no such file ({}): tried {tried:?}", explain_absence(tried))]
+    EntryMissing {
+        /// The absolute path or the address. It comes last and in quotes, so that such errors form
+        /// one group in a summary.
+        tried: String,
+    },
+    /// The entry of a list has a user, but no scheme.
+    #[error("the entry is a URL without a scheme: begin it with https: or http:")]
+    NoScheme,
     /// The entry of a list has another scheme.
     #[error(transparent)]
     Scheme(#[from] SchemeError),
@@ -124,10 +136,21 @@ impl FileError {
         const CAUSES: [Errno; 4] = [Errno::ACCESS, Errno::PERM, Errno::NAMETOOLONG, Errno::INVAL];
         match self {
             FileError::Memory(_) => true,
+            FileError::EntryMissing { tried } => !is_in_bucket(tried),
             Unreadable(cause) => CAUSES.contains(cause),
             _ => matches!(self, Missing | NotRegular | LeavesShares | Changed | TooLarge(_)),
         }
     }
+}
+
+/// Names the likely reason why nothing is at the `path` that the entry of a list names.
+fn explain_absence(path: &str) -> &'static str {
+    let mut first_fields = path.match_indices([' ', '\t', ',', ';']).map(|(end, _)| &path[..end]);
+    if first_fields.any(|field| has_image_extension(field.as_ref())) {
+        return "if a label or another field follows the path, use a CSV file with the header \
+                `path,label`";
+    }
+    "a relative path starts at the list's directory"
 }
 
 /// Why this machine cannot use a directory. Each message can follow the name of a node.
@@ -193,6 +216,13 @@ pub enum RootError {
         first = glob_like(&.1.to_string()), second = glob_like(&.2.to_string())
     )]
     MixedShards(PathBuf, RelativePath, RelativePath),
+    /// This root has too many images, such as this one, to skip them for its shards, such as this one.
+    #[error(
+        "cannot read {0}, which has both images, such as {1}, and shards, such as {2}: end the \
+         dataset with a glob, such as '{images}' or '{shards}'",
+        images = glob_like(&.1.to_string()), shards = glob_like(&.2.to_string())
+    )]
+    ImagesAndShards(PathBuf, RelativePath, RelativePath),
     /// The job names columns, but this root has images.
     #[error(
         "cannot select columns from {0}, which has image files: --column and --keep need shards or \
@@ -262,6 +292,7 @@ impl RootError {
             RootError::Glob(..)
             | RootError::Format(..)
             | RootError::MixedShards(..)
+            | RootError::ImagesAndShards(..)
             | RootError::NoColumns(_)
             | RootError::ManagedTable(..)
             | RootError::Selection(..)

@@ -1,20 +1,20 @@
-//! Finds the numbers of a range such as `{000..127}` that no file has.
+//! Finds what a glob names, and no file has.
 //!
-//! A range promises its files, unlike `*`, and so does a list of shards such as `{a,b}.tar`. A missing
-//! one gets an error row, or keeps its earlier rows.
+//! Unlike `*`, a range such as `{000..127}` promises each of its numbers, and `{train,valid}` each of
+//! its [`alternatives`]. A missing one gets an error row, or keeps its earlier rows.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::selection::{Format, Selection, join_glob, literal_start};
+use dlc_protocol::selection::literal_start;
 
 use crate::error::RootError;
-use crate::glob::{compile, each_number, each_series, first_choices, has_range};
+use crate::glob::{compile, each_number, each_series, has_range, is_literal};
 use crate::progress::record_progress;
 use crate::source::Source;
 use crate::store::{Entry, EntryKind, Skip};
+use crate::{alternatives, braces};
 
 /// Any further gaps share one row.
 const GAPS_MAX: usize = 1_000;
@@ -27,15 +27,21 @@ struct Gap {
     kind: IdentityKind,
 }
 
-/// Returns an input for each gap in the ranges of `source`, which it lists once for each name with one.
+/// Returns an input for each gap of `source`, which it lists once for each name with a range.
 pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
     let glob = source.selection.glob.as_deref().unwrap_or_default();
+    if braces::groups(glob).is_empty() {
+        return Ok(Vec::new());
+    }
     let all_series = each_series(glob).map_err(|cause| RootError::Glob(glob.into(), cause))?;
-    let mut gaps = find_in_choices(source, glob)?;
-    for series in all_series.iter().filter(|series| has_range(series)) {
-        let selection = Selection { glob: Some(series.clone()), ..(*source.selection).clone() };
-        match find_in_series(&source.selecting(&selection), series)? {
-            Some(found) => gaps.extend(found),
+    let mut gaps = Vec::new();
+    for series in &all_series {
+        let source = alternatives::narrow(source, series);
+        match alternatives::find_unmatched(&source, series, GAPS_MAX + 1)? {
+            Some(unmatched) => {
+                gaps.extend(find_in_ranges(&source, series)?);
+                gaps.extend(unmatched.iter().map(|glob| Gap::new("", glob)));
+            }
             // A job without any input fails by itself.
             None if all_series.len() == 1 => {}
             None => gaps.push(Gap::new("", series)),
@@ -54,36 +60,12 @@ pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
     Ok(gaps.into_iter().map(input).collect())
 }
 
-/// Returns the missing shards of a `glob` whose only wildcard is a list of alternatives.
-fn find_in_choices(source: &Source, glob: &str) -> Result<Vec<Gap>, RootError> {
-    let is_plain = |choices: &Vec<String>| choices.iter().all(|choice| is_literal(choice));
-    let choices = first_choices(glob).filter(is_plain);
-    let Some(choices) = choices.filter(|_| Format::of(glob) != Format::Images && !has_range(glob))
-    else {
-        return Ok(Vec::new());
-    };
-    let mut found = BTreeSet::new();
-    for entry in source.entries(None)? {
-        record_progress();
-        // A shard may be a directory of parts.
-        found.extend(entry?.path.as_path().ancestors().map(Path::to_path_buf));
-    }
-    let is_missing = |choice: &&String| !found.contains(Path::new(&literal_start(choice)));
-    Ok(choices
-        .iter()
-        .filter(is_missing)
-        .take(GAPS_MAX)
-        .map(|choice| Gap::new("", choice))
-        .collect())
-}
-
-/// Stops soon after [`GAPS_MAX`]. Returns `None` if no file matches `glob`, which is that of `source`.
-fn find_in_series(source: &Source, glob: &str) -> Result<Option<Vec<Gap>>, RootError> {
+/// Returns the missing numbers of `glob`, which is that of `source`. Stops soon after [`GAPS_MAX`].
+fn find_in_ranges(source: &Source, glob: &str) -> Result<Vec<Gap>, RootError> {
     let names = Vec::from_iter(glob.split('/').filter(|name| !matches!(*name, "" | ".")));
-    let mut gaps = None;
+    let mut gaps = Vec::new();
     for (depth, name) in names.iter().enumerate().filter(|(_, name)| has_range(name)) {
         for (directory, children) in children_at(source, &names, depth)? {
-            let gaps = gaps.get_or_insert_with(Vec::new);
             let room = GAPS_MAX + 1 - gaps.len();
             let missing = each_number(name).filter(|wanted| !has_match(&children, wanted));
             gaps.extend(missing.take(room).map(|name| Gap::new(&directory, &name)));
@@ -120,10 +102,6 @@ fn children_at(
         }
     }
     Ok(children)
-}
-
-fn is_literal(glob: &str) -> bool {
-    join_glob(&literal_start(glob), None).trim_end_matches('/') == glob
 }
 
 fn has_match(names: &BTreeSet<String>, glob: &str) -> bool {

@@ -8,14 +8,16 @@
 //! | `{000..127}` | one of the numbers, as in the names of WebDataset shards |
 //!
 //! A glob with the extension of shards also selects the contents of the directories that it matches,
-//! because Spark's `table.parquet` is a directory.
+//! because Spark's `table.parquet` is a directory. A glob whose last name is spelled out, such as
+//! `{cats,dogs}`, does that too, because a single directory needs no final slash either.
 
 use std::ffi::OsStr;
 use std::path::Path;
 
-use dlc_protocol::selection::{Format, literal_start};
+use dlc_protocol::selection::{Format, join_glob, literal_start};
 use globset::{GlobBuilder, GlobMatcher};
 
+use crate::braces;
 use crate::names::is_ignored_name;
 
 /// The number ranges of a glob have at most this many numbers together.
@@ -32,8 +34,8 @@ pub enum GlobError {
     /// Its number ranges are too long.
     #[error("it names more than {NUMBERS_MAX} numbers: use `*` instead")]
     TooManyNumbers,
-    /// Its number ranges are repeated too often.
-    #[error("it has more than {SERIES_MAX} alternatives before a range: use `*` instead")]
+    /// Its alternatives have too many combinations to check each.
+    #[error("it has too many alternatives before a range or other alternatives: use `*` instead")]
     TooManyAlternatives,
 }
 
@@ -49,6 +51,8 @@ pub struct Glob {
     /// Set if `names` ends at alternatives with a slash. Each match then begins with one of these.
     choice_starts: Option<Vec<String>>,
     has_shards: bool,
+    /// Whether it selects the contents of the directories that it matches.
+    selects_contents: bool,
     /// One for each name that begins with a dot or an underscore.
     hidden_names: Vec<GlobMatcher>,
 }
@@ -64,18 +68,19 @@ impl Glob {
         let fixed = parts.iter().take_while(|name| **name != "**");
         let names = Vec::from_iter(fixed.map_while(|name| compile(name).ok()));
         let has_shards = Format::of(text) != Format::Images;
-        let hidden = parts.iter().filter(|name| name.starts_with(['.', '_']));
+        let selects_contents = has_shards || braces::spells_out_last_name(text);
         let is_cut = parts.get(names.len()).is_some_and(|name| *name != "**");
         let choices = first_choices(&parts.join("/")).filter(|_| is_cut);
         let choice_starts = choices.map(|all| all.iter().map(|glob| literal_start(glob)).collect());
         Ok(Glob {
             whole: compile(&parts.join("/"))?,
-            has_fixed_depth: names.len() == parts.len() && !has_shards,
+            has_fixed_depth: names.len() == parts.len() && !selects_contents,
             names,
             start: literal_start(text),
             choice_starts,
             has_shards,
-            hidden_names: hidden.filter_map(|name| compile(name).ok()).collect(),
+            selects_contents,
+            hidden_names: hidden_names(&parts),
         })
     }
 
@@ -85,7 +90,9 @@ impl Glob {
     }
 
     pub(crate) fn matches(&self, path: &Path) -> bool {
-        self.whole.is_match(path) || path.ancestors().skip(1).any(|parent| self.names_shard(parent))
+        let mut parents = path.ancestors().skip(1).filter(|parent| *parent != Path::new(""));
+        self.whole.is_match(path)
+            || self.selects_contents && parents.any(|parent| self.whole.is_match(parent))
     }
 
     /// Returns whether the glob has the extension of shards, and matches `path` itself.
@@ -109,6 +116,18 @@ impl Glob {
     }
 }
 
+/// Compiles the `names` of a glob, and their alternatives, that begin with a dot or an underscore.
+fn hidden_names(names: &[&str]) -> Vec<GlobMatcher> {
+    let each_choice = |name: &&str| first_choices(name).unwrap_or_else(|| vec![name.to_string()]);
+    let hidden = names.iter().flat_map(each_choice).filter(|name| name.starts_with(['.', '_']));
+    hidden.filter_map(|name| compile(&name).ok()).collect()
+}
+
+/// Returns whether `glob` has no wildcard.
+pub(crate) fn is_literal(glob: &str) -> bool {
+    join_glob(&literal_start(glob), None).trim_end_matches('/') == glob
+}
+
 /// Returns whether a listing with this `glob` skips `name` as hidden or generated.
 pub(crate) fn is_ignored(name: &OsStr, glob: Option<&Glob>) -> bool {
     is_ignored_name(name) && !glob.is_some_and(|glob| glob.asks_for_hidden(name))
@@ -116,7 +135,8 @@ pub(crate) fn is_ignored(name: &OsStr, glob: Option<&Glob>) -> bool {
 
 pub(crate) fn compile(text: &str) -> Result<GlobMatcher, GlobError> {
     let invalid = |error: globset::Error| GlobError::Syntax(error.kind().to_string());
-    let glob = GlobBuilder::new(text).literal_separator(true).build().map_err(invalid)?;
+    let glob = GlobBuilder::new(text).literal_separator(true).empty_alternates(true).build();
+    let glob = glob.map_err(invalid)?;
     // A set reports an expression that is too large, where a single matcher would panic.
     globset::GlobSet::new([&glob]).map_err(invalid)?;
     Ok(glob.compile_matcher())
@@ -177,51 +197,22 @@ pub(crate) fn each_series(glob: &str) -> Result<Vec<String>, GlobError> {
         if series.len() == SERIES_MAX {
             return Err(GlobError::TooManyAlternatives);
         }
-        let brace = opening_braces(&glob).find(|at| parse_range(&glob[at + 1..]).is_none());
-        match brace.filter(|at| has_range(&glob[*at..])).and_then(|at| each_choice(&glob, at)) {
-            Some(choices) => pending.extend(choices.into_iter().rev()),
+        let mut groups = braces::groups(&glob).into_iter();
+        let first = groups.find(|group| parse_range(&glob[group.span.start + 1..]).is_none());
+        match first.filter(|group| has_range(&glob[group.span.start..])) {
+            Some(group) => {
+                let choices = Vec::from_iter(group.choices(&glob).map(|choice| choice.glob));
+                pending.extend(choices.into_iter().rev());
+            }
             None => series.push(glob),
         }
     }
     Ok(series)
 }
 
-/// Expands the first alternatives of `glob`. Returns `None` if it has none, or if a character class or
-/// an escaped backslash makes their end unclear.
-pub(crate) fn first_choices(glob: &str) -> Option<Vec<String>> {
-    if glob.replace(r"\[", "").contains('[') || glob.contains(r"\\") {
-        return None;
-    }
-    let choices = each_choice(glob, opening_braces(glob).next()?)?;
-    // Before any further braces, a comma needs no escape.
-    let plain = |choice: String| {
-        let (start, rest) = choice.split_at(opening_braces(&choice).next().unwrap_or(choice.len()));
-        start.replace(r"\,", ",") + rest
-    };
-    Some(choices.into_iter().map(plain).collect())
-}
-
-/// Expands the alternatives that begin at the offset `brace`. Returns `None` if they have no end.
-fn each_choice(glob: &str, brace: usize) -> Option<Vec<String>> {
-    let mut choices = Vec::new();
-    let mut start = brace + 1;
-    let mut depth = 0;
-    let marks = glob.match_indices(['{', ',', '}']);
-    for (at, mark) in marks.filter(|(at, _)| *at > brace && !glob[..*at].ends_with('\\')) {
-        if depth == 0 && mark != "{" {
-            choices.push([&glob[..brace], &glob[start..at]].concat());
-            start = at + 1;
-        }
-        match mark {
-            "{" => depth += 1,
-            "}" if depth > 0 => depth -= 1,
-            "}" => {
-                return Some(choices.into_iter().map(|choice| choice + &glob[start..]).collect());
-            }
-            _ => {}
-        }
-    }
-    None
+/// Expands the first alternatives of `glob`. Returns `None` if it has none.
+fn first_choices(glob: &str) -> Option<Vec<String>> {
+    Some(braces::groups(glob).first()?.choices(glob).map(|choice| choice.glob).collect())
 }
 
 struct NumberRange<'a> {

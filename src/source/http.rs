@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_transport::secure::tls_provider;
+use rustls::CertificateError;
 use ureq::config::ConfigBuilder;
 use ureq::http::Uri;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
@@ -14,7 +15,7 @@ use ureq::{Agent, Proxy, ProxyProtocol};
 
 /// How long a server may be silent while this node connects, sends or receives, as in boto3.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// Idle connections that are kept, at least one for each thread of a share.
+/// Idle connections to a store that are kept, at least one for each thread of a share.
 const IDLE_CONNECTIONS_MAX: usize = 4_096;
 
 /// Looks up an environment variable.
@@ -118,11 +119,14 @@ pub(crate) fn origin(url: &Uri) -> String {
     format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
 }
 
-/// The handshake runs within the first write, so its failure arrives as an I/O error.
-pub(crate) fn is_invalid_certificate(error: &ureq::Error) -> bool {
-    let ureq::Error::Io(error) = error else { return false };
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+/// Returns why the server's certificate was refused, if that is the cause of `error`.
+pub(crate) fn certificate_error(error: &ureq::Error) -> Option<&CertificateError> {
+    // The handshake runs within the first write, so its failure arrives as an I/O error.
+    let ureq::Error::Io(error) = error else { return None };
+    match error.get_ref()?.downcast_ref()? {
+        rustls::Error::InvalidCertificate(cause) => Some(cause),
+        _ => None,
+    }
 }
 
 /// Describes `error` only by what cannot contain the request's URL.

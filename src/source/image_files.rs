@@ -96,6 +96,9 @@ fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
         (kind, Some(Err(SourceError::File(FileError::Download(_))))) => kind,
         (_, Some(Err(SourceError::File(error)))) => judge_unread(name, error),
         (kind, Some(Ok(header))) if is_image_header(&header) => kind,
+        (EntryKind::File(stamp), _) if shard_format(name).is_some() => {
+            EntryKind::Skipped(Skip::Shard(stamp))
+        }
         (EntryKind::File(_), _) if !has_image_extension(name) => {
             EntryKind::Skipped(Skip::NotAnImage)
         }

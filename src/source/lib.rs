@@ -19,6 +19,8 @@
 //! cannot read a file, the kind of error does not matter: the scheduler finds out who is to blame.
 
 mod address;
+mod alternatives;
+mod braces;
 mod bucket;
 mod content;
 mod detection;

@@ -30,7 +30,7 @@ pub struct Listing {
     labels: Labels,
     /// The path of the last entry that was not skipped.
     cursor: Cursor,
-    /// The gaps in the ranges of the glob that are in no page yet.
+    /// The gaps of the glob that are in no page yet.
     gaps: Vec<ListedFile>,
     tables: TableCheck,
 }

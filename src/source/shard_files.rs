@@ -6,7 +6,7 @@ use std::path::Path;
 use dlc_protocol::selection::Format;
 
 use crate::glob::Glob;
-use crate::names::{has_data_extension, is_hidden_by_spark, shard_format};
+use crate::names::{has_data_extension, has_image_extension, is_hidden_by_spark, shard_format};
 use crate::store::{Entries, Entry, EntryKind, Skip};
 
 /// Turns the `entries` that are no shards in this `format` into skips. `glob` has selected them.
@@ -29,6 +29,7 @@ fn examine(entry: Entry, format: Format, glob: Option<&Glob>) -> Entry {
         // A shard that is a broken link stands for many inputs, and must not merely be counted.
         EntryKind::Skipped(Skip::Unusable(error)) if is_shard => EntryKind::Failed(error),
         kind if is_shard => kind,
+        EntryKind::File(_) if has_image_extension(path) => EntryKind::Skipped(Skip::StrayImage),
         EntryKind::File(_) => EntryKind::Skipped(Skip::NotAnImage),
         // Any other failure may be that of a directory with shards.
         EntryKind::Failed(error) if has_data_extension(path) => {

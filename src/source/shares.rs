@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
-use dlc_protocol::address::{S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root};
+use dlc_protocol::address::{S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root, redact};
 use dlc_protocol::listing::{FileStamp, RelativePath};
 use dlc_protocol::scheme::check_scheme;
 
@@ -143,16 +143,14 @@ impl Shares {
         }
         let (store, path) = self.locate(address)?;
         // The size of an object is not known beforehand, so no memory is reserved for it.
-        store.read_whole(
-            &path,
-            if store.is_remote() { FILE_BYTES_MAX } else { UNCONVERTED_BYTES_MAX },
-        )
+        let bytes_max = if store.is_remote() { FILE_BYTES_MAX } else { UNCONVERTED_BYTES_MAX };
+        store.read_whole(&path, bytes_max).map_err(|error| name_if_missing(address, error))
     }
 
     /// Returns the stamp of the file or the object that the entry of a list names. May block.
     pub(crate) fn stamp_address(&self, address: &str) -> Result<FileStamp, SourceError> {
         let (store, path) = self.locate(address)?;
-        store.stamp(&path)
+        store.stamp(&path).map_err(|error| name_if_missing(address, error))
     }
 
     /// Opens the share of an absolute path or an S3 address, and returns the path below it.
@@ -174,7 +172,7 @@ impl Shares {
             return Ok((Arc::new(Root::local(Path::new("/"))?), "/"));
         };
         let root = &address[..S3_SCHEME.len() + rest.find('/').unwrap_or(rest.len())];
-        normalize_root(root).ok_or(FileError::ObjectMissing)?;
+        normalize_root(root).ok_or_else(|| FileError::EntryMissing { tried: redact(address) })?;
         let client = match &self.s3 {
             Some(client) => client.clone(),
             None => {
@@ -229,6 +227,16 @@ impl Shares {
         let candidates = self.all.iter().filter(|share| is_below(root, &share.path));
         let innermost = candidates.max_by_key(|share| share.path.len());
         innermost.ok_or_else(|| RootError::NotShared(root.into()))
+    }
+}
+
+/// Adds the `address` that was tried. The row has only the entry, which may be a relative path.
+fn name_if_missing(address: &str, error: SourceError) -> SourceError {
+    match error {
+        SourceError::File(FileError::Missing | FileError::ObjectMissing) => {
+            FileError::EntryMissing { tried: redact(address) }.into()
+        }
+        error => error,
     }
 }
 

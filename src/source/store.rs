@@ -144,6 +144,12 @@ pub enum Skip {
     /// Neither its name nor its first bytes are those of an image.
     #[error("not an image")]
     NotAnImage,
+    /// It has the name of a shard, in a dataset of images.
+    #[error("not an image")]
+    Shard(FileStamp),
+    /// It has the name of an image, in a dataset of shards.
+    #[error("an image beside shards. To read the images instead, end the dataset with a glob")]
+    StrayImage,
 }
 
 impl Skip {
@@ -157,7 +163,7 @@ impl Skip {
         let example = path.to_string();
         let extension = path.as_path().extension();
         match (self, extension.map(|extension| extension.to_string_lossy().to_lowercase())) {
-            (Skip::NotAnImage, Some(extension)) => {
+            (Skip::NotAnImage | Skip::Shard(_), Some(extension)) => {
                 skipped.files.add(&format!(".{extension}"), &example)
             }
             (Skip::NotAnImage, None) => skipped.files.add("no extension", &example),
@@ -177,7 +183,12 @@ pub(crate) struct FileReader {
 
 impl FileReader {
     pub(crate) fn new(store: Arc<dyn Store>, file: FilePart) -> FileReader {
-        FileReader { store, file, offset: 0, part: io::Cursor::default() }
+        FileReader::after(store, file, Vec::new())
+    }
+
+    /// Takes over the `start` of the file, which was read already.
+    pub(crate) fn after(store: Arc<dyn Store>, file: FilePart, start: Vec<u8>) -> FileReader {
+        FileReader { store, file, offset: start.len() as u64, part: io::Cursor::new(start) }
     }
 }
 

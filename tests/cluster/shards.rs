@@ -185,6 +185,13 @@ fn a_private_node_reads_the_files_of_a_list_wherever_they_are() {
     let started = Instant::now();
     assert_eq!(rows(run("missing.txt"), 3).len(), 2);
     assert!(started.elapsed() < Duration::from_secs(40), "a cluster would retry for 45 s");
+    // The client and the node both look into the Parquet files, each in a sandbox of its own.
+    fs::create_dir(home.join("set")).unwrap();
+    fs::write(home.join("set/0.parquet"), parquet_shard(0)).unwrap();
+    fs::write(home.join("set/preview.png"), png(0)).unwrap();
+    assert_eq!(rows(run("set"), 0).len(), SHARD_IMAGES);
+    let advice = run("pho*").stderr;
+    assert!(advice.contains("end the glob with a slash"), "{advice}");
     let rows = rows(run("lists [new]/a[1].txt"), 0);
     assert_eq!(Vec::from_iter(rows.keys()), ["../photos/1.png", "../photos/2.png"]);
     let output = run("photos/*.jpg");

@@ -1,6 +1,7 @@
 //! `infer` on local images that no node shares. The simulator covers clients that die at each step.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -67,6 +68,13 @@ fn uploaded_images_get_the_rows_that_they_get_in_place() {
     let row = rows.lines().find(|row| row.starts_with("1/broken.png")).unwrap();
     assert!(row.contains("broken symbolic link"), "{row}");
 
+    fs::write(dir.join("secret"), "a password").unwrap();
+    for list in ["local/list.txt", "local/list.parquet"] {
+        std::os::unix::fs::symlink("../secret", dir.join(list)).unwrap();
+        let refusal = cluster.refused("n1", &["infer", "net", list]);
+        assert!(refusal.contains("is not uploaded"), "{refusal}");
+    }
+
     let parts = cluster.refused("n1", &["infer", "net", "local", "--out", "shared/table/"]);
     assert!(parts.contains("no live node shares"), "{parts}");
     fs::File::create(dir.join("local/sparse.png")).unwrap().set_len(1_000_000_000).unwrap();
@@ -83,7 +91,9 @@ fn extended_the_upload_of_a_killed_client_expires() {
     let dir = dir.path();
     let cluster = start(dir);
     for number in 0..900 {
-        let file = fs::File::create(dir.join(format!("local/sparse-{number}.png"))).unwrap();
+        let mut file = fs::File::create(dir.join(format!("local/sparse-{number}.png"))).unwrap();
+        // Only what begins like an image is uploaded.
+        file.write_all(b"\x89PNG\r\n\x1a\n").unwrap();
         file.set_len(1_000_000).unwrap();
     }
     let mut command = dlc_command(cluster.nodes["n1"].addr, dir, &["infer", "net.onnx", "local"]);

@@ -80,6 +80,7 @@ pub(crate) fn mistakes<'a>(
     mistakes: impl IntoIterator<Item = &'a Mistake>,
 ) -> Option<String> {
     let line = |Mistake { file, truth, label, confidence }: &Mistake| {
+        let file = dlc_protocol::address::redact(file);
         let line =
             format!("{file}: {truth}, predicted {label} ({})", percent(f64::from(*confidence)));
         format!("\n  {}", single_line(&line))

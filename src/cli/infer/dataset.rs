@@ -72,6 +72,12 @@ pub enum LocalDatasetError {
         limit = UPLOADED_BYTES_MAX >> 20
     )]
     TooLargeToUpload(String),
+    /// It is a list that no node shares, and a link to a file that need not be a list.
+    #[error(
+        "the list {0} is a symbolic link that leaves its directory, so it is not uploaded: name its \
+         target, if that is the list that you mean"
+    )]
+    LinkedList(String),
     /// It is standard input, which is a terminal.
     #[error(
         "the dataset - is a list on standard input: pipe one path or address per line into `dlc`"
@@ -185,6 +191,14 @@ fn read_list(path: &str, selection: &Selection) -> Result<Dataset, LocalDatasetE
     let _watch = progress::watch(path.as_ref());
     let list = read_limited(path, File::open(path), selection)?;
     let (directory, name) = split(path);
+    // A link in a stranger's dataset may lead to any of the user's files, and any text passes for a
+    // list. The cache of Hugging Face consists of links, so a Parquet file may be anywhere.
+    let target = std::fs::canonicalize(path)
+        .map_err(|cause| LocalDatasetError::ReadList(path.into(), cause))?;
+    let is_parquet = selection.format() == Format::Parquet && list.starts_with(b"PAR1");
+    if !is_parquet && !target.starts_with(real_directory(&directory)?) {
+        return Err(LocalDatasetError::LinkedList(path.into()));
+    }
     uploaded(&directory, name.as_deref(), list)
 }
 

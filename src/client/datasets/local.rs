@@ -1,15 +1,18 @@
 //! Selects the local files of a dataset, and checks their names before anything is uploaded.
 
 use std::ffi::{OsStr, OsString};
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dlc_image::{Format, ImageError};
 use dlc_protocol::datasets::DATASET_FILES_MAX;
 use dlc_protocol::listing::RelativePath;
 use dlc_protocol::patterns::{Pattern, compare_natural};
 use dlc_protocol::types::{FileName, FileRole};
+use dlc_source::names::has_image_extension;
 use dlc_source::{
     Entry, EntryKind, FileError, Labels, LabelsError, Root, RootError, SourceError, is_labels_file,
     local_images,
@@ -119,6 +122,9 @@ impl LocalDataset {
             match (sdfs_name(&prefix, &path), error) {
                 (_, Some(cause)) => unusable.push(UnusableFile::Unreadable { path, cause }),
                 (None, None) => unusable.push(UnusableFile::Name(path)),
+                (Some(_), None) if is_link_to_other_content(&directory.join(path.as_path())) => {
+                    unusable.push(UnusableFile::Link(path))
+                }
                 (Some(name), None) => files.push(LocalFile { name, truth }),
             }
         }
@@ -151,6 +157,19 @@ impl LocalDataset {
     pub(super) fn path_of(&self, file: &LocalFile) -> PathBuf {
         self.directory.join(&file.name.as_str()[self.prefix.len()..])
     }
+}
+
+/// Returns whether `path` is a link with the name of an image, to a file that is not an image. Such
+/// a link in a stranger's dataset would upload any of the user's files.
+fn is_link_to_other_content(path: &Path) -> bool {
+    const HEADER_BYTES: u64 = 64;
+    if !has_image_extension(path) || !path.is_symlink() {
+        return false;
+    }
+    let mut header = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut header));
+    // The upload reports why it cannot read the file.
+    read.is_ok() && matches!(Format::detect(&header), Err(ImageError::NotAnImage))
 }
 
 /// Counts the files in the table of `labels` that are not below `directory`. Those that a pattern
@@ -295,6 +314,9 @@ pub enum UnusableFile {
          not begin with the component NUMBER.csv"
     )]
     Name(RelativePath),
+    /// This link has the name of an image, but its target is not an image.
+    #[error("{0:?}: a symbolic link to a file that is not an image")]
+    Link(RelativePath),
     /// The file or directory cannot be examined.
     #[error("{path:?}: {cause}")]
     Unreadable {
@@ -376,6 +398,20 @@ mod tests {
             [tree(9), tree(1), LocalDataset::from_pattern(root.path(), "a.png", None, 9)]
         {
             assert_eq!(selected.unwrap().absent_files, 1);
+        }
+    }
+
+    #[test]
+    fn a_link_with_the_name_of_an_image_must_lead_to_one() {
+        let root = directory_with(&["secret", "set/a1.png"]);
+        let set = root.path().join("set");
+        std::fs::write(root.path().join("image"), b"\x89PNG\r\n\x1a\n").unwrap();
+        std::os::unix::fs::symlink("../image", set.join("a2.png")).unwrap();
+        std::os::unix::fs::symlink("../secret", set.join("a3.png")).unwrap();
+        let tree = LocalDataset::from_tree(&set, None, 9);
+        for selected in [tree, LocalDataset::from_pattern(&set, "a.png", None, 9)] {
+            let error = selected.unwrap_err().to_string();
+            assert!(error.contains("1 file") && error.contains("a3.png"), "{error}");
         }
     }
 

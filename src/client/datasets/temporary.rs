@@ -1,6 +1,7 @@
 //! Uploads local images for one job, as a [temporary dataset](dlc_protocol::datasets).
 //!
-//! They are listed and read by the code that reads a share, so the job gets the same rows.
+//! They are listed and read by the code that reads a share, so the job gets the same rows. A file
+//! that is not an image gets its error row without being sent.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -156,7 +157,11 @@ impl TemporaryDataset {
     fn read(&self, index: usize) -> NewFile {
         let ListedFile { key, truth, locator, .. } = self.files[index].clone();
         let read = locator.and_then(|locator| {
-            self.source.read(&[locator]).remove(0).map_err(|error| error.to_string())
+            let content =
+                self.source.read(&[locator]).remove(0).map_err(|error| error.to_string())?;
+            // A link in a stranger's dataset may lead to any of the user's files.
+            dlc_image::Format::detect(&content).map_err(|error| error.to_string())?;
+            Ok(content)
         });
         let error = read.as_ref().err().cloned();
         let content = read.unwrap_or_default().into();
@@ -182,4 +187,23 @@ fn keep_renewing(mut client: Client, dataset: FileName) -> Sender<()> {
         }
     });
     guard
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_images_are_sent() {
+        let root = tempfile::tempdir().unwrap();
+        let photos = root.path().join("photos");
+        std::fs::create_dir(&photos).unwrap();
+        std::fs::write(root.path().join("key"), "secret").unwrap();
+        std::fs::write(photos.join("a.png"), b"\x89PNG\r\n\x1a\n").unwrap();
+        std::os::unix::fs::symlink("../key", photos.join("b.png")).unwrap();
+        let dataset = TemporaryDataset::list(photos.to_str().unwrap(), &Selection::default());
+        let dataset = dataset.unwrap();
+        assert_eq!([0, 1].map(|index| dataset.read(index).content.bytes()), [8, 0]);
+        assert!(dataset.read(1).original.unwrap().error.is_some());
+    }
 }

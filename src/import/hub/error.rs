@@ -20,10 +20,7 @@ pub struct DownloadError {
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
     /// The request got no response.
-    #[error(
-        "{endpoint} is unreachable ({cause}): check the network connection, or set HF_ENDPOINT to \
-         a mirror"
-    )]
+    #[error("{endpoint} is unreachable ({cause}): {}", advise_on_connection(cause))]
     Unreachable {
         /// The hub's URL.
         endpoint: String,
@@ -103,4 +100,12 @@ pub enum HubError {
     /// The user has pressed Ctrl-C.
     #[error(transparent)]
     Interrupted(#[from] Interrupted),
+}
+
+fn advise_on_connection(cause: &ureq::Error) -> &'static str {
+    if cause.to_string().contains("certificate") {
+        return "if your company has its own certificate authority, set SSL_CERT_FILE to a PEM file \
+                with its certificate";
+    }
+    "check the network connection, or set HF_ENDPOINT to a mirror"
 }

@@ -252,7 +252,7 @@ impl Target<'_> {
 
     fn unreachable(&self, error: ureq::Error) -> S3Error {
         let endpoint = self.endpoint();
-        let is_untrusted = http::is_invalid_certificate(&error);
+        let is_untrusted = http::certificate_error(&error).is_some();
         let cause = http::describe(error);
         match &self.proxy {
             _ if is_untrusted => S3Error::Certificate { endpoint, cause },

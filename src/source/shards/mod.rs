@@ -24,7 +24,7 @@ mod piece;
 mod reader;
 mod survey;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod text_list;
 
 use std::collections::BTreeMap;
@@ -37,6 +37,7 @@ use serde::{Deserialize, Serialize};
 pub use self::decompression::Decompressors;
 use self::error::ShardError;
 pub use self::page::ShardPage;
+pub(crate) use self::piece::FIRST_PIECE_BYTES;
 use self::piece::{Content, Piece, Position};
 use self::reader::PieceReader;
 pub(crate) use self::survey::resolve_selection;
@@ -167,7 +168,10 @@ pub(crate) fn read_compressed(source: &Source, file: &FilePart, members: &[Locat
         _ => None,
     }));
     let offset = ranges.first().map_or(0, |range| range.offset);
-    let mut reader = PieceReader::new(source, file, Position { offset, ..Position::START });
+    let mut reader = match PieceReader::open(source, file, Position { offset, ..Position::START }) {
+        Ok(reader) => reader,
+        Err(error) => return vec![Err(error.into()); members.len()],
+    };
     let images = ranges.iter().map(|range| {
         reader.offset = range.offset;
         Ok(reader.extend(Vec::new(), range.length)?)

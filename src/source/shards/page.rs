@@ -1,8 +1,7 @@
 //! Turns a piece of a shard into a page.
 
-use dlc_protocol::listing::{FilePart, Findings, ListedFile, ListedPage, Locator};
+use dlc_protocol::listing::{ByteRange, FilePart, Findings, ListedFile, ListedPage, Locator};
 use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::selection::is_compressed;
 use dlc_table::Record;
 
 use super::ShardCursor;
@@ -34,6 +33,10 @@ impl ShardPage {
         let mut images = Vec::new();
         let has_identities = source.selection.run.is_some();
         let doubt = has_identities.then(|| Identity::new(IdentityKind::Doubt, &file.path.0));
+        let member = |range: ByteRange| match piece.is_compressed {
+            true => Locator::Compressed { file: file.clone(), range },
+            false => Locator::Bytes(file.part(range.offset, range.length)),
+        };
         let mut list = |Sample { content, truth, kept }| {
             let identity = doubt.filter(|_| matches!(content, Content::Malformed { .. }));
             let key = match content.name() {
@@ -42,7 +45,7 @@ impl ShardPage {
                 Name::Element(row, element) => format!("{shard}#{row}.{element}"),
                 Name::Address(address) => address,
             };
-            let locator = locate(file, &path, content).map(|(locator, image)| {
+            let locator = locate(file, &path, content, member).map(|(locator, image)| {
                 images.extend(image.map(|image| (locator.clone(), image)));
                 locator
             });
@@ -90,19 +93,15 @@ fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_las
 }
 
 /// Returns where an input of `file` is, and its image if that was read. `path` is the absolute path
-/// or the address of `file`.
+/// or the address of `file`, and `member` locates a range of its content.
 fn locate(
     file: &FilePart,
     path: &str,
     content: Content,
+    member: impl Fn(ByteRange) -> Locator,
 ) -> Result<(Locator, Option<Vec<u8>>), String> {
     match content {
-        Content::Member { range, image, .. } if is_compressed(path) => {
-            Ok((Locator::Compressed { file: file.clone(), range }, image))
-        }
-        Content::Member { range, image, .. } => {
-            Ok((Locator::Bytes(file.part(range.offset, range.length)), image))
-        }
+        Content::Member { range, image, .. } => Ok((member(range), image)),
         Content::Row { row, element, image } => {
             let bytes = image.len() as u64;
             Ok((Locator::Row { file: file.clone(), row, element, bytes }, Some(image)))

@@ -17,6 +17,8 @@ pub(super) const HELD_BYTES_MAX: u64 = 256 << 20;
 pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
 /// A name or an address has at most this many bytes.
 pub(super) const NAME_BYTES_MAX: usize = 8 << 10;
+/// The first piece is small, so that work starts soon.
+pub(crate) const FIRST_PIECE_BYTES: u64 = 4 << 20;
 const PIECE_BYTES_MIN: u64 = 64 << 10;
 /// A piece is full this many inputs before its page, so that it can finish a sample.
 pub(super) const SAMPLE_INPUTS_MAX: usize = 64;
@@ -35,9 +37,8 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// The first piece is small, so that work starts soon.
     pub(super) const START: Position =
-        Position { offset: 0, budget: 4 << 20, records: 0, lines: 0 };
+        Position { offset: 0, budget: FIRST_PIECE_BYTES, records: 0, lines: 0 };
 }
 
 /// An input in a shard.
@@ -108,6 +109,8 @@ pub(super) struct Piece {
     pub(super) damage: Option<String>,
     /// `None` at the end of the shard.
     pub(super) next: Option<Position>,
+    /// Whether the ranges of its members count decompressed bytes.
+    pub(super) is_compressed: bool,
     /// What the samples take in a page.
     text_bytes: usize,
     pub(super) image_bytes: u64,

@@ -3,9 +3,9 @@
 use std::io::{self, Read, Seek, SeekFrom};
 
 use dlc_protocol::listing::FilePart;
-use dlc_protocol::selection::is_compressed;
+use dlc_protocol::selection::has_compressed_name;
 
-use super::decompression::Decompressor;
+use super::decompression::{Codec, Decompressor, SIGNATURE_BYTES};
 use super::error::ShardError;
 use super::piece::Position;
 use crate::content::ContentError;
@@ -31,18 +31,39 @@ pub(super) struct PieceReader<'a> {
 }
 
 impl<'a> PieceReader<'a> {
-    pub(super) fn new(source: &'a Source, file: &'a FilePart, start: Position) -> Self {
-        let resume = || source.decompressors.take(&source.store, file, start.offset);
-        PieceReader {
+    /// Finds out whether `file` is compressed. The first piece needs no request of its own for that.
+    pub(super) fn open(
+        source: &'a Source,
+        file: &'a FilePart,
+        start: Position,
+    ) -> Result<Self, ShardError> {
+        let mut reader = PieceReader {
             source,
             file,
             start,
             offset: start.offset,
-            decompressor: is_compressed(&file.path.to_string()).then(resume),
+            decompressor: source.decompressors.take(&source.store, file, start.offset),
             buffer: Vec::new(),
             buffer_start: 0,
             total_bytes: 0,
+        };
+        if reader.is_compressed() {
+            return Ok(reader);
         }
+        // Even an empty list has some bytes once it is compressed.
+        if file.stamp.bytes == 0 && has_compressed_name(&file.path.to_string()) {
+            return Err(ContentError::Truncated.into());
+        }
+        match start.offset {
+            0 => reader.request(0)?,
+            _ => reader.buffer = source.store.read(&file.part(0, SIGNATURE_BYTES))?,
+        }
+        if let Some(codec) = Codec::detect(&reader.buffer)? {
+            let first_bytes = std::mem::take(&mut reader.buffer);
+            let store = source.store.clone();
+            reader.decompressor = Some(Decompressor::new(store, file.clone(), codec, first_bytes));
+        }
+        Ok(reader)
     }
 
     pub(super) fn is_compressed(&self) -> bool {

@@ -23,7 +23,7 @@ pub(super) fn image(number: usize, bytes: usize) -> Vec<u8> {
     image
 }
 
-fn tar_of(members: impl IntoIterator<Item = (impl AsRef<Path>, Vec<u8>)>) -> Vec<u8> {
+pub(crate) fn tar_of(members: impl IntoIterator<Item = (impl AsRef<Path>, Vec<u8>)>) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (name, content) in members {
         let mut header = tar::Header::new_gnu();
@@ -215,7 +215,7 @@ fn a_damaged_archive_gives_its_first_members_and_an_error_row() {
         (whole[..2 * member].to_vec(), 2, "truncated"),
         ([&whole[..2 * member], &vec![0; 2 << 20]].concat(), 2, "truncated"),
         (wiped(member..member + 8, b'x'), 1, "damaged at byte 1536"),
-        (b"\x1f\x8b".repeat(1_000), 0, "not a tar archive"),
+        (b"text".repeat(1_000), 0, "not a tar archive"),
         (Vec::new(), 0, "truncated"),
     ] {
         let rows = Shard::new("s.tar", archive, &[]).describe();

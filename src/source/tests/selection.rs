@@ -94,10 +94,134 @@ fn each_series_of_a_range_must_be_complete() {
         ("{a0/{0..2},c/{0..1}}.tar", &["a0/2.tar!", "c/{0..1}.tar!"]),
         ("a0/{0..1}.{tar,tgz}", &[]),
         ("{a0/1,b0/0,b0/1}.tar", &["b0/0.tar!"]),
-        ("{a0,c}/*.tar", &[]),
+        ("{a{0..0}/0,c}.tar", &["c.tar!"]),
+        ("a{0..0}/{0,x}.tar", &["a{0..0}/x.tar!"]),
     ] {
         assert_eq!(tree.inputs(&format!("share/{glob}"), None), gaps, "{glob}");
     }
+}
+
+#[test]
+fn each_alternative_must_match_an_input_unless_it_is_an_extension() {
+    let shards = ["train/0.tar", "train/_1.tar", "val/0.tar", "val/0.txt", "empty/.keep"];
+    let images = ["pets/cats/1.png", "pets/cats/1_b.png", "pets/dogs/2.jpg", "pets/a,b/3.png"];
+    let tree = Tree::with_files(&[&shards[..], &images].concat());
+    for (glob, gaps) in [
+        ("{train,val}/*.tar", &[][..]),
+        ("{train,valid}/*.tar", &["valid/*.tar"]),
+        ("{train,empty}/", &["empty/**"]),
+        ("{train,val}/*.txt", &["train/*.txt"]),
+        ("*/{0,_1,2}.tar", &["*/2.tar"]),
+        ("{train/0,v{al,x}/[0{]}.tar", &["vx/[0{].tar"]),
+        ("**/{cats,owls}/*.{jpg,png}", &["**/owls/*.{jpg,png}"]),
+        (r"pets/{cats,a\,b,owls}", &["owls"]),
+        ("pets/{cats,dogs}/{1,2}*", &[]),
+        ("pets/*/*.{png,webp,svg}", &[]),
+        ("pets/{**/*.jpg,**/*.jpeg}", &[]),
+        ("train/*.tar{,.gz}", &[]),
+        ("pets/cats/1{,_b,_c}.png", &["1_c.png"]),
+    ] {
+        let inputs = tree.inputs(&format!("share/{glob}"), None);
+        let found = Vec::from_iter(inputs.iter().filter_map(|key| key.strip_suffix('!')));
+        assert_eq!(found, gaps, "{glob}");
+    }
+}
+
+#[test]
+fn an_alternative_is_found_behind_many_inputs() {
+    let tree = Tree::with_files(&["b/0.png"]);
+    (0..300).for_each(|number| tree.write(&format!("share/a/{number}.png"), b""));
+    assert_eq!(tree.inputs("share/{a,b,c}/*.png", None)[..2], ["c/*.png!", "a/0.png"]);
+}
+
+#[test]
+fn directories_that_are_spelled_out_need_no_final_slash() {
+    let tree = Tree::with_files(&["a/cats/x/1.png", "a/dogs/2.png", "a/owls/3.png", "a/4.png"]);
+    assert_eq!(tree.selected("share/a/{cats,dogs}"), ["cats/x/1.png", "dogs/2.png"]);
+    assert_eq!(tree.selected("share/*/owls"), ["a/owls/3.png"]);
+    assert_eq!(tree.selected("share/a/*"), ["4.png"]);
+}
+
+/// Returns the format of a directory with this many `images`, and with these other `files`.
+fn detect(images: usize, files: &[(&str, Vec<u8>)]) -> Result<Format, RootError> {
+    let formats = ["0-first", "z-last"].map(|directory| {
+        let tree = Tree::with_files(&[]);
+        files.iter().for_each(|(name, content)| tree.write(&format!("share/{name}"), content));
+        (0..images).for_each(|number| tree.write(&format!("share/{directory}/{number}.png"), PNG));
+        tree.source("share").detect_format().map(|source| source.format())
+    });
+    let [first, last] = formats;
+    assert_eq!(first.as_ref().ok(), last.as_ref().ok(), "the order of the listing matters");
+    first
+}
+
+/// Returns an archive of the images with these `numbers`.
+fn archive(numbers: std::ops::Range<usize>) -> Vec<u8> {
+    crate::shards::tests::tar_of(numbers.map(|number| (format!("{number}.png"), PNG.into())))
+}
+
+fn list(start: &str) -> Vec<u8> {
+    String::from_iter((0..50).map(|number| format!("{start}{number}.jpg\n"))).into()
+}
+
+#[test]
+fn stray_images_do_not_hide_shards() {
+    let two = [("a.tar", archive(100..130)), ("b.tar", archive(130..160))];
+    assert_eq!(detect(1, &two[..1]), Ok(Format::Tar));
+    assert_eq!(detect(10, &two), Ok(Format::Tar));
+    let unclear = detect(11, &two).unwrap_err().to_string();
+    assert!(unclear.contains("'**/*.png' or '*.tar'"), "{unclear}");
+    let urls = [("a.csv", list("https://host/a")), ("b.csv", list("https://host/b"))];
+    assert_eq!(detect(3, &urls), Ok(Format::Csv));
+
+    let tree = Tree::with_images(&["share/preview.png"]);
+    tree.write("share/a.tar", &two[0].1);
+    let skipped = tree.listing("share", None).next_page().unwrap().findings.skipped;
+    let group = skipped.others.groups()[0];
+    assert!(group.cause.contains("beside shards") && group.example == "preview.png", "{group:?}");
+}
+
+#[test]
+fn backups_and_tables_do_not_hide_photographs() {
+    let large = archive(1_000..1_200);
+    for (images, files) in [
+        (3, vec![("backup.tar", large.clone())]),
+        (3, vec![("backup.tar", large.clone()), ("code.tar", archive(0..0))]),
+        (5, ["1.tar", "2.tar", "3.tar"].map(|name| (name, archive(0..5))).into()),
+        (1, vec![("train.csv", list("a")), ("test.csv", list("b")), ("bad.tar", vec![1; 999])]),
+        (101, vec![("a.tar", large.clone()), ("b.tar", large.clone())]),
+    ] {
+        assert_eq!(detect(images, &files), Ok(Format::Images), "{images}: {}", files[0].0);
+    }
+}
+
+#[test]
+fn a_missing_entry_names_the_path_that_was_tried_without_its_secrets() {
+    let tree = Tree::with_images(&["share/a.png"]);
+    let error = |entry: &str| {
+        let address = crate::address::resolve(tree.at("share/list.txt").to_str().unwrap(), entry);
+        let read = |address: String| tree.shares().read_address(&address);
+        address.map_err(SourceError::from).and_then(read).unwrap_err().to_string()
+    };
+    let missing = error("images/b c.png");
+    assert!(missing.contains("share/images/b c.png") && missing.contains("relative"), "{missing}");
+    assert!(error("a.png cat").contains("`path,label`"));
+    for entry in ["host/a.png?sig=SECRET", "http:/me:SECRET@host/a.png", "//SECRET@host/a.png"] {
+        assert!(!error(entry).contains("SECRET"), "{entry}");
+    }
+}
+
+#[test]
+fn a_class_number_after_a_path_is_its_label_unless_a_file_has_that_name() {
+    let tree = Tree::with_images(&["share/odd.png 1"]);
+    tree.write("share/list.txt", b"odd.png 1\nscan 2\na 3.png\na b.png 4\nc.JPEG\t-1\r\nd.png cat");
+    let source = tree.source("share/list.txt");
+    let cursor =
+        tree.listing("share/list.txt", None).next_page().unwrap().findings.shards.remove(0);
+    let files = list_shard(&source, &cursor, &[]).unwrap().page.files;
+    let rows = files.into_iter().map(|file| file.key + "=" + &file.truth.unwrap_or_default());
+    let expected = ["odd.png 1=", "scan 2=", "a 3.png=", "a b.png=4", "c.JPEG=-1", "d.png cat="];
+    assert_eq!(Vec::from_iter(rows), expected);
 }
 
 #[test]

@@ -22,8 +22,14 @@ pub(super) const TIME_MAX: Duration = Duration::from_secs(30);
 /// The limit for a name lookup, and for a connection. It allows for the loss of a DNS query, or of
 /// three SYN packets.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+/// The limit for a look-up ahead of the requests. The system usually gives up after 10 s, and may then
+/// still return the addresses of one family, which an equal limit would just miss.
+const LOOKUP_TIME_MAX: Duration = Duration::from_secs(30);
 /// Each connection has two such buffers. The head of a request or a response must fit.
 const BUFFER_BYTES: usize = 64 << 10;
+/// A list may have thousands of hosts, most of which get a single request. For each request, ureq
+/// compares the hosts of all idle connections with each other.
+const IDLE_CONNECTIONS_MAX: usize = 64;
 const USER_AGENT: &str = concat!("dlc/", env!("CARGO_PKG_VERSION"));
 
 /// A successful response.
@@ -48,6 +54,7 @@ impl WebClient {
     pub(crate) fn new(shares: Vec<UrlShare>, proxies: Proxies) -> Result<Self, HttpConfigError> {
         let config = http::config(None)?
             .user_agent(USER_AGENT)
+            .max_idle_connections(IDLE_CONNECTIONS_MAX)
             .input_buffer_size(BUFFER_BYTES)
             .output_buffer_size(BUFFER_BYTES)
             .timeout_resolve(Some(CONNECT_TIME_MAX))
@@ -57,7 +64,7 @@ impl WebClient {
         let public_resolver = CheckedResolver::new(Scope::Public);
         Ok(WebClient {
             shares,
-            agent: agent(CheckedResolver::new(Scope::Any)),
+            agent: agent(public_resolver.with_scope(Scope::Any)),
             public_agent: agent(public_resolver.clone()),
             public_resolver,
             proxies,
@@ -75,6 +82,19 @@ impl WebClient {
                 Reply::Redirect(next) => target = next,
             }
         }
+    }
+
+    /// Looks up the host of `target`, so that its requests find the addresses in the cache. Any other
+    /// fault of the URL is left to its request.
+    pub(super) fn look_up(&self, target: &Target) -> Result<(), WebError> {
+        let (Ok(scope), Ok(uri)) = (self.scope(target), target.uri()) else { return Ok(()) };
+        let host = uri.host().unwrap_or_default();
+        match (scope, self.proxies.select(&uri)) {
+            (_, Ok(None)) => _ = self.public_resolver.refresh(host, LOOKUP_TIME_MAX)?,
+            (Scope::Public, Ok(Some(_))) => self.public_resolver.refresh_for_proxy(host),
+            (Scope::Any, Ok(Some(_))) | (_, Err(_)) => {}
+        }
+        Ok(())
     }
 
     pub(super) fn request(

@@ -1,4 +1,4 @@
-//! The threads that make the requests of a [`Schedule`].
+//! The threads that make the look-ups and the requests of a [`Schedule`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rustix::process::{Resource, getrlimit};
 use super::body::Body;
 use super::client::WebClient;
 use super::error::WebError;
-use super::schedule::{Request, Schedule};
+use super::schedule::{Schedule, Work};
 
 /// A silent URL takes a thread for 30 s, so a list in which 2 % are silent needs hundreds.
 const THREADS_MAX: u64 = 512;
@@ -32,14 +32,14 @@ struct Pool {
     /// `None` if no URL is shared.
     client: Option<Arc<WebClient>>,
     state: Mutex<State>,
-    has_request: Condvar,
+    has_work: Condvar,
 }
 
 struct State {
     schedule: Schedule,
-    /// Started requests that no thread has taken yet.
-    requests: VecDeque<Request>,
-    /// The threads that are not making a request.
+    /// Work that has started, and that no thread has taken yet.
+    queued: VecDeque<Work>,
+    /// The threads that have no work.
     free_threads: usize,
 }
 
@@ -55,8 +55,8 @@ impl Downloader {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let threads = (descriptors / DESCRIPTORS_PER_THREAD).clamp(1, THREADS_MAX);
         let schedule = Schedule::new(threads as usize);
-        let state = Mutex::new(State { schedule, requests: VecDeque::new(), free_threads: 0 });
-        Downloader(Arc::new(Pool { client, state, has_request: Condvar::new() }))
+        let state = Mutex::new(State { schedule, queued: VecDeque::new(), free_threads: 0 });
+        Downloader(Arc::new(Pool { client, state, has_work: Condvar::new() }))
     }
 
     /// Starts and drops downloads as `order` says, and reports on them.
@@ -77,38 +77,47 @@ impl Downloader {
         self.0.state.lock().schedule.result(job, index, url)
     }
 
-    /// Gives a thread to each request that may start.
+    /// Gives a thread to each look-up and each request that may start.
     fn dispatch(&self, state: &mut State) {
-        while let Some(request) = state.schedule.start(Instant::now()) {
-            state.requests.push_back(request);
-            if state.requests.len() <= state.free_threads {
-                self.0.has_request.notify_one();
+        while let Some(work) = state.schedule.start(Instant::now()) {
+            state.queued.push_back(work);
+            if state.queued.len() <= state.free_threads {
+                self.0.has_work.notify_one();
                 continue;
             }
             let downloader = self.clone();
             let builder = std::thread::Builder::new().name("download".into());
             if let Err(error) = builder.spawn(move || downloader.work()) {
                 log::warn!("cannot start another thread for downloads: {error}");
-                let Some(request) = state.requests.pop_back() else { return };
-                return state.schedule.finish(Instant::now(), request, Err(WebError::Overloaded));
+                let Some(work) = state.queued.pop_back() else { return };
+                return state.schedule.fail(Instant::now(), work, WebError::Overloaded);
             }
             state.free_threads += 1;
         }
     }
 
     fn work(&self) {
-        let Pool { client, state, has_request } = &*self.0;
+        let Pool { client, state, has_work } = &*self.0;
         let mut state = state.lock();
         loop {
-            has_request.wait_while_for(&mut state, |state| state.requests.is_empty(), IDLE_TIME);
+            has_work.wait_while_for(&mut state, |state| state.queued.is_empty(), IDLE_TIME);
             state.free_threads -= 1;
-            let Some(request) = state.requests.pop_front() else { return };
-            let reply = MutexGuard::unlocked(&mut state, || {
-                let client = client.as_ref().ok_or(WebError::NotShared)?;
-                let download = &request.download;
-                client.request(&download.target, request.deadline(), &download.memory)
-            });
-            state.schedule.finish(Instant::now(), request, reply);
+            let Some(work) = state.queued.pop_front() else { return };
+            match (work, client) {
+                (work, None) => state.schedule.fail(Instant::now(), work, WebError::NotShared),
+                (Work::Lookup(lookup), Some(client)) => {
+                    let result =
+                        MutexGuard::unlocked(&mut state, || client.look_up(&lookup.target));
+                    state.schedule.finish_lookup(Instant::now(), lookup, result);
+                }
+                (Work::Request(request), Some(client)) => {
+                    let download = &request.download;
+                    let reply = MutexGuard::unlocked(&mut state, || {
+                        client.request(&download.target, request.deadline(), &download.memory)
+                    });
+                    state.schedule.finish(Instant::now(), request, reply);
+                }
+            }
             state.free_threads += 1;
             self.dispatch(&mut state);
         }

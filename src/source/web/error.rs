@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use dlc_image::FILE_BYTES_MAX;
+use rustls::CertificateError;
 use ureq::Timeout;
 
 use crate::http::{self, HttpConfigError};
@@ -52,6 +53,24 @@ pub enum WebError {
     /// No connection was made, for this reason.
     #[error("cannot connect to the server: {0}")]
     Unreachable(String),
+    /// The name server says that the host does not exist.
+    #[error("cannot connect to the server: unknown host")]
+    UnknownHost,
+    /// No authority that this node trusts has issued the server's certificate.
+    #[error(
+        "the server's certificate is from an authority that the node does not trust: if that is \
+         your own, set SSL_CERT_FILE on the node to a PEM file with the authority's certificate"
+    )]
+    UnknownAuthority,
+    /// The server's certificate has this fault, whoever has issued it.
+    #[error("the server's certificate {0}")]
+    InvalidCertificate(&'static str),
+    /// This node cannot check any certificate.
+    #[error(
+        "the node has no root certificates: install ca-certificates, or set SSL_CERT_FILE to a \
+         readable PEM file"
+    )]
+    NoAuthorities,
     /// The response is malformed or incomplete, for this reason.
     #[error("the download has failed: {0}")]
     Interrupted(String),
@@ -92,6 +111,9 @@ impl WebError {
             WebError::NotShared
             | WebError::NotPublic
             | WebError::Unreachable(_)
+            | WebError::UnknownHost
+            | WebError::UnknownAuthority
+            | WebError::NoAuthorities
             | WebError::ProxyStatus(_)
             | WebError::Proxy(_) => true,
             _ => false,
@@ -100,7 +122,14 @@ impl WebError {
 
     /// Classifies the failure of a request that has got no response.
     pub(super) fn of_request(error: ureq::Error) -> WebError {
+        if let Some(cause) = http::certificate_error(&error) {
+            return WebError::of_certificate(cause);
+        }
         let has_connected = match &error {
+            // The verifier has no error type of its own for this.
+            ureq::Error::Rustls(rustls::Error::General(text)) if text.contains("No CA cert") => {
+                return WebError::NoAuthorities;
+            }
             ureq::Error::Other(cause) if let Some(own) = cause.downcast_ref::<WebError>() => {
                 return own.clone();
             }
@@ -115,6 +144,22 @@ impl WebError {
         };
         let reason = http::describe(error);
         if has_connected { WebError::Interrupted(reason) } else { WebError::Unreachable(reason) }
+    }
+
+    fn of_certificate(cause: &CertificateError) -> WebError {
+        use CertificateError::*;
+        match cause {
+            Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
+                WebError::InvalidCertificate(
+                    "has expired or is not valid yet: check the node's clock",
+                )
+            }
+            NotValidForName | NotValidForNameContext { .. } => {
+                WebError::InvalidCertificate("is for another host: check the URL")
+            }
+            // A self-signed certificate fails in several ways.
+            _ => WebError::UnknownAuthority,
+        }
     }
 }
 

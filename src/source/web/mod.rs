@@ -3,14 +3,15 @@
 //! A list may come from anywhere, so each URL and each redirect must be shared: it is below a prefix
 //! that the node's owner has named, or all public addresses are shared, as on a private node.
 //!
-//! The [`Downloader`] has the threads. Its `schedule` and the `pacing` of each host decide what they
-//! request, and the `client` makes one request.
+//! The [`Downloader`] has the threads. Its `schedule`, the `pacing` of each host and the `lookups` of
+//! their names decide what the threads do, and the `client` makes one request.
 
 mod body;
 mod client;
 mod downloader;
 mod error;
 mod forwarding;
+mod lookups;
 mod pacing;
 mod public;
 mod resolver;

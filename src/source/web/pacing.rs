@@ -24,7 +24,7 @@ pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// How long back-off lasts: for a host that throttles, that was never reached, and for any other.
 const THROTTLED_PATIENCE: Duration = Duration::from_secs(90);
 const UNREACHED_PATIENCE: Duration = Duration::from_secs(6);
-const PATIENCE: Duration = Duration::from_secs(45);
+pub(super) const PATIENCE: Duration = Duration::from_secs(45);
 /// For this long, the URLs of a host that was given up fail without a request.
 pub(super) const GIVEN_UP_TIME: Duration = Duration::from_secs(60);
 

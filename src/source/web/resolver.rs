@@ -15,7 +15,7 @@ use super::error::WebError;
 use super::public::is_public;
 
 /// ureq resolves for each request, even if it has a connection.
-const CACHE_TIME: Duration = Duration::from_secs(10);
+pub(super) const CACHE_TIME: Duration = Duration::from_secs(40);
 /// Behind a proxy, the local name server may never answer.
 const PROXY_CHECK_TIME_MAX: Duration = Duration::from_secs(2);
 /// The capacity of [`ResolvedSocketAddrs`].
@@ -47,6 +47,23 @@ impl CheckedResolver {
         CheckedResolver { scope, cache: Arc::default() }
     }
 
+    /// Returns a resolver for another `scope` that shares the cache.
+    pub(super) fn with_scope(&self, scope: Scope) -> CheckedResolver {
+        CheckedResolver { scope, cache: self.cache.clone() }
+    }
+
+    /// Asks the name server for `host` even if the cache has it, and stores the answer.
+    pub(super) fn refresh(&self, host: &str, timeout: Duration) -> Result<Vec<IpAddr>, WebError> {
+        ask_system(host, timeout).inspect(|found| self.remember(host, found.clone()))
+    }
+
+    /// Like [`CheckedResolver::refresh`], for a host that a proxy will resolve.
+    pub(super) fn refresh_for_proxy(&self, host: &str) {
+        if self.refresh(host, PROXY_CHECK_TIME_MAX).is_err() {
+            self.remember(host, Vec::new());
+        }
+    }
+
     /// Checks a host that a proxy will resolve. A name that is unknown here is left to the proxy.
     pub(super) fn check_for_proxy(&self, host: &str) -> Result<(), WebError> {
         match self.lookup(host, PROXY_CHECK_TIME_MAX) {
@@ -66,9 +83,7 @@ impl CheckedResolver {
         let literal = host.trim_matches(['[', ']']).parse().ok().map(|address| vec![address]);
         let addresses = match literal.or_else(|| self.cached(host)) {
             Some(addresses) => addresses,
-            None => {
-                ask_system(host, timeout).inspect(|found| self.remember(host, found.clone()))?
-            }
+            None => self.refresh(host, timeout)?,
         };
         if self.scope == Scope::Public && !addresses.iter().copied().all(is_public) {
             return Err(WebError::NotPublic);
@@ -119,7 +134,14 @@ fn ask_system(host: &str, timeout: Duration) -> Result<Vec<IpAddr>, WebError> {
     thread.map_err(|error| WebError::Unreachable(error.to_string()))?;
     match answer.recv_timeout(timeout) {
         Ok(Ok(addresses)) => Ok(addresses.map(|address| address.ip()).collect()),
-        Ok(Err(_)) => Err(WebError::Unreachable("unknown host".into())),
-        Err(_) => Err(WebError::Unreachable("the name server does not answer".into())),
+        Ok(Err(error)) if is_unknown_name(&error) => Err(WebError::UnknownHost),
+        Ok(Err(_)) | Err(_) => Err(WebError::Unreachable("the name server does not answer".into())),
     }
+}
+
+/// Recognizes `EAI_NONAME` and `EAI_NODATA`, of which the standard library keeps only the message.
+/// Any other failure is taken for a passing one, which costs only retries if it is not.
+fn is_unknown_name(error: &std::io::Error) -> bool {
+    let message = error.to_string();
+    message.contains("not known") || message.contains("No address")
 }

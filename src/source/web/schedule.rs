@@ -1,19 +1,22 @@
 //! Decides which URL is requested next, and when it is settled. It does no I/O and reads no clock.
 //!
 //! A URL waits in the queue of its host, and takes a thread only for a request. A redirect moves it
-//! to the queue of the next host.
+//! to the queue of the next host. While the name of a host is looked up, its URLs wait apart, and
+//! their time does not run.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dlc_protocol::address::redact;
 use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
 use dlc_protocol::types::JobId;
 
 use super::body::{Body, MemoryUse};
 use super::client::{Reply, TIME_MAX};
 use super::error::WebError;
+use super::lookups::{Lookups, NameLookup};
 use super::pacing::{GIVEN_UP_TIME, Pacing, RETRY_AFTER_MAX};
 use super::target::Target;
 
@@ -69,6 +72,12 @@ impl Request {
     }
 }
 
+/// What a thread does next.
+pub(super) enum Work {
+    Lookup(NameLookup),
+    Request(Request),
+}
+
 struct Host {
     pacing: Pacing,
     last_used: Instant,
@@ -81,6 +90,9 @@ pub(super) struct Schedule {
     /// By origin, as are the queues.
     hosts: HashMap<String, Host>,
     queues: BTreeMap<String, Vec<Download>>,
+    /// The queues of the hosts whose names are being looked up.
+    unresolved: BTreeMap<String, Vec<Download>>,
+    lookups: Lookups,
     /// The host that got the last request. The hosts take turns.
     turn: String,
     running: usize,
@@ -97,6 +109,8 @@ impl Schedule {
             newest_job: None,
             hosts: HashMap::new(),
             queues: BTreeMap::new(),
+            unresolved: BTreeMap::new(),
+            lookups: Lookups::default(),
             turn: String::new(),
             running: 0,
             window: requests_max,
@@ -116,6 +130,10 @@ impl Schedule {
                 || !host.pacing.is_idle(now)
                 || self.queues.contains_key(origin)
         });
+        self.lookups.prune(now, |origin| self.unresolved.contains_key(origin));
+        if is_new_job {
+            self.lookups.forget_failures();
+        }
         for (index, address) in &order.urls {
             if self.entry(job, *index, address).is_none() {
                 self.add(now, job, *index, address.clone());
@@ -130,11 +148,14 @@ impl Schedule {
         let is_kept = |index: &u32| inputs.binary_search(index).is_ok();
         let Some(JobEntries { entries, .. }) = self.jobs.get_mut(&job) else { return };
         for (index, entry) in entries.extract_if(.., |index, _| !is_kept(index)) {
-            if let Some(queue) = self.queues.get_mut(&entry.origin) {
-                queue.retain(|download| download.job != job || download.index != index);
+            for queues in [&mut self.queues, &mut self.unresolved] {
+                if let Some(queue) = queues.get_mut(&entry.origin) {
+                    queue.retain(|download| download.job != job || download.index != index);
+                }
             }
         }
         self.queues.retain(|_, queue| !queue.is_empty());
+        self.unresolved.retain(|_, queue| !queue.is_empty());
         if inputs.is_empty() {
             self.jobs.remove(&job);
         }
@@ -161,10 +182,15 @@ impl Schedule {
 
     fn explain(&self, job: JobId) -> Option<String> {
         let mut entries = self.jobs.get(&job)?.entries.values();
-        let origin = &entries.find(|entry| entry.result.is_none())?.origin;
+        let Entry { address, origin, .. } = entries.find(|entry| entry.result.is_none())?;
+        // The user and the start of a password with a slash look like a host and a port.
+        let host = if redact(address).contains("://...") { "a host" } else { origin };
+        if self.unresolved.contains_key(origin) {
+            return Some(format!("{host}: its name is being looked up"));
+        }
         Some(match self.hosts.get(origin)?.pacing.last_error() {
-            Some(error) => format!("{origin}: {error}"),
-            None => format!("{origin}: a download may take {} s", TIME_MAX.as_secs()),
+            Some(error) => format!("{host}: {error}"),
+            None => format!("{host}: a download may take {} s", TIME_MAX.as_secs()),
         })
     }
 
@@ -188,7 +214,7 @@ impl Schedule {
             return;
         };
         entry.origin = origin.clone();
-        match self.pacing(now, &origin).refusal(now) {
+        match self.pacing(now, &origin).refusal(now).or_else(|| self.lookups.refusal(&origin)) {
             Some(error) => self.settle(&download, Err(error)),
             None => self.queues.entry(origin).or_default().push(download),
         }
@@ -207,17 +233,35 @@ impl Schedule {
         &mut host.pacing
     }
 
-    /// Starts a request, if one may start. The caller must pass it to [`Schedule::finish`].
-    pub(super) fn start(&mut self, now: Instant) -> Option<Request> {
+    /// Starts a request or a look-up, if one may start. The caller must pass it to
+    /// [`Schedule::finish`], [`Schedule::finish_lookup`] or [`Schedule::fail`].
+    pub(super) fn start(&mut self, now: Instant) -> Option<Work> {
+        while let Some((origin, position)) = self.next_in_turn(now) {
+            let target = &self.queues[&origin][position].target;
+            if self.lookups.is_resolved(now, &origin, target) {
+                return self.start_request(now, origin, position).map(Work::Request);
+            }
+            self.lookups.request(now, target.clone());
+            let queue = self.queues.remove(&origin).unwrap_or_default();
+            self.unresolved.entry(origin).or_default().extend(queue);
+        }
+        self.lookups.start(now).map(Work::Lookup)
+    }
+
+    /// Returns the next host that may get a request, and the position of that download in its queue.
+    fn next_in_turn(&self, now: Instant) -> Option<(String, usize)> {
         if self.running >= self.window {
             return None;
         }
         let later = self.queues.range::<String, _>((Excluded(&self.turn), Unbounded));
         let earlier = self.queues.range::<String, _>(..=&self.turn);
-        let (origin, position) = later.chain(earlier).find_map(|(origin, queue)| {
+        later.chain(earlier).find_map(|(origin, queue)| {
             let position = self.choose(now, &self.hosts[origin].pacing, queue)?;
             Some((origin.clone(), position))
-        })?;
+        })
+    }
+
+    fn start_request(&mut self, now: Instant, origin: String, position: usize) -> Option<Request> {
         let download = self.queues.get_mut(&origin)?.remove(position);
         let pacing = self.pacing(now, &origin);
         pacing.begin(now);
@@ -245,6 +289,33 @@ impl Schedule {
             None => due.min_by_key(failures),
         };
         chosen.map(|(position, _)| position)
+    }
+
+    /// Ends `work` that no thread has done.
+    pub(super) fn fail(&mut self, now: Instant, work: Work, error: WebError) {
+        match work {
+            Work::Lookup(lookup) => self.finish_lookup(now, lookup, Err(error)),
+            Work::Request(request) => self.finish(now, request, Err(error)),
+        }
+    }
+
+    pub(super) fn finish_lookup(
+        &mut self,
+        now: Instant,
+        lookup: NameLookup,
+        result: Result<(), WebError>,
+    ) {
+        let origin = lookup.origin.clone();
+        let is_final = self.lookups.finish(now, lookup, result);
+        if !is_final {
+            return;
+        }
+        let mut downloads = self.unresolved.remove(&origin).unwrap_or_default();
+        // Those that have come since must get the error too, or they would start another look-up.
+        downloads.extend(self.queues.remove(&origin).unwrap_or_default());
+        for download in downloads {
+            self.enqueue(now, download);
+        }
     }
 
     pub(super) fn finish(

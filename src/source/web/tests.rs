@@ -185,3 +185,32 @@ fn a_wildcard_reaches_no_private_address() {
     }
     assert!(["172.32.0.1", "2600::1", "64:ff9b::ac20:1"].into_iter().all(is_public));
 }
+
+#[test]
+fn few_idle_connections_are_kept() {
+    let servers = Vec::from_iter((0..65).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()));
+    let url = |server: &TcpListener| format!("http://{}", server.local_addr().unwrap());
+    let urls = Vec::from_iter(servers.iter().map(url));
+    let web = web(&Vec::from_iter(urls.iter().map(String::as_str)), None);
+    let answer_once = |server: TcpListener| {
+        let mut stream = server.accept().unwrap().0;
+        BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nimage").unwrap();
+        stream
+    };
+    let serving = std::thread::spawn(move || Vec::from_iter(servers.into_iter().map(answer_once)));
+    urls.iter().for_each(|url| assert_eq!(web.download(url), Ok(b"image".into())));
+    let connections = serving.join().unwrap();
+    connections[0].set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    assert_eq!(connections[0].peek(&mut [0]).ok(), Some(0), "the oldest connection is still open");
+}
+
+#[test]
+fn a_refused_certificate_names_its_remedy_and_is_not_retried() {
+    use rustls::CertificateError::{Expired, UnknownIssuer};
+    for (cause, advice) in [(UnknownIssuer, "SSL_CERT_FILE"), (Expired, "expired")] {
+        let cause = std::io::Error::other(rustls::Error::InvalidCertificate(cause));
+        let error = WebError::of_request(ureq::Error::Io(cause));
+        assert!(error.to_string().contains(advice) && !error.is_transient(), "{error}");
+    }
+}

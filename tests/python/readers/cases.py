@@ -1,10 +1,14 @@
 """What the generators of all formats share."""
 
+import bz2
+import gzip
 import io
+import lzma
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
 
+import pyarrow as pa
 from hypothesis import strategies as st
 from numbered_images import png
 from PIL import Image
@@ -20,6 +24,8 @@ class Refusal(Enum):
     UNMATCHED_CAPTION = "matches no image"
     INCOMPATIBLE_TYPES = "type"
     BROTLI = "Brotli"
+    XZ = "compressed with xz"
+    BZIP2 = "compressed with bzip2"
     # Without records, nothing shows that the only line of a list is a header.
     NO_RECORDS = "no (inputs|images|rows|entries)|a header or an entry"
 
@@ -55,6 +61,33 @@ shard_names = st.lists(
     max_size=3,
     unique=True,
 )
+
+
+COMPRESSORS = {
+    "": bytes,
+    # Two members, as `cat` and parallel compressors write them.
+    ".gz": lambda content: gzip.compress(content[:20]) + gzip.compress(content[20:]),
+    ".zst": lambda content: pa.compress(content, "zstd", asbytes=True),
+}
+UNSUPPORTED_COMPRESSORS = {
+    Refusal.XZ: lambda content: lzma.compress(content, preset=0),
+    Refusal.BZIP2: lambda content: bz2.compress(content, 1),
+}
+
+
+def compress(draw, content):
+    """Each file has its own compression, whatever its name says."""
+    return COMPRESSORS[draw(st.sampled_from(list(COMPRESSORS)))](content)
+
+
+def add_unsupported_shard(draw, case, content):
+    """Sometimes adds a shard whose compression cannot be read, and whose name does not say so."""
+    if case.refusal or draw(st.integers(0, 15)) != 15:
+        return
+    case.refusal = draw(st.sampled_from(list(UNSUPPORTED_COMPRESSORS)))
+    compressed = UNSUPPORTED_COMPRESSORS[case.refusal](content)
+    (DATA / f"unsupported{case.extension}").write_bytes(compressed)
+    case.records.append(Record("its records", None, {}))
 
 
 def image_numbers(count):

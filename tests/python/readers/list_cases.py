@@ -1,7 +1,6 @@
 """Lists of paths as CSV, TSV and JSON Lines. The references are Python's `csv` and `json`."""
 
 import csv
-import gzip
 import io
 import json
 import os
@@ -12,15 +11,8 @@ import polars
 import pyarrow as pa
 import pyarrow.csv
 import random_columns
-from cases import DATA, Case, Record, Refusal
+from cases import COMPRESSORS, DATA, Case, Record, Refusal
 from hypothesis import strategies as st
-
-COMPRESSORS = {
-    "": bytes,
-    # Two members, as `cat` and parallel compressors write them.
-    ".gz": lambda content: gzip.compress(content[:20]) + gzip.compress(content[20:]),
-    ".zst": lambda content: pa.compress(content, "zstd", asbytes=True),
-}
 
 SPELLINGS = [
     str,
@@ -91,7 +83,8 @@ def generate_csv(draw):
             case.records.append(Record("the ragged record", None, {}))
             case.refusal = Refusal.RAGGED_RECORD
         content = text.encode(draw(st.sampled_from(["utf-8", "utf-8-sig"])))
-        (DATA / (name + case.extension)).write_bytes(COMPRESSORS[compression](content))
+        (DATA / (name + case.extension)).write_bytes(cases.compress(draw, content))
+    cases.add_unsupported_shard(draw, case, content)
     return case
 
 
@@ -115,7 +108,7 @@ def generate_json_lines(draw):
     rows = []
     for name in draw(cases.shard_names):
         content = format_json_lines(draw, draw_table(draw, column, types)).encode()
-        (DATA / (name + extension)).write_bytes(COMPRESSORS[compression](content))
+        (DATA / (name + extension)).write_bytes(cases.compress(draw, content))
         rows += map(json.loads, content.splitlines())
     kept = {name: None for name in types if any(name in row for row in rows)}
     records = [to_record(row, column, kept) for row in rows]

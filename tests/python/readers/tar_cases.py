@@ -35,10 +35,10 @@ def draw_members(draw, has_dots):
     return members
 
 
-def write_shard(draw, path, members):
-    mode = "w" if path.suffix == ".tar" else "w:gz"
+def format_archive(draw, members):
+    file = io.BytesIO()
     dialect = draw(st.sampled_from([tarfile.PAX_FORMAT, tarfile.GNU_FORMAT]))
-    with tarfile.open(path, mode, format=dialect) as archive:
+    with tarfile.open(fileobj=file, mode="w", format=dialect) as archive:
         prefix = draw(st.sampled_from(["", "./"]))
         if prefix:
             archive.add(".", recursive=False)
@@ -49,10 +49,11 @@ def write_shard(draw, path, members):
             header.size = len(content)
             header.mtime = mtime
             archive.addfile(header, io.BytesIO(content))
+    return file.getvalue()
 
 
-def read_back(path):
-    with tarfile.open(path) as archive:
+def read_back(path, uncompressed):
+    with tarfile.open(fileobj=io.BytesIO(uncompressed)) as archive:
         files = (member for member in archive if member.isfile())
         contents = {member.name: archive.extractfile(member).read() for member in files}
     for name, content in contents.items():
@@ -64,17 +65,19 @@ def read_back(path):
 
 
 def generate(draw):
-    case = Case(draw(st.sampled_from([".tar", ".tar.gz", ".tgz"])), [], {})
+    case = Case(draw(st.sampled_from([".tar", ".tar.gz", ".tgz", ".tar.zst"])), [], {})
     layout = draw(st.sampled_from(["sorted", "sorted", "dotted", "shuffled"]))
     for name in draw(cases.shard_names):
         members = draw_members(draw, has_dots=layout == "dotted")
         if layout == "shuffled":
             random.Random(draw(st.integers())).shuffle(members)
         path = DATA / (name + case.extension)
-        write_shard(draw, path, members)
-        case.records += read_back(path)
+        archive = format_archive(draw, members)
+        path.write_bytes(cases.compress(draw, archive))
+        case.records += read_back(path, archive)
     if any(record.kept["txt"] for record in case.records):
         case.kept = {"txt": pa.string()}
         # WebDataset itself cannot match these captions.
         case.refusal = None if layout == "sorted" else Refusal.UNMATCHED_CAPTION
+    cases.add_unsupported_shard(draw, case, archive[:100_000])
     return case

@@ -57,7 +57,7 @@ pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, Sha
     }
     let survey = |budget| {
         let start = Position { budget, ..Position::START };
-        Scan { holds_images: false, ..Scan::new(source, file, start) }.check_kept()
+        Scan { holds_images: false, ..Scan::open(source, file, start)? }.check_kept()
     };
     if !selection.kept.is_empty() {
         survey(SURVEY_BYTES).or_else(|_| survey(SEARCHED_BYTES))?;
@@ -70,9 +70,10 @@ pub(super) fn read_piece(
     file: &FilePart,
     start: Position,
 ) -> Result<Piece, ShardError> {
-    let mut scan = Scan::new(source, file, start);
+    let mut scan = Scan::open(source, file, start)?;
     let end = scan.run();
     scan.skip_waiting();
+    scan.piece.is_compressed = scan.reader.is_compressed();
     let Scan { mut piece, members, kept, .. } = scan;
     members.into_samples(&kept, |sample| piece.push(sample, file.path.0.len()));
     piece.finish(start, end)
@@ -116,10 +117,10 @@ impl OpenSample {
 }
 
 impl<'a> Scan<'a> {
-    fn new(source: &'a Source, file: &'a FilePart, start: Position) -> Scan<'a> {
+    fn open(source: &'a Source, file: &'a FilePart, start: Position) -> Result<Self, ShardError> {
         let kept = source.selection.kept.iter();
-        Scan {
-            reader: PieceReader::new(source, file, start),
+        Ok(Scan {
+            reader: PieceReader::open(source, file, start)?,
             file,
             kept: kept.map(|kept| kept.name.trim_start_matches('.').into()).collect(),
             start,
@@ -130,7 +131,7 @@ impl<'a> Scan<'a> {
             image_bytes: 0,
             text_bytes: 0,
             extensions: BTreeSet::new(),
-        }
+        })
     }
 
     fn check_kept(mut self) -> Result<(), ShardError> {

@@ -4,14 +4,13 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dlc_protocol::listing::FilePart;
 use flate2::bufread::GzDecoder;
 
 use crate::content::ContentError;
 use crate::error::SourceError;
 use crate::progress::record_progress;
 use crate::shards::error::ShardError;
-use crate::store::{FileReader, Store};
+use crate::store::FileReader;
 
 /// The size of one step of the output, and of the buffer for the input.
 const STEP_BYTES: usize = 64 << 10;
@@ -24,6 +23,50 @@ const UNCHECKED_BYTES: u64 = 64 << 20;
 /// A window of 32 MiB. Only `zstd --long` and the levels above 20 need more.
 const ZSTD_WINDOW_LOG_MAX: u32 = 25;
 
+/// [`Codec::detect`] needs this many bytes.
+pub(in crate::shards) const SIGNATURE_BYTES: u64 = 16;
+
+/// A compression that can be read.
+#[derive(Clone, Copy)]
+pub(in crate::shards) enum Codec {
+    Gzip,
+    Zstd,
+}
+
+impl Codec {
+    /// Returns the compression of the file that has this `start`, if it has one. Names are no guide:
+    /// browsers decompress files without renaming them, and `tar -czf` accepts any name.
+    ///
+    /// # Errors
+    /// The compression cannot be read.
+    pub(in crate::shards) fn detect(start: &[u8]) -> Result<Option<Codec>, ContentError> {
+        let unsupported = match start {
+            [0x1f, 0x8b, ..] => return Ok(Some(Codec::Gzip)),
+            // The second is a skippable frame, with which `pzstd` begins.
+            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+                return Ok(Some(Codec::Zstd));
+            }
+            // The name of a member or a path may begin with `BZh` too.
+            [b'B', b'Z', b'h', b'1'..=b'9', block @ ..]
+                if block.starts_with(b"1AY&SY") || block.starts_with(b"\x17rE8P\x90") =>
+            {
+                "bzip2"
+            }
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => "xz",
+            [0x5d, 0, 0, ..] => "LZMA",
+            [b'L', b'Z', b'I', b'P', 1, ..] => "lzip",
+            [0x04, 0x22, 0x4d, 0x18, ..] | [0x02, 0x21, 0x4c, 0x18, ..] => "LZ4",
+            [0xff, 6, 0, 0, b's', b'N', ..] => "Snappy",
+            [0x1f, 0x9d, ..] => "Unix compress",
+            [b'P', b'K', 3, 4, ..] => "ZIP",
+            [b'7', b'z', 0xbc, 0xaf, ..] => "7-Zip",
+            [b'R', b'a', b'r', b'!', 0x1a, 7, ..] => "RAR",
+            _ => return Ok(None),
+        };
+        Err(ContentError::UnsupportedCompression(unsupported.into()))
+    }
+}
+
 /// The decompressed content of a file.
 pub(super) struct Decoder {
     output: Box<dyn Read + Send>,
@@ -34,22 +77,17 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    /// The first bytes choose the codec, because browsers decompress files without renaming them.
-    pub(super) fn open(store: Arc<dyn Store>, file: FilePart) -> Result<Decoder, ShardError> {
+    pub(super) fn open(codec: Codec, file: FileReader) -> Result<Decoder, ShardError> {
         let step_input_bytes = Arc::new(AtomicU64::new(0));
-        let input =
-            Input { file: FileReader::new(store, file), step_bytes: step_input_bytes.clone() };
-        let mut input = BufReader::with_capacity(STEP_BYTES, input);
-        let output: Box<dyn Read + Send> = match input.fill_buf().map_err(classify)? {
-            [0x1f, 0x8b, ..] => Box::new(GzipMembers(Some(GzDecoder::new(input)))),
-            // The second is a skippable frame, with which `pzstd` begins.
-            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+        let input = Input { file, step_bytes: step_input_bytes.clone() };
+        let input = BufReader::with_capacity(STEP_BYTES, input);
+        let output: Box<dyn Read + Send> = match codec {
+            Codec::Gzip => Box::new(GzipMembers(Some(GzDecoder::new(input)))),
+            Codec::Zstd => {
                 let mut decoder = zstd::Decoder::with_buffer(input).map_err(classify)?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).map_err(classify)?;
                 Box::new(decoder)
             }
-            [] => return Err(ContentError::Truncated.into()),
-            _ => Box::new(input),
         };
         Ok(Decoder { output, step_input_bytes, input_bytes: 0, output_bytes: 0 })
     }

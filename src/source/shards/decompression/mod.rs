@@ -13,8 +13,9 @@ use dlc_protocol::listing::FilePart;
 use parking_lot::Mutex;
 
 use self::codec::Decoder;
+pub(super) use self::codec::{Codec, SIGNATURE_BYTES};
 use super::error::ShardError;
-use crate::store::Store;
+use crate::store::{FileReader, Store};
 
 /// Enough for the listing of a shard, its header, and the tasks that read its members again.
 const IDLE_DECOMPRESSORS_MAX: usize = 8;
@@ -34,13 +35,13 @@ impl PartialEq for Decompressors {
 }
 
 impl Decompressors {
-    /// Returns the decompressor of `file` that reaches `offset` soonest.
+    /// Returns the decompressor of `file` that reaches `offset` soonest, if any is before it.
     pub(super) fn take(
         &self,
         store: &Arc<dyn Store>,
         file: &FilePart,
         offset: u64,
-    ) -> Decompressor {
+    ) -> Option<Decompressor> {
         let mut idle = self.0.lock();
         let usable = idle.iter().enumerate().filter(|(_, candidate)| {
             candidate.file == *file
@@ -48,8 +49,8 @@ impl Decompressors {
                 && candidate.window_start <= offset
         });
         let nearest = usable.max_by_key(|(_, candidate)| candidate.window_end());
-        let nearest = nearest.map(|(index, _)| index).and_then(|index| idle.remove(index));
-        nearest.unwrap_or_else(|| Decompressor::new(store.clone(), file.clone()))
+        let (index, _) = nearest?;
+        idle.remove(index)
     }
 
     pub(super) fn put_back(&self, decompressor: Decompressor) {
@@ -70,6 +71,7 @@ impl Decompressors {
 pub(super) struct Decompressor {
     store: Arc<dyn Store>,
     file: FilePart,
+    codec: Codec,
     state: State,
     window: Vec<u8>,
     window_start: u64,
@@ -77,22 +79,30 @@ pub(super) struct Decompressor {
 
 /// What follows the window.
 enum State {
-    Unopened,
     Open(Decoder),
     Ended,
     Failed(ShardError),
 }
 
 impl Decompressor {
-    fn new(store: Arc<dyn Store>, file: FilePart) -> Decompressor {
-        Decompressor { store, file, state: State::Unopened, window: Vec::new(), window_start: 0 }
+    /// Begins to decode `file`, whose `start` was read already.
+    pub(super) fn new(
+        store: Arc<dyn Store>,
+        file: FilePart,
+        codec: Codec,
+        start: Vec<u8>,
+    ) -> Decompressor {
+        let decoder = Decoder::open(codec, FileReader::after(store.clone(), file.clone(), start));
+        let state = decoder.map_or_else(State::Failed, State::Open);
+        Decompressor { store, file, codec, state, window: Vec::new(), window_start: 0 }
     }
 
     /// Returns some bytes from `offset` on, or none at the end. Damage is reported only for the
     /// offsets behind it, so that a piece does not depend on how far a node has decoded.
     pub(super) fn bytes_at(&mut self, offset: u64) -> Result<&[u8], ShardError> {
         if offset < self.window_start {
-            *self = Decompressor::new(self.store.clone(), self.file.clone());
+            *self =
+                Decompressor::new(self.store.clone(), self.file.clone(), self.codec, Vec::new());
         }
         while offset >= self.window_end() {
             if self.window.len() >= WINDOW_BYTES_MAX {
@@ -100,10 +110,6 @@ impl Decompressor {
                 self.window_start += dropped.len() as u64;
             }
             match &mut self.state {
-                State::Unopened => {
-                    let decoder = Decoder::open(self.store.clone(), self.file.clone());
-                    self.state = decoder.map_or_else(State::Failed, State::Open);
-                }
                 State::Open(decoder) => match decoder.append_to(&mut self.window) {
                     Ok(0) => self.state = State::Ended,
                     Ok(_) => {}

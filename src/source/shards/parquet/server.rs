@@ -23,7 +23,7 @@ const CPU_TIME_MIN: Duration = Duration::from_secs(30);
 const BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// If this process was started as the sandbox for Parquet files, runs that and exits. Otherwise
-/// returns immediately. The `main` of a node must call this first.
+/// returns immediately. The `main` of a program that lists datasets must call this first.
 pub fn run_if_sandboxed() {
     let arguments = Vec::from_iter(std::env::args_os().skip(1));
     if let [flag, workload, file_bytes] = &arguments[..]

@@ -84,5 +84,34 @@ fn damage_and_bombs_give_an_error_row_after_the_readable_inputs() {
     header.set_cksum();
     let bomb = [zstd(header.as_bytes()), zstd(&vec![0; 1 << 20]).repeat(1_025)].concat();
     assert_rows("s.tar.zst", bomb, &[], &["exceeds 64 MiB", "expands to more than"]);
-    assert!(Shard::new("s.tar.xz", "x", &[]).refusal().contains("gzip or zstd"));
+    assert!(Shard::new("s.tar.br", "x", &[]).refusal().contains("gzip or zstd"));
+    assert_rows("l.txt.gz", "", &[], &["truncated"]);
+}
+
+#[test]
+fn the_content_decides_about_the_compression_in_every_piece() {
+    let archive = web_dataset(6, 1 << 20);
+    for content in [gzip(&archive), zstd(&archive), archive] {
+        for name in ["s.tar", "s.tar.gz", "s.tar.xz"] {
+            let shard = Shard::new(name, content.clone(), &[]);
+            let other_node = || shard.source.clone().resuming(&Decompressors::default());
+            let pages = shard.pages();
+            let cursor = pages[0].page.findings.next.as_ref().unwrap();
+            let files = list_shard(&other_node(), cursor, &[]).unwrap().page.files;
+            assert!(files == pages[1].page.files, "{name}");
+            let last = files.last().unwrap().locator.clone().unwrap();
+            assert!(other_node().read(&[last]) == [Ok(image(5, 1 << 20))], "{name}");
+        }
+    }
+    assert_rows("l.txt", gzip(b"a.png\n"), &[], &["a.png ->"]);
+    assert_rows("l.csv", zstd(b"path\na.png\n"), &[], &["a.png ->"]);
+    assert_rows("l.txt", "BZh9.png\n", &[], &["BZh9.png ->"]);
+}
+
+#[test]
+fn a_compression_that_cannot_be_read_is_named() {
+    for name in ["s.tar", "s.tar.gz", "l.csv", "l.jsonl.bz2"] {
+        assert_rows(name, b"\xfd7zXZ\0\0\x04", &[], &["compressed with xz"]);
+        assert_rows(name, b"BZh91AY&SY", &[], &["compressed with bzip2"]);
+    }
 }

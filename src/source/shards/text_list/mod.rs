@@ -8,6 +8,7 @@ mod head;
 mod json;
 mod json_lines;
 mod json_values;
+mod labelled_lines;
 mod records;
 
 use dlc_protocol::kept::KeptType;
@@ -17,6 +18,7 @@ use dlc_protocol::selection::{Format, Selection};
 use self::delimited::Fields;
 use self::head::HEAD_BYTES;
 use self::json_lines::JsonColumns;
+use self::labelled_lines::LabelledLines;
 use self::records::{Record, Records};
 use super::error::ShardError;
 use super::piece::{Content, Piece, Position, Sample};
@@ -31,6 +33,7 @@ const MALFORMED_RECORDS_MAX: usize = 1_000;
 enum Layout {
     Fields(Fields),
     Json(JsonColumns),
+    Lines(Fields, LabelledLines),
 }
 
 /// Chooses the column, and checks that `file` has those that the selection names.
@@ -38,10 +41,10 @@ pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, Sha
     let selection = &*source.selection;
     let kept = selection.kept.iter().map(|kept| &*kept.name);
     let column = match Layout::find(source, file)? {
-        Layout::Fields(fields) => fields.column,
+        Layout::Fields(fields) | Layout::Lines(fields, _) => fields.column,
         Layout::Json(JsonColumns { input: column, .. }) => {
             let wanted = [&*column].into_iter().chain(kept).collect();
-            json_lines::check_columns(&mut open_head(source, file), wanted)?;
+            json_lines::check_columns(&mut open_head(source, file)?, wanted)?;
             Some(column)
         }
     };
@@ -57,7 +60,7 @@ pub(super) fn read_piece(
         Err(ShardError::Content(ContentError::NoRows)) => return Ok(Piece::default()),
         layout => layout?,
     };
-    let reader = PieceReader::new(source, file, start);
+    let reader = PieceReader::open(source, file, start)?;
     let mut records = Records { reader, delimiter: None, lines: start.lines };
     if let Layout::Fields(fields) = &layout {
         records.delimiter = fields.delimiter;
@@ -76,9 +79,9 @@ pub(super) fn read_piece(
     Ok(piece)
 }
 
-fn open_head<'a>(source: &'a Source, file: &'a FilePart) -> Records<'a> {
+fn open_head<'a>(source: &'a Source, file: &'a FilePart) -> Result<Records<'a>, ShardError> {
     let start = Position { budget: HEAD_BYTES, ..Position::START };
-    Records { reader: PieceReader::new(source, file, start), delimiter: None, lines: 0 }
+    Ok(Records { reader: PieceReader::open(source, file, start)?, delimiter: None, lines: 0 })
 }
 
 impl Layout {
@@ -86,12 +89,16 @@ impl Layout {
         let selection = &source.selection;
         let head = || open_head(source, file);
         match selection.format() {
-            Format::Csv | Format::Tsv => Fields::find(&mut head(), selection).map(Layout::Fields),
-            Format::JsonLines => JsonColumns::find(&mut head(), selection).map(Layout::Json),
+            Format::Csv | Format::Tsv => Fields::find(&mut head()?, selection).map(Layout::Fields),
+            Format::JsonLines => JsonColumns::find(&mut head()?, selection).map(Layout::Json),
             _ if selection.column.is_some() || !selection.kept.is_empty() => {
                 Err(ContentError::NoColumns.into())
             }
-            _ => Ok(Layout::Fields(Fields::single(None))),
+            _ => {
+                let list = source.store().path().join(file.path.to_string());
+                let labels = LabelledLines::new(list.to_string_lossy().into());
+                Ok(Layout::Lines(Fields::single(None), labels))
+            }
         }
     }
 }
@@ -131,6 +138,7 @@ impl Scan<'_> {
     fn add_record(&mut self, record: &Record, row: u64) -> Result<(), LineError> {
         let samples = match &mut self.layout {
             Layout::Fields(fields) => vec![fields.sample(record, row)?],
+            Layout::Lines(fields, labels) => vec![labels.split(fields.sample(record, row)?)],
             Layout::Json(columns) => columns.samples(record, row)?,
         };
         if samples.is_empty() {

@@ -31,6 +31,16 @@ fn order(job: JobId, count: u32, hosts: u32) -> DownloadOrder {
     DownloadOrder { id, inputs: (0..count).collect(), urls: (0..count).map(url).collect() }
 }
 
+/// Starts the next request, and answers all look-ups before it at once.
+fn start_request(schedule: &mut Schedule, now: Instant) -> Option<Request> {
+    loop {
+        match schedule.start(now)? {
+            Work::Lookup(lookup) => schedule.finish_lookup(now, lookup, Ok(())),
+            Work::Request(request) => return Some(request),
+        }
+    }
+}
+
 /// Settles `count` URLs that alternate between `hosts`. A response takes one tick, or times out.
 fn run(count: u32, hosts: u32, mut serve: impl FnMut(Visit) -> Option<WebError>) -> Run {
     let order = order(JOB, count, hosts);
@@ -40,7 +50,7 @@ fn run(count: u32, hosts: u32, mut serve: impl FnMut(Visit) -> Option<WebError>)
     let start = Instant::now();
     let mut now = start;
     while schedule.follow(now, &order).states.contains(&DownloadState::Pending) {
-        while let Some(request) = schedule.start(now) {
+        while let Some(request) = start_request(&mut schedule, now) {
             let index = request.download.index;
             let visit = Visit { index, second: run.seconds, others: running.len() };
             run.visits.push(visit);
@@ -150,9 +160,100 @@ fn a_cancelled_job_makes_no_request_and_the_next_job_tries_its_hosts_again() {
     let now = Instant::now();
     let mut schedule = Schedule::new(4);
     schedule.follow(now, &order(JOB, 9, 2));
-    let request = schedule.start(now).unwrap();
+    let request = start_request(&mut schedule, now).unwrap();
     schedule.finish(now, request, Err(throttled(86_400)));
     schedule.follow(now, &order(JOB, 0, 2));
     assert!(schedule.start(now).is_none() && schedule.jobs.is_empty());
     assert_eq!(schedule.follow(now, &order(JobId(1), 2, 2)).states, [DownloadState::Pending; 2]);
+}
+
+#[derive(Default)]
+struct NameRun {
+    lookups: usize,
+    most_in_flight: usize,
+    /// The second in which each image has arrived.
+    images: Vec<u64>,
+}
+
+/// Settles two URLs on each of the `hosts`. `answer` gets the number of a host and the second, and
+/// returns the result of the look-up, or `None` if that times out.
+fn resolve(
+    hosts: u32,
+    mut answer: impl FnMut(u32, u64) -> Option<Result<(), WebError>>,
+) -> NameRun {
+    let order = order(JOB, 2 * hosts, hosts);
+    let mut schedule = Schedule::new(512);
+    let mut in_flight = Vec::new();
+    let mut run = NameRun::default();
+    let start = Instant::now();
+    let mut now = start;
+    while schedule.follow(now, &order).states.contains(&DownloadState::Pending) {
+        let second = (now - start).as_secs();
+        assert!(second < 300, "it does not end");
+        while let Some(work) = schedule.start(now) {
+            match work {
+                Work::Request(request) => {
+                    run.images.push(second);
+                    schedule.finish(now, request, Ok(Reply::Body(Body::default())));
+                }
+                Work::Lookup(lookup) => {
+                    let host = lookup.origin.rsplit('-').next().unwrap().parse().unwrap();
+                    let result = answer(host, second);
+                    let end = now + Duration::from_secs(if result.is_some() { 0 } else { 10 });
+                    in_flight.push((end, lookup, result.unwrap_or(Err(refused()))));
+                    run.lookups += 1;
+                }
+            }
+        }
+        run.most_in_flight = run.most_in_flight.max(in_flight.len());
+        now += TICK / 2;
+        for (_, lookup, result) in in_flight.extract_if(.., |(end, ..)| *end <= now) {
+            schedule.finish_lookup(now, lookup, result);
+        }
+    }
+    run
+}
+
+#[test]
+fn each_name_is_looked_up_once_and_few_at_a_time() {
+    let is_dead = |host: u32| host.is_multiple_of(3);
+    let run = resolve(300, |host, _| {
+        Some(if is_dead(host) { Err(WebError::UnknownHost) } else { Ok(()) })
+    });
+    assert_eq!((run.images.len(), run.lookups, run.most_in_flight), (400, 300, 16));
+}
+
+#[test]
+fn a_lookup_that_times_out_is_retried() {
+    let mut asked = BTreeMap::new();
+    let run = resolve(50, |host, _| {
+        let attempts = asked.entry(host).or_insert(0);
+        *attempts += 1;
+        (*attempts == 3).then_some(Ok(()))
+    });
+    assert_eq!(run.images.len(), 100);
+}
+
+#[test]
+fn silent_names_do_not_starve_the_others() {
+    let run = resolve(300, |host, _| (host % 2 == 0).then_some(Ok(())));
+    assert_eq!((run.images.len(), run.lookups), (300, 150 + 3 * 150));
+    // Sixteen look-ups that each wait for their timeout would take 90 s.
+    assert!(run.images.iter().all(|second| *second < 20) && run.most_in_flight < 120);
+}
+
+#[test]
+fn a_name_server_that_answers_late_gets_no_further_queries() {
+    let now = Instant::now();
+    let later = now + Duration::from_secs(5);
+    for (result, started) in [(Ok(()), 1), (Err(refused()), 2)] {
+        let mut schedule = Schedule::new(512);
+        schedule.follow(now, &order(JOB, 99, 99));
+        let mut in_flight = Vec::from_iter(std::iter::from_fn(|| schedule.start(now)));
+        let Some(Work::Lookup(lookup)) = in_flight.pop() else { panic!("a request has started") };
+        schedule.finish_lookup(later, lookup, result);
+        let work = std::iter::from_fn(|| schedule.start(later));
+        let lookups = work.filter(|work| matches!(work, Work::Lookup(_))).count();
+        assert_eq!(lookups.min(2), started);
+    }
 }

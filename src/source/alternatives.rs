@@ -1,0 +1,176 @@
+//! Finds the alternatives of a glob, such as `valid` in `{train,valid}/*.tar`, that match no input.
+//!
+//! Alternatives that differ only in a file's extension count as one, because `*.{jpg,png}` lists
+//! the extensions that may occur.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use dlc_protocol::selection::{Format, Selection, literal_start};
+
+use crate::braces::{self, Choice};
+use crate::error::RootError;
+use crate::glob::{Glob, GlobError, is_literal};
+use crate::names::has_image_extension;
+use crate::progress::record_progress;
+use crate::source::Source;
+use crate::store::{Entry, EntryKind};
+
+/// The first inputs of a dataset are compared with all alternatives at once: this many, and two for
+/// each alternative. So a long list of files takes one listing, and not one per file.
+const SCANNED_INPUTS_MIN: usize = 200;
+/// The globs of all alternatives have at most this many bytes together.
+const GLOB_BYTES_MAX: usize = 64 << 20;
+
+/// The dataset's glob with one alternative in the place of its group.
+struct Alternative {
+    glob: String,
+    /// Alternatives with the same key count as one.
+    key: String,
+}
+
+/// Returns the globs of the first `count_max` alternatives of `glob` that match no input of `source`.
+/// Returns `None` if `source` has no input at all.
+pub(crate) fn find_unmatched(
+    source: &Source,
+    glob: &str,
+    count_max: usize,
+) -> Result<Option<Vec<String>>, RootError> {
+    let invalid = |cause| RootError::Glob(glob.into(), cause);
+    let alternatives = each_alternative(glob).map_err(invalid)?;
+    let Some(Scan { mut matched, is_complete }) = scan(source, &alternatives)? else {
+        return Ok(None);
+    };
+    if !is_complete {
+        // Listing the rest would walk all of `train` to find the first file of `valid`.
+        for Alternative { glob, key } in &alternatives {
+            if !matched.contains(&**key) && narrow(source, glob).has_inputs()? {
+                matched.insert(key);
+            }
+        }
+    }
+    // Inserting the key leaves out the other extensions of the same alternative.
+    let unmatched = alternatives.iter().filter(|alternative| matched.insert(&alternative.key));
+    Ok(Some(unmatched.take(count_max).map(|alternative| alternative.glob.clone()).collect()))
+}
+
+/// Returns the part of `source` that `glob` selects, in the same format.
+pub(crate) fn narrow(source: &Source, glob: &str) -> Source {
+    let glob = Some(glob.into());
+    let detected = Some(source.format());
+    source.selecting(&Selection { glob, detected, ..(*source.selection).clone() })
+}
+
+fn each_alternative(glob: &str) -> Result<Vec<Alternative>, GlobError> {
+    let mut alternatives = Vec::new();
+    let mut bytes = 0;
+    let mut pending = vec![Choice { glob: glob.into(), span: 0..glob.len() }];
+    while let Some(Choice { glob, span }) = pending.pop() {
+        let mut groups = braces::groups(&glob);
+        // A single alternative is a range of numbers, or leaves no choice.
+        groups.retain(|group| span.contains(&group.span.start) && group.alternatives.len() > 1);
+        for group in groups {
+            bytes += group.alternatives.len() * (glob.len() - group.span.len()) + group.span.len();
+            if bytes > GLOB_BYTES_MAX {
+                return Err(GlobError::TooManyAlternatives);
+            }
+            let choices = Vec::from_iter(group.choices(&glob));
+            let has_extensions = choices.iter().any(|choice| has_known_extension(&choice.glob));
+            for choice in choices {
+                let key =
+                    if has_extensions { without_extension(&choice.glob) } else { &choice.glob };
+                alternatives.push(Alternative { glob: choice.glob.clone(), key: key.into() });
+                // The alternative may have groups of its own.
+                pending.push(choice);
+            }
+        }
+    }
+    Ok(alternatives)
+}
+
+/// Tells `*.{jpg,svg}` from `data.{train,valid}`.
+fn has_known_extension(glob: &str) -> bool {
+    has_image_extension(Path::new(glob))
+        || Format::of(glob) != Format::Images
+        || without_extension(glob) != without_last_extension(glob)
+}
+
+/// Removes both extensions of `.tar.gz`, and otherwise the last one.
+fn without_extension(glob: &str) -> &str {
+    let stem = without_last_extension(glob);
+    if Format::of(stem) == Format::Images { stem } else { without_last_extension(stem) }
+}
+
+fn without_last_extension(glob: &str) -> &str {
+    match glob.rsplit_once('.') {
+        Some((stem, extension)) if !extension.contains('/') => stem,
+        _ => glob,
+    }
+}
+
+/// What the first inputs of a dataset have shown.
+struct Scan<'a> {
+    /// The keys of the alternatives that match one of them.
+    matched: BTreeSet<&'a str>,
+    /// Whether no further input could add a key.
+    is_complete: bool,
+}
+
+/// An alternative that no input has matched yet.
+struct Candidate<'a> {
+    key: &'a str,
+    /// `None` if its glob is a plain path.
+    glob: Option<Glob>,
+}
+
+impl Candidate<'_> {
+    /// `rest` follows the literal start of the alternative in the path of `entry`, with a final slash.
+    fn matches(&self, entry: &Entry, rest: &[u8]) -> bool {
+        let path = entry.path.as_path();
+        match &self.glob {
+            None => rest.starts_with(b"/"),
+            // A directory that cannot be read has an error row of its own.
+            Some(glob) if matches!(entry.kind, EntryKind::Failed(_)) => {
+                glob.matches(path) || glob.may_match_below(path) && rest.is_empty()
+            }
+            Some(glob) => glob.matches(path),
+        }
+    }
+}
+
+/// Returns `None` if `source` has no input.
+fn scan<'a>(
+    source: &Source,
+    alternatives: &'a [Alternative],
+) -> Result<Option<Scan<'a>>, RootError> {
+    let mut by_start: BTreeMap<Vec<u8>, Vec<Candidate>> = BTreeMap::new();
+    for Alternative { glob, key } in alternatives {
+        record_progress();
+        let compiled = (!is_literal(glob)).then(|| Glob::new(glob)).transpose();
+        let compiled = compiled.map_err(|cause| RootError::Glob(glob.clone(), cause))?;
+        let candidates = by_start.entry(literal_start(glob).into()).or_default();
+        candidates.push(Candidate { key, glob: compiled });
+    }
+    let keys = BTreeSet::from_iter(alternatives.iter().map(|alternative| &alternative.key));
+    let mut matched = BTreeSet::new();
+    let mut inputs = 0;
+    for entry in source.entries(None)? {
+        record_progress();
+        let entry = entry?;
+        if matches!(entry.kind, EntryKind::Skipped(_)) {
+            continue;
+        }
+        inputs += 1;
+        let path = [&entry.path.0, &b"/"[..]].concat();
+        for (start, rest) in (0..=path.len()).map(|end| path.split_at(end)) {
+            let Some(candidates) = by_start.get_mut(start) else { continue };
+            let found = candidates.extract_if(.., |candidate| candidate.matches(&entry, rest));
+            matched.extend(found.map(|candidate| candidate.key));
+        }
+        let is_complete = matched.len() == keys.len();
+        if is_complete || inputs > SCANNED_INPUTS_MIN + 2 * alternatives.len() {
+            return Ok(Some(Scan { matched, is_complete }));
+        }
+    }
+    Ok((inputs > 0).then_some(Scan { matched, is_complete: true }))
+}

@@ -1,0 +1,103 @@
+//! Finds the groups in braces of a glob: alternatives such as `{a,b}`, and ranges such as `{0..9}`.
+
+use std::ops::Range;
+
+/// A group in braces, by its offsets in the glob.
+pub(crate) struct Group {
+    /// It includes the braces.
+    pub(crate) span: Range<usize>,
+    /// A range of numbers is a single alternative.
+    pub(crate) alternatives: Vec<Range<usize>>,
+}
+
+/// A glob in which a group was replaced by one of its alternatives.
+pub(crate) struct Choice {
+    pub(crate) glob: String,
+    /// Where the alternative is.
+    pub(crate) span: Range<usize>,
+}
+
+impl Group {
+    /// Returns one choice for each alternative of this group of `glob`.
+    pub(crate) fn choices<'a>(&'a self, glob: &'a str) -> impl Iterator<Item = Choice> + 'a {
+        let before = &glob[..self.span.start];
+        let after = &glob[self.span.end..];
+        self.alternatives.iter().map(move |alternative| {
+            let text = unescape_commas(&glob[alternative.clone()]);
+            let span = before.len()..before.len() + text.len();
+            Choice { glob: [before, &text, after].concat(), span }
+        })
+    }
+}
+
+/// Returns the groups of `glob` that are in no other group, in order.
+pub(crate) fn groups(glob: &str) -> Vec<Group> {
+    let mut groups = Vec::new();
+    let mut alternatives = Vec::new();
+    let mut group_start = 0;
+    let mut alternative_start = 0;
+    let mut depth = 0_usize;
+    for (offset, mark) in marks(glob) {
+        if depth == 1 && matches!(mark, ',' | '}') {
+            alternatives.push(alternative_start..offset);
+            alternative_start = offset + 1;
+        }
+        match (mark, depth) {
+            ('{', 0) => {
+                group_start = offset;
+                alternative_start = offset + 1;
+            }
+            ('}', 1) => {
+                let alternatives = std::mem::take(&mut alternatives);
+                groups.push(Group { span: group_start..offset + 1, alternatives });
+            }
+            _ => {}
+        }
+        depth = (depth + usize::from(mark == '{')).saturating_sub(usize::from(mark == '}'));
+    }
+    groups
+}
+
+/// Returns whether the last name of `glob` has no wildcard other than groups, as in `*/{cats,dogs}`.
+pub(crate) fn spells_out_last_name(glob: &str) -> bool {
+    let mut has_wildcard = false;
+    let mut depth = 0_usize;
+    for (_, mark) in marks(glob) {
+        match mark {
+            '{' => depth += 1,
+            '}' => depth = depth.saturating_sub(1),
+            '/' if depth == 0 => has_wildcard = false,
+            '*' | '?' | '[' => has_wildcard = true,
+            _ => {}
+        }
+    }
+    !has_wildcard
+}
+
+/// Returns the characters of `glob` that have a meaning, with their offsets. Those that are escaped
+/// or inside a character class have none.
+fn marks(glob: &str) -> Vec<(usize, char)> {
+    let mut marks = Vec::new();
+    let mut letters = glob.char_indices().peekable();
+    while let Some((offset, letter)) = letters.next() {
+        match letter {
+            '\\' => _ = letters.next(),
+            '[' => {
+                marks.push((offset, letter));
+                letters.next_if(|(_, next)| matches!(next, '!' | '^'));
+                // The first member of a class may be a `]`.
+                letters.next();
+                letters.find(|(_, next)| *next == ']');
+            }
+            '{' | ',' | '}' | '/' | '*' | '?' => marks.push((offset, letter)),
+            _ => {}
+        }
+    }
+    marks
+}
+
+/// Outside any group, a comma needs no escape, and the literal start of a glob would keep it.
+fn unescape_commas(alternative: &str) -> String {
+    let end = groups(alternative).first().map_or(alternative.len(), |group| group.span.start);
+    alternative[..end].replace(r"\,", ",") + &alternative[end..]
+}

@@ -77,6 +77,9 @@ UNSUPPORTED_COMPRESSORS = {
 
 def compress(draw, content):
     """Each file has its own compression, whatever its name says."""
+    if not content:
+        # An empty file with the name of a compressed one counts as truncated.
+        return gzip.compress(content)
     return COMPRESSORS[draw(st.sampled_from(list(COMPRESSORS)))](content)
 
 

@@ -87,7 +87,8 @@ def test_rows_find_their_images_after_sorting():
     with pa.output_stream("all.tar.zst") as file, tarfile.open(fileobj=file, mode="w|") as archive:
         for path in PATHS:
             archive.add(path)
-    shards = ["shard.parquet", "lists.parquet", "all.tar.zst"]
+    shutil.copy("all.tar.zst", "misnamed.tar")
+    shards = ["shard.parquet", "lists.parquet", "all.tar.zst", "misnamed.tar"]
     for inputs in [images, PATHS, *shards, "photos/0[0-2].png"]:
         rows = dlc.infer("colors.onnx", inputs).to_pandas().sort_values("label")
         assert colors(dlc.show(rows, inputs).html) == sorted(COLORS)

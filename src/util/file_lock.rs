@@ -85,8 +85,17 @@ struct Lease {
 impl Lease {
     fn try_new(path: PathBuf) -> io::Result<Option<Lease>> {
         let renewed = path.metadata().and_then(|metadata| metadata.modified());
-        if renewed.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > LEASE_TIME)) {
-            let _ = fs::remove_file(&path);
+        match renewed.map(|time| time.elapsed()) {
+            Ok(Ok(age)) if age > LEASE_TIME => {
+                let _ = fs::remove_file(&path);
+            }
+            // The holder's clock is ahead, so the lease would outlast the holder by as much. It now
+            // ages by our clock, unless the holder is alive and renews it.
+            Ok(Err(_)) => {
+                let file = File::options().write(true).open(&path);
+                let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
+            }
+            _ => {}
         }
         let file = match File::create_new(&path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(None),
@@ -140,6 +149,16 @@ mod tests {
         assert!(lease().is_none());
         abandoned.set_modified(SystemTime::now() - 2 * LEASE_TIME).unwrap();
         assert!(lease().is_some());
+    }
+
+    #[test]
+    fn a_lease_that_is_dated_ahead_ages_from_now_on() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lease");
+        let abandoned = File::create_new(&path).unwrap();
+        abandoned.set_modified(SystemTime::now() + Duration::from_secs(3_600)).unwrap();
+        assert!(Lease::try_new(path.clone()).unwrap().is_none(), "its holder may be alive");
+        assert!(path.metadata().unwrap().modified().unwrap() <= SystemTime::now());
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
@@ -22,6 +23,16 @@ const WEIGHTS_EXTENSIONS: [&str; 4] = ["data", "bin", "pb", "weights"];
 const PARSED_EXTENSIONS: [&str; 4] = ["json", "toml", "onnx", "safetensors"];
 /// The permission bits that let other users read a file.
 const SHARED_READ: u32 = 0o044;
+/// The permission bit that lets every user read a file.
+const PUBLIC_READ: u32 = 0o004;
+
+/// Reads the untrusted ONNX file at `path`, and inlines its external data.
+///
+/// # Errors
+/// The file is malformed or too large, or its external data may be one of the user's other files.
+pub fn read_onnx_file(path: &Path) -> Result<Vec<u8>, ReadError> {
+    ModelDirectory::locate(path)?.read_model(path)
+}
 
 /// The directory of a checkpoint or of an ONNX file. All paths are canonical.
 pub(crate) struct ModelDirectory {
@@ -91,7 +102,7 @@ impl ModelDirectory {
         }
         let failed = |cause| ReadError::ExternalData { name: name.to_string(), cause };
         let path = self.resolve_in(&self.directories[0], name).map_err(failed)?;
-        let (mut file, file_length) = open(&path).map_err(failed)?;
+        let (mut file, file_length) = open_resolved(&path).map_err(failed)?;
         file.seek(SeekFrom::Start(*offset)).map_err(|error| failed(error.into()))?;
         Ok((file, length.unwrap_or(file_length.saturating_sub(*offset))))
     }
@@ -114,13 +125,15 @@ impl ModelDirectory {
         if !metadata.is_file() {
             return Err(ModelFileError::NotRegular);
         }
-        if is_blob_of_snapshot(&target, directory) {
-            return Ok(target);
-        }
+        let is_blob = is_blob_of_snapshot(&target, directory);
         let roots = self.directories.iter().chain(&self.link_target);
         let mut relative_paths = roots.filter_map(|root| target.strip_prefix(root).ok());
-        if !relative_paths.any(|relative| may_lead_to(name, relative)) {
+        if !is_blob && !relative_paths.any(|relative| may_lead_to(name, relative)) {
             return Err(ModelFileError::LinkOutside);
+        }
+        // Tools that deduplicate a cache give the blobs of several repositories one inode.
+        if is_blob && metadata.mode() & PUBLIC_READ != 0 {
+            return Ok(target);
         }
         // An archive can link to a file that was there before it was unpacked.
         let links_max = if metadata.mode() & SHARED_READ == 0 { 1 } else { self.hard_links };
@@ -130,12 +143,18 @@ impl ModelDirectory {
         Ok(target)
     }
 
-    /// Reads the file `name`, of at most `bytes_max`.
-    pub(crate) fn read(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, ModelFileError> {
-        let (file, length) = open(&self.resolve(name)?)?;
+    /// Opens the file `name`, of at most `bytes_max`, and returns it with its length in bytes.
+    pub(crate) fn open(&self, name: &str, bytes_max: u64) -> Result<(File, u64), ModelFileError> {
+        let (file, length) = open_resolved(&self.resolve(name)?)?;
         if length > bytes_max {
             return Err(ModelFileError::TooLarge { bytes_max });
         }
+        Ok((file, length))
+    }
+
+    /// Reads the file `name`, of at most `bytes_max`.
+    pub(crate) fn read(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, ModelFileError> {
+        let (file, length) = self.open(name, bytes_max)?;
         read(file, length)
     }
 
@@ -204,6 +223,18 @@ fn open(path: &Path) -> Result<(File, u64), ModelFileError> {
         return Err(ModelFileError::NotRegular);
     }
     Ok((File::open(path)?, metadata.len()))
+}
+
+/// Like [`open`], for a canonical path that has been checked. In a shared directory, another user
+/// can put a link there right after the check.
+fn open_resolved(path: &Path) -> Result<(File, u64), ModelFileError> {
+    let (file, length) = open(path)?;
+    let opened = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    // A file system that ignores case may spell the same path in another way.
+    if opened.is_ok_and(|opened| !opened.as_os_str().eq_ignore_ascii_case(path)) {
+        return Err(ModelFileError::LinkOutside);
+    }
+    Ok((file, length))
 }
 
 fn read(file: File, length: u64) -> Result<Vec<u8>, ModelFileError> {
@@ -301,7 +332,7 @@ pub enum ModelFileError {
     /// Parsing a text file would need too much memory.
     #[error(transparent)]
     TooComplex(#[from] TooManyValues),
-    /// A text file exceeds the size limit.
+    /// The file exceeds its size limit.
     #[error("the file is too large (the limit is {} MiB)", .bytes_max >> 20)]
     TooLarge {
         /// The limit.

@@ -1,5 +1,6 @@
 //! Downloads files from the Hugging Face Hub, with the user's [`settings`] for it.
 
+mod cache;
 mod digest;
 mod error;
 mod settings;
@@ -23,10 +24,11 @@ use ureq::http::{Method, Request, Response, StatusCode};
 use ureq::tls::{RootCerts, TlsConfig};
 use url::Url;
 
+pub(crate) use self::cache::CachedSnapshot;
 use self::digest::FileDigest;
 pub use self::error::{DownloadError, HubError};
 use crate::directory::CONFIG_BYTES_MAX;
-use crate::file_names::{ADAPTER_CONFIG, CONFIG_FILES, MODEL_FILE, OPEN_CLIP_CONFIG, has_model};
+use crate::file_names::{ADAPTER_CONFIG, CONFIG_FILES, MODEL_FILE, OPEN_CLIP_CONFIG};
 
 /// Interval between checks for Ctrl-C during a download.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -105,15 +107,13 @@ impl<'a> Repository<'a> {
 
     /// Returns the commit of the revision in the libraries' cache, if that has its weights.
     fn cached_commit(&self) -> Option<String> {
-        let cache = self.library_cache()?;
-        let commit = std::fs::read_to_string(cache.join("refs").join(self.revision)).ok()?;
-        parse_commit(commit.trim())
-            .filter(|commit| has_model(&cache.join("snapshots").join(commit)))
+        let snapshot = CachedSnapshot::find(&self.id(), self.revision)?;
+        snapshot.has_model().then_some(snapshot.commit)
     }
 
     /// Returns whether the file `name` exists.
     pub(crate) fn has(&self, name: &str) -> Result<bool, DownloadError> {
-        if self.cached_file(name).is_some() {
+        if self.snapshot_with(name).is_some() {
             return Ok(true);
         }
         Ok(!settings::is_offline()
@@ -131,14 +131,10 @@ impl<'a> Repository<'a> {
         format!("{}/{owner}/{name}/resolve/{revision}/{file}", settings::endpoint())
     }
 
-    fn library_cache(&self) -> Option<PathBuf> {
-        Some(settings::library_cache()?.join(format!("models--{}--{}", self.owner, self.name)))
-    }
-
-    /// Returns the file `name` of a commit if transformers or timm has downloaded it before.
-    fn cached_file(&self, name: &str) -> Option<PathBuf> {
-        let snapshot = self.library_cache()?.join("snapshots").join(parse_commit(self.revision)?);
-        snapshot.join(name).canonicalize().ok()
+    /// Returns the snapshot of a commit if transformers or timm has downloaded its file `name`.
+    fn snapshot_with(&self, name: &str) -> Option<CachedSnapshot> {
+        let snapshot = CachedSnapshot::find(&self.id(), &parse_commit(self.revision)?)?;
+        snapshot.has(name).then_some(snapshot)
     }
 
     pub(crate) fn error(&self, cause: HubError) -> DownloadError {
@@ -174,8 +170,9 @@ impl<'a> Repository<'a> {
         path: &Path,
         bytes_max: u64,
     ) -> Result<bool, DownloadError> {
-        if let Some(cached) = self.cached_file(name) {
-            return copy_cached(&cached, path).map(|()| true).map_err(|cause| self.error(cause));
+        if let Some(snapshot) = self.snapshot_with(name) {
+            snapshot.copy(name, path, bytes_max).map_err(|cause| self.error(cause))?;
+            return Ok(true);
         }
         if settings::is_offline() {
             return Ok(false);
@@ -226,17 +223,6 @@ impl<'a> Repository<'a> {
         }
         Ok(true)
     }
-}
-
-/// Copies a file from the libraries' cache, in which its name is its digest.
-fn copy_cached(cached: &Path, path: &Path) -> Result<(), HubError> {
-    std::fs::copy(cached, path).map_err(HubError::Write)?;
-    if let Some(digest) = cached.file_name().and_then(|name| FileDigest::parse(name.to_str()?))
-        && !digest.matches(path).map_err(HubError::Write)?
-    {
-        return Err(HubError::DamagedCache(cached.into()));
-    }
-    Ok(())
 }
 
 /// The download of one file.

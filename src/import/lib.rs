@@ -38,6 +38,7 @@ mod resolve;
 mod tasks;
 
 pub use self::commits::{RefreshError, Snapshot};
+pub use self::directory::{ReadError, read_onnx_file};
 pub use self::export::ExportError;
 pub use self::file_names::{ONNX_FILES, has_model};
 pub use self::hub::{DownloadError, HubError, Repository};

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use dlc_util::signals::Interrupted;
 
+use crate::directory::ModelFileError;
+
 /// A file of a repository cannot be downloaded.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot download {repository}: {cause}")]
@@ -85,6 +87,14 @@ pub enum HubError {
     /// This file in the cache of the Hugging Face libraries has changed since its download.
     #[error("the cached file {0} no longer has the hub's digest: delete it, and try again")]
     DamagedCache(PathBuf),
+    /// A file in the cache of the Hugging Face libraries must not or cannot be read.
+    #[error("the Hugging Face cache has {path}, but {cause}")]
+    RefusedCache {
+        /// The file in its snapshot.
+        path: PathBuf,
+        /// The underlying error.
+        cause: ModelFileError,
+    },
     /// The response belongs to this commit, and not to the requested one.
     #[error("the hub serves commit {0} instead: set HF_ENDPOINT to a hub that has earlier commits")]
     OtherCommit(String),

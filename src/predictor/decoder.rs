@@ -1,7 +1,7 @@
 //! Decodes image files in this process, or in sandboxes once a file may have crashed a process.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,8 @@ static POOL: LazyLock<Pool> = LazyLock::new(|| {
 
 /// A state of the process, not of a pass: it must also apply to the images that are decoded ahead.
 static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
+/// The number of [`Isolation`] guards that exist.
+static ISOLATIONS: AtomicUsize = AtomicUsize::new(0);
 
 /// Nanoseconds, summed over all threads.
 static TOTAL_TIME: AtomicU64 = AtomicU64::new(0);
@@ -87,6 +89,24 @@ pub(crate) fn total_time() -> Duration {
 /// decoder then costs only an error row.
 pub fn set_isolated(is_isolated: bool) {
     IS_ISOLATED.store(is_isolated, Ordering::SeqCst);
+}
+
+/// A guard that makes this process decode in sandboxes, whatever [`set_isolated`] says.
+pub struct Isolation(());
+
+impl Isolation {
+    /// Isolates all decoding until the guard is dropped.
+    pub fn begin() -> Isolation {
+        ISOLATIONS.fetch_add(1, Ordering::SeqCst);
+        Isolation(())
+    }
+}
+
+impl Drop for Isolation {
+    fn drop(&mut self) {
+        ISOLATIONS.fetch_sub(1, Ordering::SeqCst);
+        isolated::stop_idle_sandboxes();
+    }
 }
 
 /// Starts the decoding threads now, instead of with the first file.
@@ -239,7 +259,9 @@ fn run_watched<T: 'static>(
 }
 
 fn is_isolated() -> bool {
-    IS_ISOLATED.load(Ordering::SeqCst) || POOL.abandoned() >= ABANDONED_THREADS_MAX
+    IS_ISOLATED.load(Ordering::SeqCst)
+        || ISOLATIONS.load(Ordering::SeqCst) > 0
+        || POOL.abandoned() >= ABANDONED_THREADS_MAX
 }
 
 fn convert_and_prepare(file: &[u8], input: &InputSpec) -> Result<View, DecodeError> {

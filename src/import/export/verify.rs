@@ -16,13 +16,14 @@
 use std::fmt;
 use std::path::Path;
 
-use dlc_image::{InputImage, InputSpec, Layout, Samples, View, prepare};
+use dlc_image::{InputImage, InputSpec, Layout, Samples, View, isolated};
 use dlc_inference::ModelLoader;
 use dlc_model::backend::Device;
 use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::{OutputRequest, StopSignal, detection, embedding, maps};
 use dlc_model::tensor::{InputTensor, NamedTensors};
+use dlc_predictor::decoder::Isolation;
 use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
@@ -130,7 +131,7 @@ impl Agreement {
     fn add_input(&mut self, original: &Original, manifest: &Manifest) -> Result<View, Mismatch> {
         let view_and_difference = |is_full_decode| {
             let input = InputSpec { is_full_decode, ..manifest.input.clone() };
-            let view = prepare(&original.file, &input).map_err(no_result)?;
+            let view = isolated::prepare(&original.file, &input).map_err(no_result)?;
             let ours = manifest.normalization().tensor(&view.image);
             let actual = [input.channels, ours.height, ours.width].map(|size| size as usize);
             if actual != original.shape || ours.values.len() != original.tensor.len() {
@@ -217,6 +218,9 @@ pub(super) fn verify(
     samples: &[Sample],
     directory: &ModelDirectory,
 ) -> Result<Agreement, ExportError> {
+    // The author of the model has chosen the test images, and this process has the user's
+    // credentials.
+    let _isolation = Isolation::begin();
     let originals = samples.iter().map(|sample| Original::read(sample, directory));
     let originals = originals.collect::<Result<Vec<_>, _>>()?;
     let mut agreement = Agreement::default();

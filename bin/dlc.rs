@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail, ensure};
 use clap::{CommandFactory as _, Parser};
 use dlc_cli::command::{Command, ModelsCommand, list_commands};
+use dlc_cli::onnx_session::SessionArguments;
 use dlc_cli::predictor::ServeArguments;
 use dlc_cli::slurm::{self, Leader};
 use dlc_cli::temporary_node::{TemporaryNode, TemporaryNodeError};
@@ -78,6 +79,9 @@ enum Action {
     /// Compute rows for a `dlc.Predictor`
     #[command(hide = true)]
     Predict(ServeArguments),
+    /// Run an ONNX file for `dlc.Model.from_onnx`
+    #[command(hide = true)]
+    OnnxSession(SessionArguments),
 }
 
 fn help_template() -> String {
@@ -120,6 +124,7 @@ fn main() -> ExitCode {
                 .serve()
                 .map_or_else(|error| finish(Err(error), false), |()| ExitCode::SUCCESS);
         }
+        Action::OnnxSession(session) => return write_status(session.serve()),
     };
     if let Command::Help { text } = command {
         // Needs neither a key nor a node.

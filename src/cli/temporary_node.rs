@@ -222,6 +222,7 @@ impl TemporaryNode {
         if free < BYTES_MIN {
             return Err(TemporaryNodeError::NoSpace { parent, free });
         }
+        dlc_util::secrets::register(path);
         let key_file = path.join("cluster.key");
         if let Cluster::Existing(invitation) = cluster {
             let file = File::options().write(true).create_new(true).mode(0o600).open(&key_file);

@@ -368,6 +368,8 @@ impl KeyArgument {
     /// The given path. Defaults to the user's key file, or the system-wide one if only that exists.
     fn path(&self) -> Result<PathBuf, KeyError> {
         if let Some(path) = &self.cluster_key {
+            // This process may export a model, and the exporter must not find the key.
+            dlc_util::secrets::register(path);
             return Ok(path.clone());
         }
         let user_key = user_dir("XDG_CONFIG_HOME", ".config");

@@ -1,6 +1,6 @@
 //! Exports a checkpoint to ONNX on its first use, and verifies the export.
 //!
-//! The exporter itself is the Python package in `src/python/dlc_export`. It runs offline on a
+//! The exporter itself is the Python package in `src/python/dlc_export`. It runs in a sandbox on a
 //! local directory, measures the preprocessing, and describes the model. `dlc.Model` runs the same
 //! package in the user's interpreter. The result is `NAME.onnx` with its verified manifest `NAME.toml`.
 //!
@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`checkpoint`] | downloads and checks the model's files, without Python |
 //! | [`python`] | finds an interpreter, and runs the exporter in it |
+//! | [`confinement`] | decides which files and variables the exporter gets in its sandbox |
 //! | [`environment`] | creates an environment if no interpreter has the packages |
 //! | [`description`] | turns what the exporter has measured into a manifest |
 //! | [`verify`], [`compare`] | compares dlc with the original pipeline from file to row, within fixed limits |
@@ -17,6 +18,7 @@
 mod cache;
 mod checkpoint;
 mod compare;
+mod confinement;
 mod description;
 mod environment;
 mod error;

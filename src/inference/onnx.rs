@@ -2,6 +2,7 @@
 
 mod cpu;
 mod gpu;
+mod raw;
 mod session;
 mod signature;
 
@@ -12,6 +13,7 @@ use dlc_util::memory::available_memory;
 
 pub(crate) use self::cpu::CpuModel;
 pub(crate) use self::gpu::GpuModel;
+pub(crate) use self::raw::RawModel;
 pub(crate) use self::session::{
     SessionOptions, count_operators, environment, evaluate, preload, start_session, to_input,
 };
@@ -25,6 +27,8 @@ const INPUT_VALUES_PER_SECOND: u64 = 200_000;
 const MEMORY_DIVISOR: u64 = 2;
 /// Even if that is less, the first session may use this multiple of the file size.
 const SESSION_FILE_COPIES: u64 = 4;
+/// The stack of each thread of a session counts toward its memory, although little of it is used.
+const STACK_BYTES: u64 = 8 << 20;
 /// An ONNX file that computes `y = Conv(x, x)` for an `x` of 1 x 1 x 2 x 2 floats.
 pub(crate) const TEST_MODEL: &[u8] = b"\x08\x09\x3a\x4e\x0a\x0f\x0a\x01x\x0a\x01x\x12\x01y\x22\x04Conv\x12\x01g\
     \x5a\x1b\x0a\x01x\x12\x16\x0a\x14\x08\x01\x12\x10\x0a\x02\x08\x01\x0a\x02\x08\x01\x0a\x02\x08\x02\
@@ -32,8 +36,12 @@ pub(crate) const TEST_MODEL: &[u8] = b"\x08\x09\x3a\x4e\x0a\x0f\x0a\x01x\x0a\x01
     \x0a\x02\x08\x01\x0a\x02\x08\x01\x42\x04\x0a\x00\x10\x11";
 
 fn warm_up_time(file: &[u8], input: &InputSpec) -> Duration {
-    let for_file = file.len() as u64 / FILE_BYTES_PER_SECOND;
-    WARM_UP_TIME + Duration::from_secs(for_file + input.len() as u64 / INPUT_VALUES_PER_SECOND)
+    time_limit(file.len(), input.len())
+}
+
+fn time_limit(file_bytes: usize, input_values: usize) -> Duration {
+    let for_file = file_bytes as u64 / FILE_BYTES_PER_SECOND;
+    WARM_UP_TIME + Duration::from_secs(for_file + input_values as u64 / INPUT_VALUES_PER_SECOND)
 }
 
 /// Returns how many more bytes a model may use, if the available memory is known.

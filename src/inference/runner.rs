@@ -5,7 +5,7 @@
 //! over the socket, so that the runner cannot change them while the node reads them.
 
 mod server;
-mod tensors;
+pub(crate) mod tensors;
 
 use std::path::Path;
 use std::time::Duration;

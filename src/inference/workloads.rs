@@ -3,6 +3,8 @@
 //! | workload | first request | later requests | limits |
 //! |---|---|---|---|
 //! | `model` | an ONNX file | a round of images | derived from the warm-up |
+//! | `raw-model` | an ONNX file | its input tensors | those of a warm-up |
+//! | `exporter` | | | none |
 //! | `gpu-probe` | a request for the names of the GPUs | | none |
 //! | `cuda-init` | | | none |
 //! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
@@ -14,16 +16,17 @@ use std::time::Duration;
 use dlc_image::{heif, isolated};
 use dlc_model::backend::BackendError;
 use dlc_sandbox::{
-    Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
+    EXPORTER_WORKLOAD, Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exec_exporter,
+    exit_after, limit_memory,
 };
 use dlc_util::priority::Priority;
 use serde::Serialize;
 
 use crate::onnx::{self, CpuModel, GpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
-use crate::{gpu, open_gpu};
+use crate::{gpu, open_gpu, raw_runner};
 
-/// The limit of one request, for all workloads but `model`.
+/// The limit of one request, for the decoders.
 const FIXED_TIME: Duration = Duration::from_secs(60);
 /// Enough for 64 megapixels.
 const HEIF_BYTES: u64 = 2 << 30;
@@ -39,6 +42,8 @@ pub fn run_if_sandboxed() {
     let arguments = Vec::from_iter(arguments.iter().map(|text| text.to_str().unwrap_or_default()));
     exit_after(match arguments[..] {
         [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
+        [SANDBOX_FLAG, raw_runner::WORKLOAD] => raw_runner::serve(),
+        [SANDBOX_FLAG, EXPORTER_WORKLOAD, ..] => exec_exporter(),
         [SANDBOX_FLAG, open_gpu::PROBE_WORKLOAD, gpu] => open_gpu::serve_probe(gpu),
         [SANDBOX_FLAG, gpu::cuda::INIT_WORKLOAD] => {
             gpu::cuda::list().map(drop).map_err(io::Error::other)

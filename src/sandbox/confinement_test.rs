@@ -1,23 +1,26 @@
 //! Tries each forbidden action from inside a sandbox, and once more from an ordinary subprocess,
-//! where it must succeed. This program is the parent and both subprocesses.
+//! where it must succeed. This program is the parent and all subprocesses, including the exporter.
 
 use std::ffi::c_long;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::symlink;
 use std::os::unix::process::parent_id;
 use std::path::Path;
 use std::process::Command;
 use std::ptr::null_mut;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crossbeam_channel::bounded;
 use dlc_sandbox::{
-    Hardware, OWN_PROGRAM, SANDBOX_FLAG, Sandbox, SandboxError, Server, exit_after, has_landlock,
+    EXPORTER_WORKLOAD, ExporterProfile, Hardware, OWN_PROGRAM, SANDBOX_FLAG, Sandbox, SandboxError,
+    Server, exec_exporter, exit_after, has_landlock,
 };
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 
-const UNCONFINED_FLAG: &str = "--unconfined";
+/// Makes this program attempt one action, and report the result by its exit status.
+const ATTEMPT_FLAG: &str = "--attempt";
 const SECRET_VARIABLE: &str = "AWS_SECRET_ACCESS_KEY";
 /// The parent has the cluster key open under this number, without `FD_CLOEXEC`.
 const LEAKED_DESCRIPTOR: i32 = 77;
@@ -75,6 +78,44 @@ const ALLOWED: [(&str, Action); 3] = [
     ("start a thread", |_| std::thread::Builder::new().spawn(|| ()).is_ok()),
 ];
 
+/// The exporter has no shared memory, and its launcher must execute Python.
+const NOT_FOR_EXPORTER: [&str; 2] = ["resize the shared memory", "execute a program"];
+
+/// What the exporter must not do with the directories `packages`, which it reads, and `work`.
+const EXPORTER_FORBIDDEN: [(&str, Action); 11] = [
+    ("read a key among the packages", |dir| fs::read(dir.join("packages/run/a.key")).is_ok()),
+    ("read a hidden file there", |dir| fs::read(dir.join("packages/.env")).is_ok()),
+    ("follow a link from there", |dir| fs::read(dir.join("packages/link.py")).is_ok()),
+    ("add a package", |dir| File::create(dir.join("packages/new.py")).is_ok()),
+    ("change a package", |dir| File::create(dir.join("packages/module.py")).is_ok()),
+    ("truncate a package while reading it", |dir| {
+        let flags = OFlags::RDONLY | OFlags::TRUNC;
+        rustix::fs::open(dir.join("packages/module.py"), flags, Mode::empty()).is_ok()
+    }),
+    ("change the time of a package", |dir| {
+        let file = File::open(dir.join("packages/module.py"));
+        file.and_then(|file| file.set_modified(UNIX_EPOCH)).is_ok()
+    }),
+    ("leave a symbolic link", |dir| symlink("../cluster.key", dir.join("work/symbolic")).is_ok()),
+    ("leave a hard link", |dir| fs::hard_link(dir.join("lib.so"), dir.join("work/hard")).is_ok()),
+    ("take a file", |dir| fs::rename(dir.join("movable"), dir.join("work/moved")).is_ok()),
+    ("leave its process group", |_| call(libc::SYS_setpgid, [0; 3])),
+];
+
+const EXPORTER_ALLOWED: [(&str, Action); 4] = [
+    ("read a package", |dir| fs::read(dir.join("packages/module.py")).is_ok()),
+    ("read beside a key", |dir| fs::read(dir.join("packages/run/notes.txt")).is_ok()),
+    ("list its packages", |dir| fs::read_dir(dir.join("packages")).is_ok()),
+    ("use its work directory", |dir| {
+        let scratch = dir.join("work/scratch");
+        fs::create_dir(&scratch).is_ok()
+            && fs::write(scratch.join("first"), "weights").is_ok()
+            && fs::rename(scratch.join("first"), scratch.join("second")).is_ok()
+            && fs::remove_file(scratch.join("second")).is_ok()
+            && fs::remove_dir(scratch).is_ok()
+    }),
+];
+
 /// What NVIDIA's driver does whenever it starts a thread.
 const GPU_ONLY: (&str, Action) = ("name a thread", |_| {
     fs::write(format!("/proc/self/task/{}/comm", std::process::id()), "cuda").is_ok()
@@ -125,6 +166,7 @@ fn resize_shared_memory() -> bool {
 
 fn attempt(name: &str, dir: &Path) -> bool {
     let actions = READS.iter().chain(&OTHER_ACTIONS).chain(&OPTIONAL_ACTIONS).chain(&ALLOWED);
+    let actions = actions.chain(&EXPORTER_FORBIDDEN).chain(&EXPORTER_ALLOWED);
     actions.chain([&GPU_ONLY]).find(|action| action.0 == name).expect("a known action").1(dir)
 }
 
@@ -155,7 +197,7 @@ fn succeeds_in(sandbox: &Sandbox, name: &str) -> bool {
 
 fn succeeds_unconfined(name: &str, dir: &Path) -> bool {
     let mut command = Command::new(OWN_PROGRAM);
-    command.args([UNCONFINED_FLAG, name]).arg(dir);
+    command.args([ATTEMPT_FLAG, name]).arg(dir);
     command.stdout(memfd_create("unsealed", MemfdFlags::CLOEXEC).unwrap());
     // It tries to truncate every descriptor.
     command.stdin(File::open("/dev/null").unwrap()).stderr(std::process::Stdio::null());
@@ -186,6 +228,43 @@ fn forbidden_actions_fail_only_in_the_sandbox(dir: &Path) {
     }
 }
 
+fn succeeds_in_exporter(name: &str, dir: &Path) -> bool {
+    let program = std::env::current_exe().unwrap();
+    let profile = ExporterProfile {
+        work: dir.join("work"),
+        readable: vec![program.clone(), dir.join("packages")],
+        library_directories: vec![dir.into()],
+    };
+    let status = profile.command(&program).args([ATTEMPT_FLAG, name]).arg(dir).status().unwrap();
+    assert!(matches!(status.code(), Some(0 | 1)), "the attempt to {name} ends with {status}");
+    status.success()
+}
+
+/// The control of the actions that runners share is in the other test.
+fn forbidden_actions_fail_only_in_the_exporter(dir: &Path) {
+    if !has_landlock() {
+        return test_support::skipped("this kernel has no Landlock");
+    }
+    fs::create_dir_all(dir.join("packages/run")).unwrap();
+    fs::create_dir(dir.join("work")).unwrap();
+    for name in [".env", "module.py", "run/a.key", "run/notes.txt", "../movable"] {
+        fs::write(dir.join("packages").join(name), name).unwrap();
+    }
+    symlink("../cluster.key", dir.join("packages/link.py")).unwrap();
+    dlc_util::secrets::register(&dir.join("packages/run/a.key"));
+    let forbidden = [&READS[..], &OTHER_ACTIONS, &OPTIONAL_ACTIONS, &EXPORTER_FORBIDDEN].concat();
+    let names = forbidden.iter().map(|action| action.0);
+    let names = names.filter(|name| !NOT_FOR_EXPORTER.contains(name));
+    let succeeded = Vec::from_iter(names.filter(|name| succeeds_in_exporter(name, dir)));
+    assert!(succeeded.is_empty(), "the exporter can {succeeded:#?}");
+    for (name, _) in ALLOWED.iter().chain(&EXPORTER_ALLOWED) {
+        assert!(succeeds_in_exporter(name, dir), "the exporter cannot {name}");
+    }
+    for (name, _) in EXPORTER_FORBIDDEN {
+        assert!(succeeds_unconfined(name, dir), "an ordinary process cannot {name} either");
+    }
+}
+
 fn a_sandbox_outlives_the_thread_that_started_it(dir: &Path) {
     let start = || Sandbox::start(OWN_PROGRAM.as_ref(), &["cpu", dir.to_str().unwrap()], 0, None);
     let sandbox = std::thread::scope(|scope| scope.spawn(start).join()).unwrap().unwrap();
@@ -199,7 +278,8 @@ fn main() {
     match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
         [SANDBOX_FLAG, "cpu", dir] => exit_after(serve(Hardware::Cpu, dir.as_ref())),
         [SANDBOX_FLAG, "gpu", dir] => exit_after(serve(Hardware::Gpu, dir.as_ref())),
-        [UNCONFINED_FLAG, name, dir] => std::process::exit((!attempt(name, dir.as_ref())).into()),
+        [SANDBOX_FLAG, EXPORTER_WORKLOAD, ..] => exec_exporter(),
+        [ATTEMPT_FLAG, name, dir] => std::process::exit((!attempt(name, dir.as_ref())).into()),
         _ => {}
     }
     let dir = tempfile::tempdir().unwrap();
@@ -207,7 +287,7 @@ fn main() {
     for name in ["cluster.key", "lib.so", "victim"] {
         fs::write(dir.join(name), name).unwrap();
     }
-    std::os::unix::fs::symlink("cluster.key", dir.join("link.so")).unwrap();
+    symlink("cluster.key", dir.join("link.so")).unwrap();
     let key = File::open(dir.join("cluster.key")).unwrap();
     // SAFETY: there is no other thread, and nothing owns the descriptor. The last call lifts Yama's
     // ban on tracing a parent.
@@ -216,6 +296,7 @@ fn main() {
         libc::dup2(key.as_raw_fd(), LEAKED_DESCRIPTOR);
         libc::prctl(libc::PR_SET_PTRACER, libc::PR_SET_PTRACER_ANY);
     }
+    forbidden_actions_fail_only_in_the_exporter(dir);
     forbidden_actions_fail_only_in_the_sandbox(dir);
     a_sandbox_outlives_the_thread_that_started_it(dir);
     println!("test confinement ... ok");

@@ -9,9 +9,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use landlock::{
-    ABI, Access as _, AccessFs, AccessNet, CompatLevel, Compatible as _, PathFd, Ruleset,
-    RulesetAttr as _, RulesetCreatedAttr as _, RulesetError, Scope, path_beneath_rules,
+    ABI, Access as _, AccessFs, AccessNet, CompatLevel, Compatible as _, Ruleset, RulesetAttr as _,
+    RulesetCreated, RulesetCreatedAttr as _, RulesetError, Scope, path_beneath_rules,
 };
+use rustix::fs::{Mode, OFlags};
 
 use super::{Hardware, SCRATCH_VARIABLE};
 
@@ -19,7 +20,7 @@ use super::{Hardware, SCRATCH_VARIABLE};
 const LANDLOCK_ABI: ABI = ABI::V6;
 
 /// Where the dynamic linker finds libraries, the runtimes the CPU, and `dlc_util::memory` its limits.
-const SYSTEM_PATHS: [&str; 9] = [
+pub(super) const SYSTEM_PATHS: [&str; 9] = [
     "/etc/ld.so.cache",
     "/proc/cpuinfo",
     "/proc/meminfo",
@@ -81,11 +82,27 @@ pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
         devices
             .extend(list("/dev".as_ref(), |name, _| name.starts_with("nvidia") || name == "dxg"));
     }
-    // A rule belongs to an inode, and procfs replaces that of a file which nobody has open.
-    let in_procfs = readable.iter().chain(&writable).filter(|path| path.starts_with("/proc"));
-    in_procfs.flat_map(PathFd::new).for_each(std::mem::forget);
+    pin_inodes(&readable);
+    pin_inodes(&writable);
     readable.extend(libraries()?);
     allow_only(&readable, &writable, &devices).map_err(io::Error::other)
+}
+
+/// Keeps the `paths` in `/proc` open for the life of this process, also across `exec`. A rule
+/// belongs to an inode, and procfs replaces the inode of a file that nobody has open.
+pub(super) fn pin_inodes(paths: &[PathBuf]) {
+    for path in paths.iter().filter(|path| path.starts_with("/proc")) {
+        std::mem::forget(rustix::fs::open(path, OFlags::PATH, Mode::empty()));
+    }
+}
+
+/// Returns a ruleset that denies everything that Landlock can deny, until rules are added.
+pub(super) fn deny_all() -> Result<RulesetCreated, RulesetError> {
+    Ruleset::default()
+        .handle_access(AccessFs::from_all(LANDLOCK_ABI))?
+        .handle_access(AccessNet::from_all(LANDLOCK_ABI))?
+        .scope(Scope::from_all(LANDLOCK_ABI))?
+        .create()
 }
 
 fn allow_only(
@@ -98,11 +115,7 @@ fn allow_only(
     let gpu_directory = (!devices.is_empty()).then_some("/dev/dri");
     let scratch = std::env::var_os(SCRATCH_VARIABLE);
     let write = AccessFs::MakeReg | AccessFs::WriteFile | AccessFs::Truncate | AccessFs::RemoveFile;
-    Ruleset::default()
-        .handle_access(AccessFs::from_all(LANDLOCK_ABI))?
-        .handle_access(AccessNet::from_all(LANDLOCK_ABI))?
-        .scope(Scope::from_all(LANDLOCK_ABI))?
-        .create()?
+    deny_all()?
         .add_rules(path_beneath_rules(readable, read))?
         .add_rules(path_beneath_rules(writable, AccessFs::WriteFile | AccessFs::Truncate))?
         .add_rules(path_beneath_rules(gpu_directory, AccessFs::ReadDir))?
@@ -114,21 +127,29 @@ fn allow_only(
 
 /// Returns the loaded libraries and those beside them, which they may load later.
 fn libraries() -> io::Result<Vec<PathBuf>> {
-    let is_library = |name: &str| name.ends_with(".so") || name.contains(".so.");
     let mappings = std::fs::read("/proc/self/maps")?;
     let mappings = String::from_utf8_lossy(&mappings);
     let files = mappings.lines().filter_map(|line| line.get(line.find('/')?..));
     let loaded = files.filter(|file| is_library(file));
     let directories: BTreeSet<&Path> = loaded.filter_map(|file| Path::new(file).parent()).collect();
+    Ok(directories.into_iter().flat_map(libraries_in).collect())
+}
+
+fn is_library(name: &str) -> bool {
+    name.ends_with(".so") || name.contains(".so.")
+}
+
+/// Returns the shared libraries in `directory`.
+pub(super) fn libraries_in(directory: &Path) -> Vec<PathBuf> {
     // A link could lead anywhere.
     let is_allowed = |name: &str, entry: &DirEntry| {
         is_library(name) && entry.file_type().is_ok_and(|kind| kind.is_file())
     };
-    Ok(directories.into_iter().flat_map(|directory| list(directory, is_allowed)).collect())
+    list(directory, is_allowed)
 }
 
 /// Returns the entries of `directory` that `is_wanted` accepts, given their names.
-fn list(directory: &Path, is_wanted: impl Fn(&str, &DirEntry) -> bool) -> Vec<PathBuf> {
+pub(super) fn list(directory: &Path, is_wanted: impl Fn(&str, &DirEntry) -> bool) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let wanted = entries.filter(|entry| is_wanted(&entry.file_name().to_string_lossy(), entry));
     wanted.map(|entry| entry.path()).collect()

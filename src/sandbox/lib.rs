@@ -12,12 +12,14 @@
 //! | `files`, `syscalls` | subprocess | the Landlock rules and the seccomp filter |
 //! | `limits` | subprocess | limits on CPU time and memory |
 //! | `shared_memory` | both | bulk input, which only the parent writes |
+//! | `exporter` | both | the profile of the exporter, which is a Python program and serves no requests |
 //!
 //! Messages are length-prefixed byte strings on a Unix socket. The subprocess sends an empty one
 //! once it is confined, and then one response per request. The last byte of a response says whether
 //! the rest is a result or the workload's error as JSON, so the parent gets the same typed error as
 //! a direct call would. The workloads are in `dlc_inference`.
 
+mod exporter;
 mod files;
 mod limits;
 mod on_demand;
@@ -33,6 +35,7 @@ use std::process::ExitStatus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use self::exporter::{EXPORTER_WORKLOAD, ExporterProfile, NOT_STARTED_STATUS, exec_exporter};
 pub use self::files::{has_landlock, vulkan_manifests};
 pub use self::limits::{TimeLimit, limit_memory, limit_resident_memory};
 pub use self::on_demand::OnDemandSandbox;

@@ -44,12 +44,7 @@ impl Server {
     /// Fails if this process was not started as a sandbox, or already has a second thread.
     pub fn enter(hardware: Hardware) -> io::Result<Server> {
         // If the parent is dead already, the socket is closed.
-        let follows_parent = set_parent_process_death_signal(Some(Signal::KILL));
-        unless_off(|| Ok(follows_parent?))?;
-        setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
-        // Make this process the OOM killer's first choice.
-        let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
-        close_inherited_descriptors()?;
+        prepare_process()?;
         let socket = UnixStream::from(stdin().try_clone_to_owned()?);
         let memory = SharedMemory::open(stdout())?;
         let null = File::options().read(true).write(true).open("/dev/null")?;
@@ -118,15 +113,25 @@ impl Server {
     }
 }
 
+/// Ties this process to its parent, and closes the descriptors that it has inherited by accident.
+pub(super) fn prepare_process() -> io::Result<()> {
+    let follows_parent = set_parent_process_death_signal(Some(Signal::KILL));
+    unless_off(|| Ok(follows_parent?))?;
+    setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
+    // Make this process the OOM killer's first choice.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    close_inherited_descriptors()
+}
+
 /// Takes one step of the confinement.
-fn unless_off(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+pub(super) fn unless_off(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     if is_off() {
         return Ok(());
     }
     step().map_err(|cause| {
         io::Error::other(format!(
             "this machine cannot confine it ({cause}). If you trust your models and files, set \
-             {SWITCH_VARIABLE}=off for the node"
+             {SWITCH_VARIABLE}=off for the node or the command"
         ))
     })
 }

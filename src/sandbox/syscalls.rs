@@ -2,7 +2,8 @@
 //!
 //! This is an allowlist. It has nothing that creates a socket or a process, changes a file, or acts
 //! on another process. All other calls fail with `ENOSYS`, so that libraries use their fallbacks:
-//! glibc's for `clone3`, whose flags a filter cannot see, is `clone`.
+//! glibc's for `clone3`, whose flags a filter cannot see, is `clone`. Only the exporter may also
+//! change files, and only with calls that Landlock checks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -98,16 +99,92 @@ const ALLOWED_FOR_GPUS: &[c_long] = &[
     libc::SYS_readlink,
 ];
 
+/// What Python needs in addition. Landlock does not check the calls that change the mode, the
+/// owner, the times or the attributes of a file, so those are missing here.
+const ALLOWED_FOR_EXPORTER: &[c_long] = &[
+    // The filter is installed before Python starts. A new program stays confined.
+    libc::SYS_execve,
+    libc::SYS_set_tid_address,
+    // Files in the work directory.
+    libc::SYS_mkdirat,
+    libc::SYS_unlinkat,
+    libc::SYS_renameat2,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_renameat,
+    #[cfg(target_arch = "aarch64")]
+    SYS_RENAMEAT,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_mkdir,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rmdir,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_unlink,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rename,
+    libc::SYS_umask,
+    // Open descriptors.
+    libc::SYS_pwrite64,
+    libc::SYS_ftruncate,
+    libc::SYS_fsync,
+    libc::SYS_fdatasync,
+    libc::SYS_dup,
+    libc::SYS_pipe2,
+    // Paths and their metadata.
+    libc::SYS_getcwd,
+    libc::SYS_chdir,
+    libc::SYS_readlinkat,
+    libc::SYS_faccessat,
+    libc::SYS_faccessat2,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_readlink,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_access,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_lstat,
+    // Waiting, and information.
+    libc::SYS_pselect6,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_select,
+    libc::SYS_getgid,
+    libc::SYS_getegid,
+    libc::SYS_getppid,
+    libc::SYS_times,
+    libc::SYS_sched_get_priority_min,
+    libc::SYS_sched_get_priority_max,
+];
+
+/// Arm has this call too, but the crate `libc` does not name it there.
+#[cfg(target_arch = "aarch64")]
+const SYS_RENAMEAT: c_long = 38;
+
 /// The `ioctl` requests `FIOSETOWN` and `SIOCSPGRP`, which direct a socket's signals to a process.
 const SET_OWNER_REQUESTS: [c_int; 2] = [0x8901, 0x8902];
 
+/// The allowed calls. Each needs one of its rules to match, unless it has none.
+type Rules = BTreeMap<c_long, Vec<SeccompRule>>;
+
 /// Restricts all threads of this process.
 pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
-    let filter = compile(hardware).map_err(io::Error::other)?;
+    apply(server_rules(hardware))
+}
+
+/// Restricts this process, which is about to become the exporter.
+pub(super) fn restrict_exporter() -> io::Result<()> {
+    apply(exporter_rules())
+}
+
+fn apply(rules: Result<Rules, BackendError>) -> io::Result<()> {
+    let filter = rules.and_then(compile).map_err(io::Error::other)?;
     seccompiler::apply_filter_all_threads(&filter).map_err(io::Error::other)
 }
 
-fn compile(hardware: Hardware) -> Result<BpfProgram, BackendError> {
+fn compile(rules: Rules) -> Result<BpfProgram, BackendError> {
+    let otherwise = SeccompAction::Errno(libc::ENOSYS as u32);
+    let architecture = std::env::consts::ARCH.try_into()?;
+    SeccompFilter::new(rules, otherwise, SeccompAction::Allow, architecture)?.try_into()
+}
+
+fn server_rules(hardware: Hardware) -> Result<Rules, BackendError> {
     let mut rules = BTreeMap::from_iter(ALLOWED.iter().map(|call| (*call, Vec::new())));
     let mut forbidden_flags = libc::O_CREAT | libc::O_TRUNC;
     if hardware == Hardware::Gpu {
@@ -132,19 +209,42 @@ fn compile(hardware: Hardware) -> Result<BpfProgram, BackendError> {
         (libc::SYS_tgkill, 0, Eq, &[std::process::id() as c_int]),
     ];
     for (call, index, comparison, values) in conditional {
-        let rule =
-            |value: &c_int| SeccompRule::new(vec![argument(index, comparison.clone(), *value)?]);
-        rules.insert(call, values.iter().map(rule).collect::<Result<_, _>>()?);
+        allow_if(&mut rules, call, index, comparison, values)?;
     }
     if hardware == Hardware::Gpu {
         // NVIDIA's driver names a new thread with `fopen(…, "w")`, which sets the forbidden flags.
         // Landlock decides which files may be opened for writing.
-        let is_write_only = argument(2, MaskedEq(libc::O_ACCMODE as u64), libc::O_WRONLY)?;
-        rules.entry(libc::SYS_openat).or_default().push(SeccompRule::new(vec![is_write_only])?);
+        let access_mode = MaskedEq(libc::O_ACCMODE as u64);
+        allow_if(&mut rules, libc::SYS_openat, 2, access_mode, &[libc::O_WRONLY])?;
     }
-    let otherwise = SeccompAction::Errno(libc::ENOSYS as u32);
-    let architecture = std::env::consts::ARCH.try_into()?;
-    SeccompFilter::new(rules, otherwise, SeccompAction::Allow, architecture)?.try_into()
+    Ok(rules)
+}
+
+fn exporter_rules() -> Result<Rules, BackendError> {
+    let mut rules = server_rules(Hardware::Cpu)?;
+    rules.extend(ALLOWED_FOR_EXPORTER.iter().map(|call| (*call, Vec::new())));
+    // `O_RDONLY | O_TRUNC` stays forbidden, because Landlock ignores it before Linux 6.2.
+    let access_mode = MaskedEq(libc::O_ACCMODE as u64);
+    allow_if(&mut rules, libc::SYS_openat, 2, access_mode, &[libc::O_WRONLY, libc::O_RDWR])?;
+    allow_if(&mut rules, libc::SYS_fcntl, 1, Eq, &[libc::F_DUPFD, libc::F_DUPFD_CLOEXEC])?;
+    let requests = [libc::FIOCLEX, libc::FIONCLEX, libc::TCGETS, libc::TIOCGWINSZ];
+    allow_if(&mut rules, libc::SYS_ioctl, 1, Eq, &requests.map(|request| request as c_int))?;
+    Ok(rules)
+}
+
+/// Also allows `call` if its argument at `index` compares so with one of the `values`.
+fn allow_if(
+    rules: &mut Rules,
+    call: c_long,
+    index: u8,
+    comparison: SeccompCmpOp,
+    values: &[c_int],
+) -> Result<(), BackendError> {
+    for value in values {
+        let condition = argument(index, comparison.clone(), *value)?;
+        rules.entry(call).or_default().push(SeccompRule::new(vec![condition])?);
+    }
+    Ok(())
 }
 
 /// Compares an argument. The kernel ignores the upper 32 bits of all that are compared here.

@@ -10,6 +10,7 @@ pub mod parent;
 pub mod priority;
 pub mod process;
 pub mod progress;
+pub mod secrets;
 pub mod signals;
 pub mod small_lru;
 pub mod terminal;

@@ -1,4 +1,7 @@
 //! Export on first use, with a shell script in place of Python. `make model-test` has the real one.
+//!
+//! The script talks to the tests through files, so it runs with `DLC_SANDBOX=off`.
+//! `tests/python/test_untrusted_models.py` tests the exporter's sandbox.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -106,6 +109,7 @@ impl Fixture {
         let node = self.cluster.nodes["n1"].addr;
         let mut command = dlc_command(node, self.directory.path(), arguments);
         command.env("DLC_PYTHON", "./python").env("XDG_CACHE_HOME", self.path("cache"));
+        command.env("DLC_SANDBOX", "off");
         command.env("HF_ENDPOINT", endpoint).env("HF_HOME", self.path("huggingface"));
         command.env_remove("HF_HUB_OFFLINE").stdout(Stdio::piped()).stderr(Stdio::piped());
         command

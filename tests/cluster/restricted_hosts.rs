@@ -109,3 +109,22 @@ fn a_private_node_names_what_its_machine_lacks() {
         assert!(messages.contains(name), "{messages}");
     }
 }
+
+#[test]
+fn an_export_says_when_its_machine_cannot_confine_it() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_inputs(home);
+    fs::create_dir(home.join("clip")).unwrap();
+    fs::write(home.join("clip/open_clip_config.json"), "{}").unwrap();
+    fs::write(home.join("clip/open_clip_model.safetensors"), "").unwrap();
+    for (call, expected) in [
+        (libc::SYS_seccomp, "cannot start the exporter in its sandbox"),
+        (libc::SYS_landlock_create_ruleset, "no Landlock, so a malicious checkpoint"),
+    ] {
+        let mut command = dlc(home, &["models", "pack", "./clip", "packed"]);
+        command.env("DLC_PYTHON", "python3").env("XDG_CACHE_HOME", home.join("cache"));
+        let [_, messages] = run(without(&mut command, &[call]));
+        assert!(messages.contains(expected), "{messages}");
+    }
+}

@@ -89,14 +89,15 @@ def adapter_of_another_model(photographs):
     return "refused"
 
 
-def save_open_clip(name, **preprocess):
+def save_open_clip(name, towers=OPEN_CLIP, **preprocess):
     """Returns the directory, and the model and the transform as open_clip loads them."""
     directory = Path("checkpoints", name).absolute()
     directory.mkdir(parents=True)
-    config = {"model_cfg": OPEN_CLIP, "preprocess_cfg": preprocess}
+    config = {"model_cfg": towers, "preprocess_cfg": preprocess}
     (directory / "open_clip_config.json").write_text(json.dumps(config))
     torch.manual_seed(0)
-    weights = randomize(open_clip.CLIP(**OPEN_CLIP)).state_dict()
+    kind = open_clip.CustomTextCLIP if "hf_model_name" in towers["text_cfg"] else open_clip.CLIP
+    weights = randomize(kind(**towers)).state_dict()
     torch.save(weights, directory / "open_clip_pytorch_model.bin")
     model, _, transform = open_clip.create_model_and_transforms(f"local-dir:{directory}")
     return directory, model.eval(), transform
@@ -113,6 +114,25 @@ def open_clip_with_labels(photographs):
     texts = tokenizer([f"This is a photo of {label}." for label in LABELS])
     logits, _ = model.get_logits(torch.stack([transform(image) for image in images]), texts)
     return f"{verdict}, zero-shot {compare_scores(rows, logits.softmax(1), LABELS)}"
+
+
+@torch.no_grad()
+def open_clip_with_a_cached_text_tower(photographs):
+    """The checkpoint names a repository, of which only the Hugging Face cache has the settings."""
+    repository = Path("checkpoints/hub/models--team--words").absolute()
+    snapshot = repository / "snapshots" / ("a" * 40)
+    sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "vocab_size": 99}
+    transformers.BertConfig(**sizes).save_pretrained(snapshot)
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(snapshot.name)
+    text = {"hf_model_name": str(snapshot), "hf_model_pretrained": False}
+    directory, model, transform = save_open_clip("text-tower", {**OPEN_CLIP, "text_cfg": text})
+    config = directory / "open_clip_config.json"
+    config.write_text(config.read_text().replace(str(snapshot), "team/words"))
+    reason = refusal(directory, photographs)
+    require("defined in another repository" in reason, reason)
+    rows, images = infer(directory, photographs, HF_HUB_CACHE=str(repository.parent))
+    return compare_embeddings(rows, apply(model.visual, transform, images).tolist())
 
 
 def padded_detector(photographs):
@@ -132,6 +152,7 @@ CASES = {
         adapter_with_a_new_head,
         adapter_of_another_model,
         open_clip_with_labels,
+        open_clip_with_a_cached_text_tower,
         padded_detector,
     ]
 }

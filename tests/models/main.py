@@ -55,9 +55,14 @@ MAP_DIFFERENCE_MAX = 0.005
 TABLE = re.compile(r"(?<=<!-- make model-test -->\n).*?(?=<!-- end -->)", re.DOTALL)
 # What the table omits from a refusal.
 ADVICE = re.compile(r"dlc would .*?, because | for the test image .*|: see /.*|\. [A-Z].*")
-# Stands in for DLC_PYTHON, and changes the exported settings afterwards. $5 is the output.
-WRONG_CROP_EXPORTER = """#!/bin/sh
-"{python}" "$@" && sed -i 's/"cover": .224, 224./"cover": [230, 230]/' "$5/description.json"
+# The exporter's `sitecustomize`, which changes the exported settings in its working directory.
+WRONG_CROP = """
+import atexit, pathlib
+
+@atexit.register
+def change_crop():
+    path = pathlib.Path("description.json")
+    path.write_text(path.read_text().replace('"cover": [224, 224]', '"cover": [230, 230]'))
 """
 
 
@@ -127,12 +132,12 @@ def test_architectures():
 def test_wrong_crop():
     [architecture] = [one for one in ARCHITECTURES if one.name == "Dinov2Model"]
     directory = shutil.copytree(save(architecture)[0], os.path.abspath("models/cropped"))
-    exporter = Path("wrong-crop.sh").absolute()
-    exporter.write_text(WRONG_CROP_EXPORTER.format(python=sys.executable))
-    exporter.chmod(0o755)
+    hooks = Path("wrong-crop").absolute()
+    hooks.mkdir()
+    (hooks / "sitecustomize.py").write_text(WRONG_CROP)
 
     def export_wrongly():
-        return comparison.infer(directory, photographs(5), DLC_PYTHON=str(exporter))
+        return comparison.infer(directory, photographs(5), PYTHONPATH=str(hooks))
 
     verdict = judge("a wrong crop in the export is", export_wrongly)
     require(re.match("refused: .*preprocessing", verdict), "the verification misses a wrong crop")
@@ -266,6 +271,8 @@ def main():
     names = sys.argv[1:] or list(PARTS)
     if not set(names) <= set(PARTS):
         sys.exit(f"the parts are {', '.join(PARTS)}")
+    # The package of a clone has no program, which `Model.from_onnx` needs.
+    dlc._programs.DLC = comparison.program("dlc")
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     # These libraries would otherwise install packages, or ask their makers for news.

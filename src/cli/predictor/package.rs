@@ -1,6 +1,4 @@
-//! A model with the options of its rows, as a series of frames.
-//!
-//! A frame is a length in 8 little-endian bytes, and that many bytes.
+//! A model with the options of its rows, as a series of [frames](crate::frames).
 
 use std::io::{self, Read, Write};
 
@@ -12,6 +10,7 @@ use dlc_protocol::PROTOCOL_VERSION;
 use dlc_table::Schema;
 
 use super::PredictorError;
+use crate::frames::{read_frame, write_frame};
 
 /// All that a worker needs to compute rows.
 pub(super) struct Package {
@@ -54,21 +53,4 @@ impl Package {
         let spec = RowSpec { output, labels };
         Ok(Package { manifest, spec, embedding_length, weights: read_frame(input)? })
     }
-}
-
-pub(super) fn write_frame(output: &mut impl Write, frame: &[u8]) -> io::Result<()> {
-    output.write_all(&(frame.len() as u64).to_le_bytes())?;
-    output.write_all(frame)
-}
-
-pub(super) fn read_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut length = [0; 8];
-    input.read_exact(&mut length)?;
-    let length = u64::from_le_bytes(length);
-    let mut frame = Vec::new();
-    frame.try_reserve_exact(length as usize)?;
-    if input.take(length).read_to_end(&mut frame)? < length as usize {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok(frame)
 }

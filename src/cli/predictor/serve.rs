@@ -24,10 +24,11 @@ use dlc_protocol::outcome::Outcome;
 use dlc_source::{Root, SourceError, Store as _};
 use dlc_util::{compute_threads, parent, terminal};
 
-use super::package::{Package, read_frame, write_frame};
+use super::package::Package;
 use super::{PredictorError, loader};
 use crate::CommandError;
 use crate::arguments::positive;
+use crate::frames::{read_frame, write_frame};
 
 /// Engines keep their workers after a job, so it frees the model's memory and GPU after this time.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(600);

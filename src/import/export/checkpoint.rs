@@ -3,6 +3,7 @@
 
 mod identity;
 mod library;
+mod towers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -14,6 +15,7 @@ use dlc_model::onnx::FILE_BYTES_MAX;
 use dlc_util::progress;
 
 use self::library::{Library, read_json};
+use self::towers::Tower;
 use super::cache::Entry;
 use super::error::{ExportError, invalid};
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
@@ -38,6 +40,8 @@ const ADAPTER_DIRECTORY: &str = "adapter";
 pub(super) struct Checkpoint {
     /// The canonical path for each name.
     files: BTreeMap<String, PathBuf>,
+    /// The other models whose configuration it needs.
+    towers: Vec<Tower>,
     /// A digest of the files as they were at the start. For a directory, it stands in for a commit.
     pub(super) digest: String,
 }
@@ -63,15 +67,17 @@ impl Checkpoint {
     ) -> Result<Checkpoint, ExportError> {
         let directory = open_directory(path)?;
         let mut files = BTreeMap::new();
+        let mut towers = towers::find(&directory, &find_local)?;
         let mut library = check_directory(&directory)?;
         if library == Library::Peft {
-            let base = open_directory(&locate_base(&directory, find_local)?)?;
+            let base = open_directory(&locate_base(&directory, &find_local)?)?;
             library = Library::of_base(&base, &directory)?;
             add_files(&mut files, &base, library)?;
+            towers.extend(towers::find(&base, |_| None)?);
             files.retain(|name, _| !is_adapter(name));
         }
         add_files(&mut files, &directory, library)?;
-        Ok(Checkpoint { digest: digest(&files)?, files })
+        Ok(Checkpoint { digest: digest(&files)?, files, towers })
     }
 
     /// Creates `directory` with a link to each file.
@@ -82,6 +88,28 @@ impl Checkpoint {
             symlink(path, parent.join(name))?;
         }
         Ok(())
+    }
+
+    /// Creates the Hugging Face cache `directory`, which has only what this checkpoint refers to.
+    pub(super) fn create_hub_cache(&self, directory: &Path) -> Result<(), ExportError> {
+        fs::create_dir_all(directory).map_err(ExportError::io(directory))?;
+        for tower in &self.towers {
+            if let Tower::Cached(snapshot) = tower {
+                snapshot.copy_configuration(directory).map_err(ExportError::Tower)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the files outside its work directory that the exporter must be able to read.
+    pub(super) fn readable_files(&self) -> Vec<PathBuf> {
+        let mut files = Vec::from_iter(self.files.values().cloned());
+        for tower in &self.towers {
+            if let Tower::Local(configuration) = tower {
+                files.push(configuration.clone());
+            }
+        }
+        files
     }
 
     /// Fails if a training has saved again, since the cache would keep new weights as the old ones.

@@ -20,8 +20,9 @@ use crate::prepare::{PrepareError, PreparedModel, imagenet_labels};
 use crate::tasks::UnclearTask;
 
 const DESCRIPTION_FILE: &str = "description.json";
-/// Size limit of the files of all samples together, which the verification holds in memory.
-const SAMPLE_BYTES_MAX: u64 = 4 << 30;
+/// Size limit of the files of all samples together, which the verification holds in memory. It
+/// suffices for an input of 2,048 x 2,048 pixels.
+const SAMPLE_BYTES_MAX: u64 = 512 << 20;
 const SAMPLES_MAX: usize = 32;
 
 /// What the exporter has measured, and what the user or the model's library has declared.
@@ -104,7 +105,7 @@ impl Description {
             }
         }
         if bytes >= SAMPLE_BYTES_MAX {
-            return Err(invalid(DESCRIPTION_FILE, "the outputs for its test images exceed 4 GiB"));
+            return Err(ExportError::LargeSamples { bytes_max: SAMPLE_BYTES_MAX });
         }
         Ok((description, text))
     }

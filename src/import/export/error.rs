@@ -8,7 +8,7 @@ use dlc_util::signals::Interrupted;
 
 use super::compare::Mismatch;
 use crate::directory::ModelFileError;
-use crate::hub::DownloadError;
+use crate::hub::{DownloadError, HubError};
 use crate::prepare::PrepareError;
 
 /// Why a model cannot be exported to ONNX, or cannot embed labels.
@@ -59,6 +59,16 @@ pub enum ExportError {
         /// What is wrong with it.
         reason: String,
     },
+    /// The files for the verification are too large to hold in memory.
+    #[error(
+        "the inputs and outputs for its test images exceed {} MiB: give the model a smaller input, \
+         or fewer outputs",
+        .bytes_max >> 20
+    )]
+    LargeSamples {
+        /// The limit.
+        bytes_max: u64,
+    },
     /// A file of the model must not or cannot be read.
     #[error("it needs {name:?}, but {cause}")]
     File {
@@ -67,6 +77,9 @@ pub enum ExportError {
         /// The underlying error.
         cause: ModelFileError,
     },
+    /// The cached configuration of a text tower or a backbone is unusable.
+    #[error("it needs the configuration of another model: {0}")]
+    Tower(HubError),
     /// The checkpoint was written while the exporter read it.
     #[error("its files changed during the export: run the command again when they are complete")]
     ChangedMeanwhile,
@@ -107,6 +120,9 @@ pub enum ExportError {
          space, or set DLC_PYTHON to a Python with torch, transformers, timm and onnxscript"
     )]
     Install(PathBuf),
+    /// The exporter cannot be confined, for this reason.
+    #[error("cannot start the exporter in its sandbox: {0}")]
+    Sandbox(String),
     /// The exporter's own sentence.
     #[error("{0}")]
     Refused(String),

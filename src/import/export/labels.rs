@@ -17,6 +17,8 @@ use crate::hub::Repository;
 
 const INPUT_FILE: &str = "labels.json";
 const OUTPUT_FILE: &str = "embeddings.json";
+/// Enough for 1,000 labels with 8,192 dimensions.
+const OUTPUT_BYTES_MAX: u64 = 256 << 20;
 
 /// The exporter's result. A logit is `scale * cosine + bias`.
 #[derive(Deserialize)]
@@ -36,8 +38,9 @@ pub(crate) fn head(
     let request = serde_json::json!(labels).to_string();
     let entry = Entry::new("labels", "list", &[revision, &python::exporter_version(), &request])?;
     entry.ensure(|out| embed(origin, revision, &request, out))?;
-    let path = entry.path().join(OUTPUT_FILE);
-    let bytes = fs::read(&path).map_err(ExportError::io(path))?;
+    let directory = checkpoint::open_directory(entry.path())?;
+    let bytes =
+        directory.read(OUTPUT_FILE, OUTPUT_BYTES_MAX).map_err(ExportError::file(OUTPUT_FILE))?;
     let invalid = |reason: String| invalid(OUTPUT_FILE, reason);
     let TextEmbeddings { embeddings, scale, bias } =
         serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;

@@ -1,21 +1,28 @@
 //! Runs the exporter, a Python package that is embedded in this program.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use dlc_protocol::types::Digest;
+use dlc_sandbox::{NOT_STARTED_STATUS, OWN_PROGRAM};
 use dlc_util::process::TiedChild;
 use dlc_util::signals::Interruptible;
 use dlc_util::{fetch, progress};
 
 use super::checkpoint::Checkpoint;
+use super::confinement::{self, Installation, Interpreter};
 use super::error::ExportError;
 use super::{cache, environment};
 
 const PACKAGE: &str = "dlc_export";
+const INSTALLATION_MODULE: &str = "dlc_export.installation";
+/// Has the links to the checkpoint's files, within the work directory.
+const CHECKPOINT_DIRECTORY: &str = "checkpoint";
+/// How much is read of the exporter's messages, in bytes.
+const MESSAGES_BYTES_MAX: u64 = 64 << 10;
 /// The interpreters that are tried on the `PATH`.
 pub(super) const PROGRAMS: [&str; 2] = ["python3", "python"];
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -27,7 +34,7 @@ macro_rules! embed {
 }
 
 /// The name and the text of each file of the package that its command line needs.
-const SOURCES: [(&str, &str); 23] = embed!(
+const SOURCES: [(&str, &str); 24] = embed!(
     "__init__.py",
     "__main__.py",
     "adapters.py",
@@ -36,6 +43,7 @@ const SOURCES: [(&str, &str); 23] = embed!(
     "from_open_clip.py",
     "from_timm.py",
     "from_transformers.py",
+    "installation.py",
     "outputs.py",
     "packages.py",
     "pipeline.py",
@@ -67,6 +75,16 @@ pub(super) enum Task {
     EmbedLabels,
 }
 
+impl Task {
+    fn name(self) -> &'static str {
+        match self {
+            Task::Check => "check",
+            Task::Export => "export",
+            Task::EmbedLabels => "embed-labels",
+        }
+    }
+}
+
 /// Runs `task` on a checkpoint. The results, and temporary files, go into the absolute path `work`.
 pub(super) fn run(
     task: Task,
@@ -74,33 +92,120 @@ pub(super) fn run(
     checkpoint: &Checkpoint,
     work: &Path,
 ) -> Result<(), ExportError> {
-    let source = &work.join("checkpoint");
+    let source = &work.join(CHECKPOINT_DIRECTORY);
     checkpoint.link_into(source).map_err(ExportError::io(source))?;
     unpack(&work.join(PACKAGE)).map_err(ExportError::io(work))?;
-    let mut command = exporter(interpreter(source, work)?, task, source, work);
-    let log = log_path(display_name)?;
-    let messages = work.join("messages");
-    command.stdout(File::create(&messages).map_err(ExportError::io(&messages))?);
-    command.stderr(File::create(&log).map_err(ExportError::io(&log))?);
-    let read = |prefix: &str| -> Vec<String> {
-        let text = fs::read_to_string(&messages).unwrap_or_default();
-        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
-        lines.filter_map(|line| line.strip_prefix(prefix)).map(String::from).collect()
-    };
-    let mut shown = 0;
-    let status = wait(&mut command, work, || {
-        for step in read("step: ").into_iter().skip(shown) {
-            progress::notice(&format!("{display_name}: {step}"));
-            shown += 1;
+    confinement::warn_if_incomplete();
+    let exporter = Exporter { display_name, checkpoint, work, log: log_path(display_name)? };
+    exporter.run(&exporter.choose_interpreter()?, task)
+}
+
+/// The exporter in its work directory.
+struct Exporter<'a> {
+    display_name: &'a str,
+    checkpoint: &'a Checkpoint,
+    work: &'a Path,
+    log: PathBuf,
+}
+
+impl Exporter<'_> {
+    /// Returns `DLC_PYTHON`, or else the wheel's Python or one on the `PATH` that has the packages,
+    /// or else that of the pinned environment.
+    fn choose_interpreter(&self) -> Result<Interpreter, ExportError> {
+        if let Some(program) = std::env::var_os("DLC_PYTHON").filter(|program| !program.is_empty())
+        {
+            // The exporter runs in another directory.
+            let is_path = program.as_encoded_bytes().contains(&b'/');
+            let absolute = std::path::absolute(&program).ok().filter(|_| is_path);
+            return self.inspect(Command::new(absolute.unwrap_or(program.into())));
         }
-    })?;
-    let refusal = read("refused: ").pop();
-    if !status.success() && refusal.is_none() {
-        let reason = read("failed: ").pop().unwrap_or_else(|| status.to_string());
-        return Err(ExportError::Failed { reason, log });
+        for program in fetch::wheel_python().into_iter().chain(PROGRAMS.map(PathBuf::from)) {
+            let checked = self
+                .inspect(Command::new(program))
+                .and_then(|interpreter| self.run(&interpreter, Task::Check).map(|()| interpreter));
+            match checked {
+                // This Python is missing, too old or broken, or it lacks a package.
+                Err(
+                    ExportError::Spawn { .. }
+                    | ExportError::Failed { .. }
+                    | ExportError::Refused(_),
+                ) => {}
+                checked => return checked,
+            }
+        }
+        self.inspect(environment::python()?)
     }
-    let _ = fs::remove_file(log);
-    refusal.map_or(Ok(()), |reason| Err(ExportError::Refused(reason)))
+
+    /// Asks `python` where it is installed. It sees nothing of the checkpoint yet.
+    fn inspect(&self, mut python: Command) -> Result<Interpreter, ExportError> {
+        if dlc_sandbox::is_off() {
+            return Ok(Interpreter::Unconfined(python));
+        }
+        // No module on the `PYTHONPATH` runs outside the sandbox, not even `sitecustomize`.
+        let search_path = std::env::var_os("PYTHONPATH").unwrap_or_default();
+        python.env_remove("PYTHONPATH").env_remove("PYTHONSAFEPATH");
+        python.args(["-m", INSTALLATION_MODULE]).arg(search_path);
+        // A confined run may have changed the package in the work directory.
+        let parent = self.work.with_file_name("");
+        let directory = tempfile::tempdir_in(&parent).map_err(ExportError::io(parent))?;
+        let directory = directory.path();
+        unpack(&directory.join(PACKAGE)).map_err(ExportError::io(directory))?;
+        self.execute(python, directory)?;
+        Ok(Interpreter::Confined(Installation::read(directory)?))
+    }
+
+    fn run(&self, interpreter: &Interpreter, task: Task) -> Result<(), ExportError> {
+        let mut python = interpreter.command(self.checkpoint, self.work)?;
+        python.args(["-m", PACKAGE, task.name()]);
+        python.arg(self.work.join(CHECKPOINT_DIRECTORY)).arg(self.work);
+        // Whatever a checkpoint says, the libraries must not try to download anything.
+        python.env("HF_HUB_OFFLINE", "1").env("NO_COLOR", "1");
+        self.execute(python, self.work)
+    }
+
+    /// Runs `command`, and shows its steps. Its log stays only if it fails without a refusal.
+    fn execute(&self, mut command: Command, directory: &Path) -> Result<(), ExportError> {
+        let log = &self.log;
+        let path = directory.join("messages");
+        command.stdout(File::create(&path).map_err(ExportError::io(&path))?);
+        command.stderr(File::create(log).map_err(ExportError::io(log))?);
+        let messages = File::open(&path).map_err(ExportError::io(&path))?;
+        let mut shown = 0;
+        let status = wait(&mut command, directory, || {
+            for step in read_lines(&messages, "step: ").into_iter().skip(shown) {
+                progress::notice(&format!("{}: {step}", self.display_name));
+                shown += 1;
+            }
+        })?;
+        let error = match read_lines(&messages, "refused: ").pop() {
+            Some(reason) => Some(ExportError::Refused(reason)),
+            None if status.success() => None,
+            None if is_launcher_failure(&command, status) => {
+                let output = File::open(log).map_err(ExportError::io(log))?;
+                Some(ExportError::Sandbox(read_lines(&output, "").pop().unwrap_or_default()))
+            }
+            None => {
+                let reason = read_lines(&messages, "failed: ").pop();
+                let reason = reason.unwrap_or_else(|| status.to_string());
+                return Err(ExportError::Failed { reason, log: log.clone() });
+            }
+        };
+        let _ = fs::remove_file(log);
+        error.map_or(Ok(()), Err)
+    }
+}
+
+fn is_launcher_failure(command: &Command, status: ExitStatus) -> bool {
+    command.get_program() == OWN_PROGRAM && status.code() == Some(NOT_STARTED_STATUS)
+}
+
+/// Returns the rest of each complete line that begins with `prefix`, near the start of `file`.
+fn read_lines(mut file: &File, prefix: &str) -> Vec<String> {
+    let mut bytes = Vec::new();
+    let _ = file.rewind().and_then(|()| file.take(MESSAGES_BYTES_MAX).read_to_end(&mut bytes));
+    let text = String::from_utf8_lossy(&bytes);
+    let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+    lines.filter_map(|line| line.strip_prefix(prefix)).map(String::from).collect()
 }
 
 /// Returns the file for the output of a program, which stays if the program fails.
@@ -146,35 +251,6 @@ pub(super) fn succeeds(command: &mut Command, directory: &Path) -> Result<bool, 
 fn unpack(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory.join("preprocessing"))?;
     SOURCES.iter().try_for_each(|(name, text)| fs::write(directory.join(name), text))
-}
-
-/// Returns `DLC_PYTHON`, or else the wheel's Python or one on the `PATH` that has the packages, or
-/// else that of the pinned environment.
-fn interpreter(source: &Path, work: &Path) -> Result<Command, ExportError> {
-    if let Some(program) = std::env::var_os("DLC_PYTHON").filter(|program| !program.is_empty()) {
-        // The exporter runs in another directory.
-        let is_path = program.as_encoded_bytes().contains(&b'/');
-        let absolute = std::path::absolute(&program).ok().filter(|_| is_path);
-        return Ok(Command::new(absolute.unwrap_or(program.into())));
-    }
-    for program in fetch::wheel_python().into_iter().chain(PROGRAMS.map(PathBuf::from)) {
-        if succeeds(&mut exporter(Command::new(&program), Task::Check, source, work), work)? {
-            return Ok(Command::new(program));
-        }
-    }
-    environment::python()
-}
-
-fn exporter(mut python: Command, task: Task, source: &Path, work: &Path) -> Command {
-    let task = match task {
-        Task::Check => "check",
-        Task::Export => "export",
-        Task::EmbedLabels => "embed-labels",
-    };
-    python.args(["-m", PACKAGE, task]).args([source, work]);
-    // Whatever a checkpoint says, nothing more is downloaded.
-    python.env("HF_HUB_OFFLINE", "1").env("NO_COLOR", "1").env_remove("PYTHONSAFEPATH");
-    python
 }
 
 #[cfg(test)]

@@ -20,13 +20,13 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::session::{SessionOptions, start_session};
 use super::signature::Signature;
-use super::{TEST_MODEL, first_session_bytes, memory_budget, release_freed_memory, warm_up_time};
+use super::{
+    STACK_BYTES, TEST_MODEL, first_session_bytes, memory_budget, release_freed_memory, warm_up_time,
+};
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
 const MEMORY_SLACK: u64 = 256 << 20;
-/// The stack of each thread of a session counts toward that limit, although little of it is used.
-const STACK_BYTES: u64 = 8 << 20;
 /// A larger file gets no second session, with its second copy of the weights. The operators of such a
 /// model are large enough to be split between the threads.
 const SECOND_SESSION_BYTES_MAX: usize = 1 << 30;

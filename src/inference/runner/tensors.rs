@@ -8,7 +8,7 @@ const FLOATS: u8 = 0;
 const INTEGERS: u8 = 1;
 
 /// Encodes the tensors with these `names`, which every image must have.
-pub(super) fn encode(images: &[NamedTensors], names: &[&str]) -> Vec<u8> {
+pub(crate) fn encode(images: &[NamedTensors], names: &[&str]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for tensor in images.iter().flat_map(|tensors| names.iter().map(|name| &tensors[*name])) {
         bytes.extend_from_slice(bytes_of(&tensor.shape.len()));
@@ -24,7 +24,7 @@ pub(super) fn encode(images: &[NamedTensors], names: &[&str]) -> Vec<u8> {
 }
 
 /// Decodes untrusted `bytes`. Returns `None` unless they are exactly the tensors of `count` images.
-pub(super) fn decode(mut bytes: &[u8], count: usize, names: &[&str]) -> Option<Vec<NamedTensors>> {
+pub(crate) fn decode(mut bytes: &[u8], count: usize, names: &[&str]) -> Option<Vec<NamedTensors>> {
     let mut next_tensor = |name: &&str| {
         let dimensions = take::<usize>(&mut bytes, 1)?[0];
         let shape = take::<usize>(&mut bytes, dimensions)?;

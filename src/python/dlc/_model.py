@@ -102,6 +102,7 @@ class Model:
     ) -> Model:
         """Pairs an ONNX file with its preprocessing. It needs the extra `onnx`, but not torch.
 
+        The file is untrusted, and runs in a sandbox. Only `preprocess` runs in this interpreter.
         The other arguments, and the errors, are those of `from_torch`.
         """
         from dlc_export.packages import check_modules
@@ -109,11 +110,15 @@ class Model:
         file = Path(path).expanduser()
         model = cls(file.stem.lstrip(".") or "model")
         with _refusals():
-            check_modules({"onnxruntime": "onnxruntime", "numpy": "numpy", "PIL": "pillow"})
+            check_modules({"numpy": "numpy", "PIL": "pillow"})
             from dlc_export import from_onnx
 
+            from ._onnx_session import open_session
+
             pipeline = _declare(preprocess, labels, task, output, nms)
-            from_onnx.write(file, pipeline, model._directory / _EXPORT)
+            out = model._directory / _EXPORT
+            with open_session(file, out / "model.onnx") as session:
+                from_onnx.write(session, pipeline, out)
         return model
 
     def save(self, directory: str | os.PathLike[str]) -> None:

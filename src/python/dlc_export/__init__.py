@@ -1,7 +1,7 @@
 """Exports models to ONNX, and measures their preprocessing.
 
-`dlc` embeds this package, and runs it offline on a checkpoint. `dlc.Model` runs it in the user's
-own interpreter.
+`dlc` embeds this package, and runs it on a checkpoint in a sandbox. `dlc.Model` runs it in the
+user's own interpreter.
 
 | module | purpose |
 |---|---|
@@ -11,6 +11,7 @@ own interpreter.
 | `from_torch`, `from_onnx` | make a `Pipeline` of a module or a file, for `dlc.Model` |
 | `outputs` | names a model's outputs, and finds those that its task needs |
 | `packages` | checks that the libraries are installed |
+| `installation` | finds the files of this Python, which the sandbox must allow |
 | `preprocessing` | measures the function from an image to a tensor |
 | `reference` | runs the original on the `test_images`, and writes the model's description |
 | `convert` | writes the graph of a module |

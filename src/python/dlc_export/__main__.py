@@ -18,7 +18,9 @@ from importlib import import_module
 from pathlib import Path
 
 from . import Refusal, adapters, summarize
-from .packages import OLDEST_TORCH_FOR_PICKLES, OLDEST_VERSIONS, check_packages
+from .packages import check_packages, check_torch_for_pickles
+
+REMEDY = "install that, or unset DLC_PYTHON"
 
 
 def find_library(directory):
@@ -35,15 +37,14 @@ def find_library(directory):
     else:
         library = "open_clip"
         packages = ["open_clip_torch"]
-    remedy = "install that, or unset DLC_PYTHON"
+    remedy = REMEDY
     if adapters.read_config(directory):
         packages.append("peft")
         remedy += f". It has an adapter, so you can also {adapters.MERGE}"
-    versions = dict(OLDEST_VERSIONS)
+    check_packages(["torchvision", *packages], remedy)
+    # This only helps dlc to choose a Python. Any file can be a pickle, so `load_weights` decides.
     if any(directory.rglob("*.bin")):
-        versions["torch"] = OLDEST_TORCH_FOR_PICKLES
-        remedy += ". An older torch cannot read the pickle with its weights safely"
-    check_packages(["torchvision", *packages], remedy, versions)
+        check_torch_for_pickles(REMEDY)
     return library
 
 
@@ -53,6 +54,7 @@ def restrict_pickles():
     load = torch.load
 
     def load_weights(file, map_location=None, pickle_module=None, **options):
+        check_torch_for_pickles(REMEDY)
         try:
             return load(file, map_location, **{**options, "weights_only": True})
         except pickle.UnpicklingError as error:
@@ -61,7 +63,7 @@ def restrict_pickles():
                 "trust it, load it in Python, and use `dlc.Model.from_torch`"
             ) from error
 
-    torch.load = load_weights
+    torch.load = torch.serialization.load = load_weights
 
 
 def run(command, directory, out, report):

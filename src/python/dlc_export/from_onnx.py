@@ -1,45 +1,35 @@
-"""Describes an ONNX file with its preprocessing. It needs ONNX Runtime, but not torch."""
+"""Describes an ONNX file with its preprocessing. It needs neither torch nor ONNX Runtime.
+
+The file is untrusted, so this module never opens it. The program does, in a sandbox.
+"""
 
 import dataclasses
-import mmap
-import re
-import shutil
-from pathlib import Path
+import math
 
 import numpy as np
-import onnxruntime
 
-from . import Refusal, summarize
+from . import Refusal
 from .outputs import choose_task
 from .reference import Reference
 
 MASK_INPUT = "pixel_mask"
-# ONNX's names of the types whose names differ in NumPy.
-TYPES = {"float": "float32", "double": "float64"}
-# The protobuf encoding of the entry of `external_data` that names a file of up to 115 bytes.
-LOCATION = re.compile(rb"\x6a[\x0d-\x7f]\x0a\x08location\x12([\x01-\x7f])")
-# Each part of its path, as in src/import/directory.rs. Other names may be the user's own files.
-WEIGHTS_NAME = re.compile(r"([^.].*\.)?(data|bin|pb|weights|onnx_data\w*)")
+# The file chooses the sizes of a fixed batch and of a mask, and this interpreter must hold them.
+INPUT_VALUES_MAX = 100_000_000
 
 
 class Session:
     """Runs the file as its user would, on the arrays of the preprocessing."""
 
-    def __init__(self, path):
-        options = onnxruntime.SessionOptions()
-        options.log_severity_level = 4
-        try:
-            self.session = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"])
-        except Exception as error:
-            raise Refusal(f"ONNX Runtime cannot load {path} ({summarize(error)})") from error
-        inputs = {entry.name: entry for entry in self.session.get_inputs()}
+    def __init__(self, runner):
+        self.runner = runner
+        inputs = {entry.name: entry for entry in runner.inputs}
         self.mask = inputs.pop(MASK_INPUT, None)
         if len(inputs) != 1:
             raise Refusal(
                 f"the model has the inputs {', '.join(inputs)}, but must take only images"
             )
         [self.input] = inputs.values()
-        self.sizes = [size if isinstance(size, int) else None for size in self.input.shape]
+        self.sizes = self.input.shape
         # Known after the first run.
         self.lacks_batch_axis = False
 
@@ -62,34 +52,48 @@ class Session:
         arrays = self.fit_axes(arrays)
         self.fed_shape = arrays.shape
         size = self.fixed_batch_size() or count
-        feed = {self.input: arrays if self.lacks_batch_axis else arrays[np.arange(size) % count]}
+        feed = {self.input: arrays if self.lacks_batch_axis else fill_batch(arrays, size)}
         if self.mask:
-            sides = zip(self.mask.shape[1:], arrays.shape[-2:])
-            shape = [side if isinstance(side, int) else own for side, own in sides]
-            feed[self.mask] = (
-                np.ones((size, *shape)) if masks is None else masks[np.arange(size) % count]
-            )
-        results = self.session.run(None, {entry.name: cast(feed[entry], entry) for entry in feed})
+            if masks is None:
+                sides = zip(self.mask.shape[1:], arrays.shape[-2:])
+                shape = [own if side is None else side for side, own in sides]
+                masks = np.broadcast_to(np.uint8(1), (count, *shape))
+            feed[self.mask] = fill_batch(masks, size)
+        results = self.runner.run({entry.name: cast(feed[entry], entry) for entry in feed})
         return {
-            entry.name: values[:count] if size > 1 and values.shape[:1] == (size,) else values
-            for entry, values in zip(self.session.get_outputs(), results)
-            if isinstance(values, np.ndarray) and values.dtype.kind in "fiub"
+            name: values[:count] if size > 1 and values.shape[:1] == (size,) else values
+            for name, values in results.items()
         }
+
+
+def fill_batch(arrays, size):
+    shape = [size, *arrays.shape[1:]]
+    if max(math.prod(shape), size) > INPUT_VALUES_MAX:
+        raise Refusal(
+            f"the model needs an input of the shape {shape}, which is too large: export it with a "
+            "smaller or a dynamic batch size"
+        )
+    return arrays[np.arange(size) % len(arrays)]
 
 
 def cast(array, entry):
     """Converts an array to the type of an input, unless that would lose more than precision."""
-    name = entry.type[len("tensor(") : -1]
-    converted = array.astype(TYPES.get(name, name))
+    if entry.type is None:
+        raise Refusal(f"the model's input {entry.name} is not a tensor of numbers")
+    converted = array.astype(entry.type, copy=False)
     if converted.dtype.kind != "f" and not np.array_equal(converted, array):
-        raise Refusal(f"the model takes {name}, which cannot hold the values of the preprocessing")
+        raise Refusal(
+            f"the model takes {entry.type}, which cannot hold the values of the preprocessing"
+        )
     return converted
 
 
-def write(path, pipeline, out):
-    """`pipeline` has all that the user has declared, and no `run` yet."""
-    copy_model(Path(path), out)
-    session = Session(str(out / "model.onnx"))
+def write(runner, pipeline, out):
+    """`runner` is a `dlc._onnx_session.OnnxSession`, which has written model.onnx into `out`.
+
+    `pipeline` has all that the user has declared, and no `run` yet.
+    """
+    session = Session(runner)
     pipeline = dataclasses.replace(pipeline, run=session, task=choose_task(pipeline))
     reference = Reference(pipeline, out, lambda _step: None)
     form = reference.form()
@@ -106,26 +110,3 @@ def write(path, pipeline, out):
             )
         batch_size = 1
     reference.write(batch_size, form)
-
-
-def copy_model(path, out):
-    """Copies the file, and the files beside it in which it has its weights."""
-    try:
-        shutil.copyfile(path, out / "model.onnx")
-        with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-            spans = [(found.end(), found.end() + found[1][0]) for found in LOCATION.finditer(data)]
-            names = {Path(data[start:end].decode(errors="replace")) for start, end in spans}
-        # In the cache of Hugging Face, both files are links into one other directory.
-        homes = {path.parent.resolve(), path.resolve().parent}
-        for name in names:
-            source = (path.parent / name).resolve()
-            is_weights = all(WEIGHTS_NAME.fullmatch(part) for part in name.parts)
-            if not is_weights or not homes & set(source.parents):
-                raise Refusal(
-                    f"{path} takes weights from {name}, which may be one of your other files: if "
-                    "you trust it, save it again with its weights in NAME.onnx.data"
-                )
-            (out / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, out / name)
-    except (OSError, ValueError) as error:
-        raise Refusal(f"cannot read {path} ({error}): name a complete ONNX file") from error

@@ -1,5 +1,7 @@
 """Loads a directory that open_clip has saved: the image tower, and the text tower for labels."""
 
+import json
+
 import open_clip
 import torch
 
@@ -9,17 +11,24 @@ from .pipeline import Pipeline
 from .zero_shot import batches_of_prompts
 
 
+def has_setting(config, name):
+    """Returns whether parsed JSON has a true value for the key `name`, at any depth."""
+    if isinstance(config, dict):
+        return bool(config.get(name)) or has_setting(list(config.values()), name)
+    return isinstance(config, list) and any(has_setting(item, name) for item in config)
+
+
 def load_model(directory):
     """Returns the model as open_clip runs it, the same for the export, and its transform."""
-    config = (directory / "open_clip_config.json").read_text("utf-8")
-    if "trust_remote_code" in config:
+    config = json.loads((directory / "open_clip_config.json").read_text("utf-8"))
+    if has_setting(config, "trust_remote_code"):
         raise Refusal("it needs remote code, which dlc never runs: use `dlc.Model.from_torch`")
     try:
         model, _, transform = open_clip.create_model_and_transforms(
             f"local-dir:{directory}", require_pretrained=True
         )
     except OSError as error:
-        if "hf_model_name" not in config:
+        if not has_setting(config, "hf_model_name"):
             raise
         raise Refusal(
             "its text tower is defined in another repository: load it once with open_clip, which "

@@ -12,8 +12,10 @@ OLDEST_VERSIONS = {
     "onnxscript": (0, 5),
     "transformers": (5, 0),
     "timm": (1, 0, 20),
-    "open_clip_torch": (3, 2),
-    "peft": (0, 18),
+    # Older releases pass a checkpoint's `trust_remote_code` on to its tokenizer.
+    "open_clip_torch": (4, 2, 2),
+    # Older releases import any module that an adapter names in `megatron_core`.
+    "peft": (0, 20),
     "scipy": (1, 6),
 }
 # Older releases have had faults through which a pickle runs code in spite of `weights_only`. This
@@ -33,6 +35,12 @@ def check_packages(libraries, remedy, oldest_versions=OLDEST_VERSIONS):
             missing.append(f"{name}>={'.'.join(map(str, oldest_versions[name]))}")
     if missing:
         raise Refusal(f"{sys.executable} lacks {', '.join(missing)}: {remedy}")
+
+
+def check_torch_for_pickles(remedy):
+    versions = {**OLDEST_VERSIONS, "torch": OLDEST_TORCH_FOR_PICKLES}
+    reason = "An older torch cannot read the pickle with its weights safely"
+    check_packages([], f"{remedy}. {reason}", versions)
 
 
 def check_modules(packages):

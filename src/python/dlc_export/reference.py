@@ -25,6 +25,16 @@ from .preprocessing import Preprocessing
 BATCH_ERROR_MAX = 1e-3
 # Of a larger output, evenly spaced values are stored, as src/import/export/compare.rs expects.
 STORED_VALUES_MAX = 1 << 20
+# For all outputs of one image. src/import/export/description.rs limits the files of all images.
+SAMPLE_VALUES_MAX = 12 * STORED_VALUES_MAX
+
+
+class Output(NamedTuple):
+    """What is kept of an output. A model chooses its size, and there are many test images."""
+
+    shape: tuple
+    # The result of `thin_out`.
+    values: np.ndarray
 
 
 class Sample(NamedTuple):
@@ -43,7 +53,19 @@ def stack(masks):
 
 
 def thin_out(values):
-    return values.ravel()[:: max(math.ceil(values.size / STORED_VALUES_MAX), 1)]
+    return values.ravel()[:: max(math.ceil(values.size / STORED_VALUES_MAX), 1)].copy()
+
+
+def agree(batch, alone):
+    """Returns whether an output of a `batch` consists of the `Output`s of its images `alone`."""
+    if batch.ndim == 0 or not all(output.shape for output in alone):
+        return False
+    parts = np.split(batch, np.cumsum([output.shape[0] for output in alone[:-1]]))
+    if [part.shape for part in parts] != [output.shape for output in alone]:
+        return False
+    actual = np.concatenate([thin_out(part) for part in parts])
+    expected = np.concatenate([output.values for output in alone]).astype(float)
+    return np.linalg.norm(actual - expected) <= BATCH_ERROR_MAX * np.linalg.norm(expected)
 
 
 class Reference:
@@ -84,7 +106,13 @@ class Reference:
             pixels = predict_map and predict_map(self.preprocessing.convert(image)).numpy()
         if not all(np.isfinite(values).all() for values in outputs.values()):
             raise Refusal("the model returns NaN or infinity in Python: check its weights")
-        return Sample(path.name, array, mask, outputs, predictions, pixels)
+        if (
+            sum(min(values.size, STORED_VALUES_MAX) for values in outputs.values())
+            > SAMPLE_VALUES_MAX
+        ):
+            raise Refusal("the model has too many large outputs: remove those that you do not need")
+        kept = {name: Output(values.shape, thin_out(values)) for name, values in outputs.items()}
+        return Sample(path.name, array, mask, kept, predictions, pixels)
 
     def observe_shape(self, name):
         """Returns the shape of an output for one image. A size that varies is -1."""
@@ -101,18 +129,11 @@ class Reference:
         arrays = np.stack([sample.array for sample in samples])
         try:
             together = self.pipeline.run(arrays, stack([sample.mask for sample in samples]))
-            alone = {
-                name: np.concatenate([sample.outputs[name] for sample in samples]).astype(float)
-                for name in self.shapes
-            }
         except Exception:
             return False
         return len(samples) > 1 and all(
-            name in together
-            and together[name].shape == expected.shape
-            and np.linalg.norm(together[name] - expected)
-            <= BATCH_ERROR_MAX * np.linalg.norm(expected)
-            for name, expected in alone.items()
+            name in together and agree(together[name], [sample.outputs[name] for sample in samples])
+            for name in self.shapes
         )
 
     def form(self):
@@ -149,7 +170,7 @@ class Reference:
             "role": role,
             "activation": self.pipeline.activation if role == "scores" else None,
             "shape": self.shapes[name],
-            "integer": self.samples[0].outputs[name].dtype.kind != "f",
+            "integer": self.samples[0].outputs[name].values.dtype.kind != "f",
         }
 
     def write_sample(self, sample):
@@ -165,7 +186,7 @@ class Reference:
             "tensor": save(tensor, ""),
             "shape": tensor.shape,
             "outputs": {
-                name: save(thin_out(values), f"-{index}") for index, (name, values) in outputs
+                name: save(output.values, f"-{index}") for index, (name, output) in outputs
             },
             "predictions": sample.predictions,
             "map": None if sample.map is None else save(sample.map, "-map"),

@@ -1,0 +1,59 @@
+//! A runner for an ONNX file that has no manifest yet. `dlc.Model.from_onnx` uses it to find out
+//! what the file computes on the arrays of the user's own preprocessing.
+
+use std::io;
+
+use dlc_model::backend::BackendError;
+use dlc_sandbox::{Hardware, OWN_PROGRAM, Sandbox, Server};
+use dlc_util::compute_threads;
+
+use crate::onnx::{self, RawModel};
+
+pub(crate) const WORKLOAD: &str = "raw-model";
+
+/// An unchanged ONNX file in a sandbox process. All that it returns is untrusted.
+pub struct RawRunner(Sandbox);
+
+impl RawRunner {
+    /// Loads `file`, which has no external data. The calling program must start with
+    /// [`run_if_sandboxed`](crate::run_if_sandboxed).
+    ///
+    /// Also returns a JSON object. Its `inputs` have a `name`, NumPy's `type`, and a `shape` in
+    /// which -1 is a dynamic size. Its `outputs` are the names of the outputs that have numbers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the model is invalid or exceeds a limit, or if the process cannot start.
+    pub fn start(file: &[u8]) -> Result<(RawRunner, Vec<u8>), BackendError> {
+        let runner = RawRunner(Sandbox::start(OWN_PROGRAM.as_ref(), &[WORKLOAD], 0, None)?);
+        let signature = runner.0.request::<BackendError>(&[file])??;
+        Ok((runner, signature))
+    }
+
+    /// Runs the model once. The `inputs` and the result are in the order of that JSON object, and
+    /// in the encoding of `runner/tensors.rs`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the model rejects the inputs, or exceeds its limit on time or memory.
+    pub fn run(&self, inputs: &[u8]) -> Result<Vec<u8>, BackendError> {
+        self.0.request(&[inputs])?
+    }
+}
+
+/// Serves the file in the first request.
+pub(crate) fn serve() -> io::Result<()> {
+    onnx::preload();
+    let threads = compute_threads::count();
+    let server = Server::enter(Hardware::Cpu)?;
+    // The runtime hangs if it cannot start a thread.
+    let threads = compute_threads::startable(threads, 1, 0);
+    let mut loaded: Option<RawModel> = None;
+    server.serve(|request| match &loaded {
+        Some(model) => model.run(&request.message),
+        None => {
+            let model = loaded.insert(RawModel::load(&request.message, threads)?);
+            Ok(model.signature().to_string().into_bytes())
+        }
+    })
+}

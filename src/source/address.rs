@@ -40,7 +40,10 @@ fn local_path(entry: &str) -> Cow<'_, str> {
     let Some(path) = entry.strip_prefix("file:").filter(|rest| rest.starts_with('/')) else {
         return entry.into();
     };
-    let path = path.strip_prefix("//").unwrap_or(path);
+    let path = match path.strip_prefix("//localhost") {
+        Some(on_this_machine) if on_this_machine.starts_with('/') => on_this_machine,
+        _ => path.strip_prefix("//").unwrap_or(path),
+    };
     match percent_decode_str(path).decode_utf8() {
         Ok(decoded) if decoded != path && !Path::new(path).exists() => decoded,
         _ => path.into(),
@@ -95,6 +98,7 @@ mod tests {
             ("/data/list.txt", "a/./b.jpg", "/data/a/b.jpg"),
             ("/data/list.txt", "../../../etc/passwd", "/etc/passwd"),
             ("/list.txt", "file:///a/../b.jpg", "/b.jpg"),
+            ("/list.txt", "file://localhost/a.jpg", "/a.jpg"),
             ("/list.txt", " HTTPS://host/a.jpg ", "HTTPS://host/a.jpg"),
             ("s3://b/x/list.csv", "a.jpg", "s3://b/x/a.jpg"),
             ("s3://b/list.csv", "../other/a.jpg", "s3://b/other/a.jpg"),

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::OutputError;
 
 /// Any image may take this many steps. A step is about one comparison of two scores or boxes, so
-/// these take one or two seconds. They are enough to suppress the largest set of candidate boxes.
+/// these take a few seconds. They are enough to suppress the largest set of candidate boxes.
 const BASE_STEPS: u64 = 1 << 29;
 /// The memory that one image may use beside its tensors, in bytes.
 pub(super) const BYTES_MAX: usize = 256 << 20;

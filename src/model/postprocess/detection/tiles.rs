@@ -20,10 +20,12 @@ const MERGING_THRESHOLD_MIN: f32 = 0.1;
 /// The index of the boxes has at most this many cells along each side of the image.
 const INDEX_CELLS: u32 = 64;
 /// The memory of a cell of that index, apart from its boxes, in bytes.
-const CELL_BYTES: usize = 128;
+const CELL_BYTES: usize = 256;
 /// Each box that remains may be compared with this many neighbors on average. A detector returns at
 /// most some hundred boxes per tile, and a box touches up to four cells.
 const STEPS_PER_BOX: usize = 4_096;
+/// Computing the overlap of two boxes takes as long as this many tests of whether they touch.
+const STEPS_PER_OVERLAP: usize = 16;
 
 /// The tiles of one image, and the boxes of those that are done.
 pub struct Tiles {
@@ -118,6 +120,10 @@ fn intersection_over_smaller(a: [f32; 4], b: [f32; 4]) -> f32 {
     intersection(a, b) / area(a).min(area(b))
 }
 
+fn touch(a: [f32; 4], b: [f32; 4]) -> bool {
+    a[0] <= b[2] && b[0] <= a[2] && a[1] <= b[3] && b[1] <= a[3]
+}
+
 fn enclose(a: [f32; 4], b: [f32; 4]) -> [f32; 4] {
     [a[0].min(b[0]), a[1].min(b[1]), a[2].max(b[2]), a[3].max(b[3])]
 }
@@ -130,9 +136,11 @@ struct BoxIndex<'a> {
     boxes: &'a [Detection],
     is_taken: Vec<bool>,
     cell_side: u32,
-    /// The ranks of the boxes that touch each cell.
-    cells: BTreeMap<Cell<'a>, Vec<usize>>,
+    cells: BTreeMap<Cell<'a>, Vec<IndexedBox>>,
 }
+
+/// The rank and the corners of a box that touches a cell. The copy keeps a search within the cache.
+type IndexedBox = (usize, [f32; 4]);
 
 impl<'a> BoxIndex<'a> {
     fn new(
@@ -140,14 +148,15 @@ impl<'a> BoxIndex<'a> {
         cell_side: u32,
         budget: &mut Budget,
     ) -> Result<BoxIndex<'a>, OutputError> {
-        let mut cells: BTreeMap<Cell, Vec<usize>> = BTreeMap::new();
+        let mut cells: BTreeMap<Cell, Vec<IndexedBox>> = BTreeMap::new();
         for (rank, found) in boxes.iter().enumerate() {
             for cell in cells_of(found, cell_side) {
-                let ranks = cells.entry(cell).or_default();
+                let neighbors = cells.entry(cell).or_default();
                 // A vector that grows by doubling takes up to twice the size of its elements.
-                let bytes = if ranks.is_empty() { CELL_BYTES } else { 2 * size_of::<usize>() };
+                let bytes =
+                    if neighbors.is_empty() { CELL_BYTES } else { 2 * size_of::<IndexedBox>() };
                 budget.reserve(1, bytes)?;
-                ranks.push(rank);
+                neighbors.push((rank, found.corners));
             }
         }
         Ok(BoxIndex { boxes, is_taken: vec![false; boxes.len()], cell_side, cells })
@@ -169,8 +178,12 @@ impl<'a> BoxIndex<'a> {
         for cell in cells_of(found, self.cell_side) {
             let neighbors = &self.cells[&cell];
             budget.spend(neighbors.len())?;
-            for &rank in neighbors {
-                if !self.is_taken[rank] && matches(self.boxes[rank].corners) {
+            for &(rank, corners) in neighbors {
+                if !touch(found.corners, corners) || self.is_taken[rank] {
+                    continue;
+                }
+                budget.spend(STEPS_PER_OVERLAP)?;
+                if matches(corners) {
                     self.is_taken[rank] = true;
                     ranks.push(rank);
                 }

@@ -38,9 +38,6 @@ pub enum CommandError {
     /// A file of true boxes is unusable.
     #[error(transparent)]
     Annotations(#[from] AnnotationsError),
-    /// A job cannot be evaluated.
-    #[error(transparent)]
-    Evaluation(#[from] EvaluationError),
     /// The reader of standard output has exited, as `| head` does.
     #[error("standard output was closed")]
     OutputClosed,
@@ -60,6 +57,12 @@ pub trait Failure: Error + Send + Sync + 'static {
     /// See [`CommandError::exit_status`].
     fn exit_status(&self) -> u8 {
         EXIT_FAILURE
+    }
+}
+
+impl Failure for EvaluationError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
     }
 }
 
@@ -102,11 +105,9 @@ impl CommandError {
         match self {
             Self::Failure(error) => error.kind(),
             Self::Client(error) => error.kind(),
-            Self::Name(_)
-            | Self::Table(_)
-            | Self::Examples(_)
-            | Self::Annotations(_)
-            | Self::Evaluation(_) => ErrorKind::InvalidInput,
+            Self::Name(_) | Self::Table(_) | Self::Examples(_) | Self::Annotations(_) => {
+                ErrorKind::InvalidInput
+            }
             Self::Write(_) | Self::OutputClosed | Self::Stdout(_) => ErrorKind::Internal,
         }
     }

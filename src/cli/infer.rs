@@ -61,9 +61,9 @@ pub struct InferArguments {
     /// to DIR/_removed/. The table then keeps this setting, and accepts further datasets
     #[arg(long, requires = "out")]
     append: bool,
-    /// With --out DIR/, continue the table although its model or its DATASET was another one, or
-    /// although it loses more than a tenth of its results (size). The columns must be the same
-    #[arg(long, value_name = "model|dataset|size", value_delimiter = ',', requires = "out")]
+    /// With --out DIR/, continue the table although its `model` or its `dataset` was another one, or
+    /// although its `size` falls by more than a tenth. The columns must be the same
+    #[arg(long, value_name = "CHANGE", value_delimiter = ',', requires = "out")]
     allow_change: Vec<TableChange>,
     /// The column of a table that has the images or their addresses, if several could
     #[arg(long, value_name = "NAME")]

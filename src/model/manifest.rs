@@ -7,6 +7,7 @@
 
 mod error;
 mod outputs;
+mod v1;
 
 use std::path::Path;
 
@@ -188,6 +189,9 @@ impl Manifest {
         };
         if version != MANIFEST_VERSION {
             return Err(ManifestError::UnknownVersion { path: path.into(), version });
+        }
+        if v1::needs_siglip(text) {
+            return Err(ManifestError::Retired { path: path.into() });
         }
         let manifest = parsed.map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);

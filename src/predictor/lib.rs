@@ -61,7 +61,7 @@ mod runner_deaths;
 
 pub use self::feed::Feed;
 pub use self::lookahead::Lookahead;
-pub use self::model::{BatchError, FailedBatch, LoadedModel, RowSpec};
+pub use self::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec};
 pub use self::pass::{Pass, PassResult, PassTimes};
 pub use self::predictor::{ImageFile, Predictor, Row};
 pub use self::runner_deaths::RunnerDeaths;

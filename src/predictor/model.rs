@@ -50,6 +50,15 @@ impl RowSpec {
     }
 }
 
+/// How large a row may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowSize {
+    /// A row that is too large for a job becomes an error as soon as it is made.
+    Limited,
+    /// Only the budget of the postprocessor limits a row, because the caller keeps it in memory.
+    Any,
+}
+
 /// Why a whole batch has no rows. The message is meant for an error row.
 #[derive(Debug, thiserror::Error)]
 pub enum BatchError {
@@ -132,16 +141,31 @@ impl LoadedModel {
         &self,
         views: &[View],
         spec: &RowSpec,
+        row_size: RowSize,
         stop: &StopSignal,
     ) -> Result<Vec<Outcome>, BatchError> {
         let images = Vec::from_iter(views.iter().map(|view| view.image.borrowed()));
         let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
+        // Each image has a budget of its own, so a batch of oversized rows could fill the memory.
+        // Only a linear head gains from taking several images at once.
+        let has_head = spec.labels.is_some() || self.manifest.head.is_some();
+        let group_size = if has_head { views.len().max(1) } else { 1 };
         let compute = || {
             let postprocessor = self.postprocessor(spec);
-            match self.backend.run(&images, &postprocessor.outputs()) {
-                Ok(tensors) => Ok(postprocessor.rows(tensors, &geometries, stop)),
-                Err(error) => Err(BatchError::Backend(self.manifest.name.clone(), error)),
+            let tensors = self.backend.run(&images, &postprocessor.outputs());
+            let tensors =
+                tensors.map_err(|error| BatchError::Backend(self.manifest.name.clone(), error))?;
+            let mut tensors = tensors.into_iter();
+            let mut outcomes = Vec::with_capacity(views.len());
+            for group in geometries.chunks(group_size) {
+                let mut rows =
+                    postprocessor.rows(tensors.by_ref().take(group.len()).collect(), group, stop);
+                if row_size == RowSize::Limited {
+                    rows.iter_mut().for_each(Outcome::limit);
+                }
+                outcomes.append(&mut rows);
             }
+            Ok(outcomes)
         };
         // An image that causes a panic would otherwise kill every process that retries it.
         catch_unwind(AssertUnwindSafe(compute)).unwrap_or(Err(BatchError::Panic))

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::decoder::{self, Prepared};
 use crate::feed::{Batch, Feed};
-use crate::model::{FailedBatch, LoadedModel, RowSpec};
+use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec};
 use crate::regions::Regions;
 
 /// A runner computes one batch while this process postprocesses the other and sends the next.
@@ -31,9 +31,8 @@ pub struct Pass {
     pub time_slice: Duration,
     /// Once this is raised, the pass drops its remaining images, and returns no outcome at all.
     pub stop: StopSignal,
-    /// Whether a row that is too large for a job becomes an error at once, instead of taking memory
-    /// until the pass ends. The default is `false`.
-    pub limits_rows: bool,
+    /// The default is [`RowSize::Any`]. The rows of tiles and crops are always limited.
+    pub row_size: RowSize,
     first_region: OnceLock<Instant>,
 }
 
@@ -98,7 +97,7 @@ impl Pass {
             image_count,
             time_slice: Duration::MAX,
             stop: StopSignal::default(),
-            limits_rows: false,
+            row_size: RowSize::Any,
             first_region: OnceLock::new(),
         }
     }
@@ -167,11 +166,8 @@ impl Pass {
             views.push(view);
         }
         if !views.is_empty() && self.has_time() {
-            match self.model.run(&views, &self.spec, &self.stop) {
-                Ok(mut outcomes) if regions.inputs.is_empty() => {
-                    if self.limits_rows {
-                        outcomes.iter_mut().for_each(Outcome::limit);
-                    }
+            match self.model.run(&views, &self.spec, self.row_size, &self.stop) {
+                Ok(outcomes) if regions.inputs.is_empty() => {
                     result.lock().outcomes.extend(indices.into_iter().zip(outcomes));
                 }
                 Ok(outcomes) => regions.record(indices.into_iter().zip(outcomes)),

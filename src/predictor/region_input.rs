@@ -153,7 +153,8 @@ impl RegionInput {
         }
     }
 
-    pub(crate) fn finish(&mut self, outcome: Outcome) {
+    pub(crate) fn finish(&mut self, mut outcome: Outcome) {
+        outcome.limit();
         self.file = None;
         self.image = None;
         self.stage = Stage::Finished(outcome);

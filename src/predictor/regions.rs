@@ -13,7 +13,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_util::compute_threads;
 
 use crate::decoder;
-use crate::model::{BatchError, FailedBatch, LoadedModel, RowSpec};
+use crate::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec};
 use crate::region_input::RegionInput;
 
 /// Batches double while a step takes less than this. A pass can end only between two steps.
@@ -199,7 +199,7 @@ fn run(
     spec: &RowSpec,
     stop: &StopSignal,
 ) -> Result<Vec<Outcome>, BatchError> {
-    match model.run(views, spec, stop) {
+    match model.run(views, spec, RowSize::Limited, stop) {
         Ok(outcomes) => Ok(outcomes),
         Err(error) if model.has_exited() || stop.is_raised() => Err(error),
         Err(error) if views.len() == 1 => Ok(vec![Outcome::Error(error.to_string())]),

@@ -16,12 +16,12 @@ mod types;
 use serde::{Deserialize, Serialize};
 
 pub use self::promotion::Extent;
-pub use self::types::{KeptField, KeptType, Representation, TimeUnit};
+pub use self::types::{KeptField, KeptType, Representation, Slots, TimeUnit};
 
 /// An error quotes at most this many characters of a type.
 const TYPE_CHARS_MAX: usize = 120;
-/// One value has at most this many [slots](KeptType::slots_per_element), which take about 32 MiB.
-const SLOTS_MAX: usize = 1 << 21;
+/// One value has at most this many [`Slots`], which take about 32 MiB.
+pub const SLOTS_MAX: usize = 1 << 21;
 
 /// A column of a table, a partition column, or an extension of the members of a tar archive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ pub enum TypeConflict {
     /// A value of the column with this name would be too large in the type of the column.
     #[error(
         "the column `{0}` is too large to keep: the length of its longest list, times the number of \
-         fields that an element can have, exceeds two million. Keep another column, or one field of it"
+         fields that an element can have, exceeds a million. Keep another column, or one field of it"
     )]
     TooLarge(Box<str>),
 }
@@ -70,6 +70,11 @@ impl KeptColumn {
     /// numbers and booleans, because 0.1 gave this type to a column of nulls.
     pub fn is_legacy_text(&self) -> bool {
         self.extent.is_none() && self.kind == KeptType::Text
+    }
+
+    /// Returns an upper bound of the [`Slots`] that one of its values takes.
+    pub fn slots_max(&self) -> usize {
+        self.kind.slots().with_elements(self.extent.unwrap_or_default().elements_bound())
     }
 
     /// Returns a column that also holds the values of `found`.
@@ -99,7 +104,7 @@ impl KeptColumn {
 
 /// Returns whether a value with this `extent` may be too large for a table if it has the type `kind`.
 pub fn is_too_large(kind: &KeptType, extent: Extent) -> bool {
-    extent.elements_bound().saturating_mul(kind.slots_per_element()) > SLOTS_MAX
+    kind.slots().with_elements(extent.elements_bound()) > SLOTS_MAX
 }
 
 /// Widens each of the `known` columns by the column at its position in `found`, if there is one.

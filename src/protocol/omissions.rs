@@ -69,10 +69,10 @@ impl Tally {
     }
 }
 
-/// Iterates over the words of a cause, except sizes, offsets and other numbers, and except a path in
-/// double quotes at its end.
+/// Iterates over the words of a cause, except sizes, offsets and other numbers, and except the path
+/// that was tried for a missing entry.
 fn words(cause: &str) -> impl Iterator<Item = &str> {
-    let cause = cause.split('"').next().unwrap_or_default();
+    let cause = cause.split(" tried \"").next().unwrap_or_default();
     let is_number = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
     cause.split([' ', '(']).filter(move |word| !is_number(word))
 }

@@ -84,7 +84,8 @@ fn find_password(text: &str, path: &str) -> Option<Password> {
 /// Recognizes what follows the `@` of `icon@2x.png`, which may have parameters.
 fn is_end_of_image_name(text: &str) -> bool {
     let before_parameters = text.split(PARAMETER_MARKS).next().unwrap_or_default();
-    let is_name = |name: &str| !name.contains(['/', '=']) && has_image_extension(Path::new(name));
+    let is_name =
+        |name: &str| !name.contains(['/', '\\', '=']) && has_image_extension(Path::new(name));
     is_name(before_parameters) || is_name(text)
 }
 
@@ -144,6 +145,7 @@ mod tests {
             "http:/SECRET@host/a.jpg",
             "http//me:SECRET@host/a.jpg",
             r"http:\\me:SECRET@host\a",
+            r"https:\\me:SECRET@host\a.png",
             "http:///me:SECRET@host/a.jpg",
             "http://SECRET:12/SECRET@host/x",
             "http://me:p@SECRET/SECRET@host/x",

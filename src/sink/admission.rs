@@ -59,7 +59,8 @@ impl Admission {
         {
             return Err(WriteError::Foreign(name));
         }
-        // Release 0.2 has rewritten the parts of release 0.1 from the oldest to the newest.
+        // Release 0.2 has rewritten the parts of release 0.1 from the oldest to the newest. So if
+        // any part is still outdated, the newest part is.
         if orders.first_epoch.is_none()
             && let Some(newest) = contents.parts.last()
             && is_outdated(storage, *newest)?

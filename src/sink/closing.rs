@@ -52,10 +52,11 @@ impl Closing {
 /// Records that the table follows the dataset. Merging mixes the rows of this run with earlier rows,
 /// so a successor could not reconcile them again.
 fn record_summary(Destination { lease, table, .. }: &mut Destination, summary: RunSummary) {
-    let baseline = &mut lease.record.settings.baseline_results;
-    let results = Some(count_results(&table.parts));
-    // Error rows may have replaced other results, which must not end the protection in the next run.
-    *baseline = if summary.protected > 0 { results.max(*baseline) } else { results };
+    // While results are protected, the next run is compared with the same size. It then protects
+    // them too, and needs no option if the dataset has been restored.
+    if summary.protected == 0 {
+        lease.record.settings.baseline_results = Some(count_results(&table.parts));
+    }
     lease.record.summary = Some(summary);
     lease.save_record();
 }

@@ -63,7 +63,8 @@ pub(crate) struct Removals {
     pub(crate) files: u32,
     /// The part from which the last file has its results.
     pub(crate) last_part: Option<PartName>,
-    /// The number of rows that this part had then. One run may take results from a part twice.
+    /// The number of rows that this part had then. With `--append`, a run may take results from a
+    /// part twice: what a killed run has replaced, and later what it has replaced itself.
     #[serde(default)]
     pub(crate) last_part_rows: u64,
 }

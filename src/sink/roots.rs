@@ -9,11 +9,14 @@ use std::collections::BTreeMap;
 
 use dlc_protocol::parts::{Identity, IdentityKind};
 
+/// The path of a shard has at most this many names, as far as its aliases are concerned.
+const SHARD_DEPTH_MAX: usize = 64;
+
 /// The roots of a table.
 pub(crate) struct Roots {
     /// Each root with its final slash, by its index. The root of SDFS patterns is empty.
     prefixes: Vec<String>,
-    /// The inverse of `prefixes`. A table of release 0.2 may have one root several times.
+    /// The inverse of `prefixes`. Several roots of release 0.2 may have become the same root.
     indexes: BTreeMap<String, Vec<u64>>,
     /// The index of the root of the running job.
     pub(crate) current: u64,
@@ -94,9 +97,10 @@ fn key_of(path: &[u8]) -> [u64; 2] {
 fn find_path(input: &Identity, file: &str) -> Option<Vec<u8>> {
     // Only the hash shows whether `\xe9` is part of the name, or stands for a byte.
     for name in [file.as_bytes().to_vec(), unescape(file)] {
-        for end in (0..=name.len()).rev() {
-            let is_boundary = matches!(name.get(end), None | Some(b'/' | b'#'));
-            if is_boundary && key_of(&name[..end]) == input.key {
+        // A member's name may consist of thousands of separators, and each candidate costs a hash.
+        let separators = (0..name.len()).filter(|at| matches!(name[*at], b'/' | b'#'));
+        for end in std::iter::once(name.len()).chain(separators.take(SHARD_DEPTH_MAX)) {
+            if key_of(&name[..end]) == input.key {
                 return Some(name[..end].to_vec());
             }
         }

@@ -2,7 +2,7 @@
 
 use dlc_protocol::job::SourceSpec;
 use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
-use dlc_protocol::selection::{Format, join_glob, split_root};
+use dlc_protocol::selection::{Format, join_glob, literal_start, split_root};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -29,8 +29,9 @@ pub(crate) struct Settings {
     roots: Vec<String>,
     /// The index of the latest run's root among them.
     root_index: usize,
-    /// The number of results with which [`shrinking`](crate::shrinking) compares a run. It is what
-    /// the last completed run has left, and is unknown in a table of release 0.2.
+    /// The number of results with which [`shrinking`](crate::shrinking) compares a run. It is the number
+    /// that the last completed run has left, unless that run had to protect results. It is unknown in
+    /// a table of release 0.2.
     pub(crate) baseline_results: Option<u64>,
 }
 
@@ -78,6 +79,14 @@ impl Settings {
             && let Some(known) = self.roots.iter_mut().find(|known| **known == dataset)
         {
             known.clone_from(&root);
+        }
+        // The previous run may have been such an upload, whose glob is no part of its root.
+        if let Some((directory, Some(glob))) = split_root(&self.dataset)
+            && literal_start(&glob) != glob
+            && let Some(known) = self.roots.get_mut(self.root_index)
+            && *known == self.dataset
+        {
+            *known = directory;
         }
         // The entries of a list have absolute addresses, so its own directory does not matter.
         let has_root = !Format::of(&spec.dataset).is_text_list() && spec.uploaded.is_none();

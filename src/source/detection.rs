@@ -157,8 +157,13 @@ impl Source {
 
     fn has_only_stray_images(&self, census: &Census) -> Result<bool, RootError> {
         let Some(image) = census.images.first() else { return Ok(true) };
+        // A single shard among other kinds of files is a backup or a description of the images.
+        let has_both_kinds =
+            [Format::Tar, Format::Parquet].iter().all(|format| census.shards.contains_key(format));
+        let is_mixed = has_both_kinds || census.images.len() > IMAGES_BESIDE_ONE_SHARD_MAX;
+        let shards_min = if is_mixed { 2 } else { 1 };
         for (format, shards) in &census.shards {
-            if !self.shards_outweigh(*format, shards, &census.images)? {
+            if !self.shards_outweigh(*format, shards, shards_min, &census.images)? {
                 continue;
             }
             if census.images.len() <= STRAY_IMAGES_MAX.max(shards.count) {
@@ -171,14 +176,15 @@ impl Source {
     }
 
     /// Returns whether `shards` have far more inputs than there are `images`, apart from the inputs
-    /// that are only copies or descriptions of those. Reads the first piece of a few shards.
+    /// that are only copies or descriptions of those. At least `shards_min` shards must have
+    /// such inputs. Reads the first piece of a few shards.
     fn shards_outweigh(
         &self,
         format: Format,
         shards: &Shards,
+        shards_min: usize,
         images: &[RelativePath],
     ) -> Result<bool, RootError> {
-        let shards_min = if images.len() > IMAGES_BESIDE_ONE_SHARD_MAX { 2 } else { 1 };
         if matches!(format, Format::Unsupported(_)) || shards.count < shards_min {
             return Ok(false);
         }

@@ -3,6 +3,7 @@
 //! The decoder of Parquet trusts the sizes in a file, so a node calls this only in a sandbox.
 
 use arrow_array::RecordBatch;
+use dlc_protocol::kept::{KeptColumn, SLOTS_MAX};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
@@ -13,6 +14,9 @@ use crate::arrow::file_schema::FileSchema;
 use crate::arrow::values::{kept_value, result_value};
 use crate::record::{Record, Value};
 use crate::schema::{Field, Schema};
+
+/// At most this many rows become arrays at once.
+const BATCH_ROWS_MAX: usize = 1024;
 
 /// Why a Parquet file gives no rows.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +41,11 @@ pub fn decode_parquet(schema: &Schema, file: Vec<u8>) -> Result<Vec<Row>, Decode
         return Err(DecodeError::OtherColumns);
     }
     let mut rows = Vec::new();
-    for batch in ParquetRecordBatchReaderBuilder::new_with_metadata(file, reading).build()? {
+    // Long lists of null structs are small in the file, and large as arrays.
+    let row_slots = schema.kept.iter().map(KeptColumn::slots_max).fold(1, usize::saturating_add);
+    let batch_rows = (SLOTS_MAX / row_slots).clamp(1, BATCH_ROWS_MAX);
+    let reader = ParquetRecordBatchReaderBuilder::new_with_metadata(file, reading);
+    for batch in reader.with_batch_size(batch_rows).build()? {
         let batch = batch.map_err(ParquetError::from)?;
         for row in 0..batch.num_rows() {
             rows.push(decode_row(schema, &batch, row).ok_or(DecodeError::OtherColumns)?);

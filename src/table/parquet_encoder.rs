@@ -2,6 +2,7 @@
 
 use arrow_array::{RecordBatch, make_array};
 use arrow_schema::{Schema as ArrowSchema, SchemaRef};
+use dlc_protocol::kept::Slots;
 use dlc_protocol::model::ModelKey;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::arrow::{
@@ -26,8 +27,8 @@ const ROW_GROUP_BYTES: usize = 16 << 20;
 /// Rows become arrays once there are this many, or they have this many bytes.
 const BATCH_ROWS: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
-/// Rows also become arrays once their kept values have this many
-/// [slots](dlc_protocol::kept::KeptType::slots_per_element). Nulls have few bytes and many slots.
+/// Rows also become arrays once their kept values have this many [`Slots`]. Nulls have few bytes and
+/// many slots.
 const BATCH_SLOTS: usize = 1 << 20;
 
 pub(crate) struct ParquetEncoder {
@@ -41,8 +42,8 @@ pub(crate) struct ParquetEncoder {
     batch: Vec<Vec<Value>>,
     batch_bytes: usize,
     batch_slots: usize,
-    /// For each field, the slots per element of a kept column, or 0 for any other column.
-    slots_per_element: Vec<usize>,
+    /// The slots of each field. Only kept columns count.
+    slots: Vec<Slots>,
     group_bytes: usize,
     /// Whether a vector has had another length than its column, so that none can be declared.
     has_uneven_vectors: bool,
@@ -50,9 +51,9 @@ pub(crate) struct ParquetEncoder {
 
 impl ParquetEncoder {
     pub(crate) fn new(schema: &Schema, model: &ModelKey) -> ParquetEncoder {
-        let slots_per_element = schema.fields().map(|field| match field {
-            Field::Kept(_, column) => column.kind.slots_per_element(),
-            _ => 0,
+        let slots = schema.fields().map(|field| match field {
+            Field::Kept(_, column) => column.kind.slots(),
+            _ => Slots::default(),
         });
         ParquetEncoder {
             writer: None,
@@ -62,7 +63,7 @@ impl ParquetEncoder {
             batch: Vec::new(),
             batch_bytes: 0,
             batch_slots: 0,
-            slots_per_element: slots_per_element.collect(),
+            slots: slots.collect(),
             group_bytes: 0,
             has_uneven_vectors: false,
         }
@@ -73,8 +74,8 @@ impl ParquetEncoder {
         self.has_uneven_vectors |= !cells.has_vector_lengths(schema);
         let row = Vec::from_iter(schema.fields().map(|field| cells.arrow_value(field)));
         let bytes = dlc_protocol::encode(&row).len();
-        for (value, slots) in row.iter().zip(&self.slots_per_element) {
-            self.batch_slots += slots * (1 + value.element_count());
+        for (value, slots) in row.iter().zip(&self.slots) {
+            self.batch_slots += slots.with_elements(value.element_count());
         }
         self.batch.push(row);
         self.batch_bytes += bytes;

@@ -89,16 +89,16 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     let inner = dlc(home, &infer("photos", "photos/table/inner/", &[])).output().unwrap();
     assert!(text(&inner.stderr).contains("inside the table"), "{inner:?}");
     let manifest = fs::read_to_string(table.join("_manifest.json")).unwrap();
-    let later = manifest.replace(r#""version": 2"#, r#""version": 3"#);
+    let later = manifest.replace(r#""version": 3"#, r#""version": 4"#);
     fs::write(table.join("_manifest.json"), later).unwrap();
-    assert!(run(&[], 1).contains("its manifest has version 3"));
+    assert!(run(&[], 1).contains("its manifest has version 4"));
     fs::write(table.join("_manifest.json"), manifest).unwrap();
     fs::write(table.join("notes.txt"), "mine").unwrap();
     assert!(run(&[], 1).contains("contains notes.txt"));
 }
 
 #[test]
-fn a_shard_that_loses_all_images_loses_its_rows() {
+fn a_shard_that_loses_all_images_loses_its_rows_with_permission() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     write_model_and_photos(home);
@@ -107,12 +107,16 @@ fn a_shard_that_loses_all_images_loses_its_rows() {
     fs::write(home.join("set/0.tar"), tar_shard(0)).unwrap();
     fs::write(home.join("set/1.tar"), tar_shard(1)).unwrap();
     fs::write(home.join("set/2.tar"), empty).unwrap();
-    let run = || dlc(home, &infer("set/*.tar", "table/", &[])).output().unwrap().stdout;
+    let run = |options| {
+        let output = dlc(home, &infer("set/*.tar", "table/", options)).output().unwrap();
+        counts(&text(&output.stdout))
+    };
     let images = SHARD_IMAGES as u64;
-    assert_eq!(counts(&text(&run())), [2 * images, 2 * images, 0, 0]);
+    assert_eq!(run(&[]), [2 * images, 2 * images, 0, 0]);
     fs::write(home.join("set/1.tar"), empty).unwrap();
-    assert_eq!(counts(&text(&run())), [images, 0, 0, images]);
-    assert_eq!(counts(&text(&run())), [images, 0, 0, 0]);
+    assert_eq!(run(&[]), [2 * images, 0, 0, 0]);
+    assert_eq!(run(&["--allow-change", "size"]), [images, 0, 0, images]);
+    assert_eq!(run(&[]), [images, 0, 0, 0]);
 }
 
 #[test]

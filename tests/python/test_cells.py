@@ -210,6 +210,12 @@ def test_gray_and_16_bit_arrays_give_the_rows_of_their_png_files(dtype):
         assert rows["embedding"][0].as_py() == pytest.approx(expected[-1].as_py())
 
 
+def test_an_arrow_tensor_with_permuted_axes_gets_an_error_row(predictor):
+    kind = pa.fixed_shape_tensor(pa.uint8(), [3, 8, 6], permutation=[1, 2, 0])
+    tensors = pa.ExtensionArray.from_storage(kind, pa.array([[0] * 144], kind.storage_type))
+    assert "permuted" in predictor(tensors)["error"][0].as_py()
+
+
 def test_a_tensor_is_one_image_only_in_the_layout_of_torch(predictor):
     planes = np.zeros((3, 16, 16), np.uint8)
     with pytest.raises(dlc.InvalidInputError, match="several gray images"):

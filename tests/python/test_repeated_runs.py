@@ -102,7 +102,7 @@ class Nights(stateful.RuleBasedStateMachine):
         # Whether an interrupted run may have left rows that newer ones replace.
         self.has_duplicates = False
         self.interrupted_inputs = []
-        # The number of results that the last completed run has left.
+        # The number of results that the last completed run without protection has left.
         self.baseline = 0
 
     @stateful.initialize(
@@ -168,7 +168,7 @@ class Nights(stateful.RuleBasedStateMachine):
         if is_protected:
             assert b"--allow-change size" in notices
             rows, stale, removed = rows + removed, stale + len(removed), []
-        self.baseline = max(results(rows).total(), self.baseline if is_protected else 0)
+        self.baseline = self.baseline if is_protected else results(rows).total()
         self.check_rows(before, actual, rows)
         copies = self.rows(TABLE / "_removed")
         assert results(copies) <= results(before)

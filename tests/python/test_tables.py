@@ -114,6 +114,17 @@ def test_a_table_loses_a_tenth_or_ten_of_its_results_without_permission(
     assert run("images")["rows"] == count - deleted
 
 
+def test_a_restored_dataset_needs_no_permission_after_a_wrong_mount():
+    write_images("images/right", *range(1, 41))
+    run("images")
+    Path("images/right").rename("away")
+    write_images("images/wrong", *range(101, 116))
+    run("images", status=3)
+    shutil.rmtree("images/wrong")
+    Path("away").rename("images/right")
+    assert run("images")["removed"] == 15
+
+
 def test_renamed_files_need_no_permission_and_python_names_the_option():
     write_images("images/old", *range(1, 21))
     run("images")

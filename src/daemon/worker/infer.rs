@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_predictor::{Pass, PassResult, RunnerDeaths};
+use dlc_predictor::{Pass, PassResult, RowSize, RunnerDeaths};
 use dlc_protocol::Counter;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::scheduler::{AssignmentId, TaskResult};
@@ -41,7 +41,7 @@ pub(crate) struct InferenceTask {
 impl InferenceTask {
     fn run(&mut self, deaths: &mut RunnerDeaths, shared: &Shared) -> TaskResult {
         self.pass.time_slice = TIME_SLICE;
-        self.pass.limits_rows = true;
+        self.pass.row_size = RowSize::Limited;
         let PassResult { mut outcomes, failed_batches, suspended, warnings, times } =
             self.pass.run(|size| {
                 shared.inference.begin_batch();

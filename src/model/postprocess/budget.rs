@@ -15,6 +15,7 @@ use super::OutputError;
 
 /// Any image may take this many steps. A step is about one comparison of two scores or boxes, so
 /// these take a few seconds. They are enough to suppress the largest set of candidate boxes.
+/// A large mask is [granted](Budget::grant) further steps, up to about a minute.
 const BASE_STEPS: u64 = 1 << 29;
 /// The memory that one image may use beside its tensors, in bytes.
 pub(super) const BYTES_MAX: usize = 256 << 20;

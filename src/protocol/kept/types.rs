@@ -64,6 +64,26 @@ pub enum KeptType {
     Represented(Representation, #[serde(deserialize_with = "nested")] Box<KeptType>),
 }
 
+/// The room that a value takes in the arrays of Arrow. A *slot* stands for about 16 bytes of memory
+/// in an encoder or a decoder.
+///
+/// A struct has a slot for each of its fields, even if the struct is null. A few bytes of a dataset
+/// can therefore stand for a thousand slots.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Slots {
+    /// The slots of a value whose lists are empty.
+    per_value: usize,
+    /// The most slots that one element of any of its lists takes.
+    per_element: usize,
+}
+
+impl Slots {
+    /// Returns the most slots of a value whose lists have this many `elements` together.
+    pub fn with_elements(self, elements: usize) -> usize {
+        self.per_element.saturating_mul(elements).saturating_add(self.per_value)
+    }
+}
+
 /// The name and the type of a field of a struct.
 pub type KeptField = (String, KeptType);
 
@@ -119,14 +139,11 @@ impl KeptType {
         )
     }
 
-    /// Returns the most *slots* that a value of this type, or one element of a list in that value,
-    /// takes in the arrays of Arrow. A slot stands for about 16 bytes of memory in an encoder.
-    ///
-    /// A struct has a slot for each of its fields, even if the struct is null. A few bytes of a
-    /// dataset can therefore stand for a thousand slots.
-    pub fn slots_per_element(&self) -> usize {
-        let mut widest = 0;
-        self.count_slots(&mut widest).max(widest)
+    /// Returns the room that values of this type take in the arrays of Arrow.
+    pub fn slots(&self) -> Slots {
+        let mut per_element = 0;
+        let per_value = self.count_slots(&mut per_element);
+        Slots { per_value, per_element }
     }
 
     /// Returns the slots of a value without the elements of its lists, and raises `widest` to the

@@ -124,6 +124,10 @@ def _is_null(value: Any) -> bool:
 def _convert_scalar(scalar: pa.Scalar) -> Cell:
     # `as_py` would give a flat list. Ray's tensors become arrays by themselves.
     if scalar.is_valid and getattr(scalar.type, "extension_name", None) == _ARROW_TENSOR:
+        permutation = scalar.type.permutation or []
+        # pyarrow scrambles the pixels of such a tensor.
+        if permutation != sorted(permutation):
+            raise InvalidInputError("the tensor has permuted axes: pass it as an array")
         return _convert(scalar.to_numpy())
     return _convert(scalar.as_py())
 

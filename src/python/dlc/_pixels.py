@@ -6,6 +6,7 @@ import io
 import struct
 import sys
 import zlib
+from contextlib import suppress
 from typing import Any
 
 from ._errors import InvalidInputError
@@ -160,7 +161,9 @@ def encode_pillow_image(image: Any) -> bytes:
     if image.mode in _UNSCALED_MODES:
         raise InvalidInputError(f"the image has the mode {image.mode}: scale it to 8 or 16 bits")
     _check_size(*image.size)
-    image = pillow.ImageOps.exif_transpose(image)
+    # Like a file, an image with a damaged EXIF block counts as upright.
+    with suppress(SyntaxError):
+        image = pillow.ImageOps.exif_transpose(image)
     if image.mode in _OTHER_16_BIT_MODES:
         # All supported machines are little-endian, like this mode.
         image = pillow.Image.frombytes("I;16", image.size, image.tobytes())

@@ -53,8 +53,8 @@ def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
         _warn(ErrorRowsWarning, text, _group(cell_errors) or omissions["errors"])
     if ended.get("protected"):
         text = (
-            f"the table would lose more than a tenth of its results, so {ended['protected']:,} rows "
-            'of vanished inputs stay as stale. To remove them, pass `allow_change="size"`'
+            f"the table would lose more than a tenth of its results, so {ended['protected']:,} "
+            'rows of vanished inputs stay as stale. To remove them, pass `allow_change="size"`'
         )
         _warn(StaleRowsWarning, text, [])
     elif summary.stale:

@@ -86,7 +86,7 @@ impl WebClient {
 
     /// Looks up the host of `target`, so that its requests find the addresses in the cache. Any other
     /// fault of the URL is left to its request.
-    pub(super) fn look_up(&self, target: &Target) -> Result<(), WebError> {
+    pub(super) fn resolve_host(&self, target: &Target) -> Result<(), WebError> {
         let (Ok(scope), Ok(uri)) = (self.scope(target), target.uri()) else { return Ok(()) };
         let host = uri.host().unwrap_or_default();
         match (scope, self.proxies.select(&uri)) {

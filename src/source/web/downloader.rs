@@ -107,7 +107,7 @@ impl Downloader {
                 (work, None) => state.schedule.fail(Instant::now(), work, WebError::NotShared),
                 (Work::Lookup(lookup), Some(client)) => {
                     let result =
-                        MutexGuard::unlocked(&mut state, || client.look_up(&lookup.target));
+                        MutexGuard::unlocked(&mut state, || client.resolve_host(&lookup.target));
                     state.schedule.finish_lookup(Instant::now(), lookup, result);
                 }
                 (Work::Request(request), Some(client)) => {

@@ -129,11 +129,11 @@ fn must_protect(night: Night, baseline: usize, rows: &[Row]) -> bool {
     is_too_few && !night.may_shrink() && !night.is_appending()
 }
 
-/// Returns the baseline in the `manifest`. Only a protected table may have fewer results than that.
+/// Returns the baseline in the `manifest`. Only a protected table keeps an earlier baseline.
 fn check_baseline(rows: &[Row], manifest: &Value, is_protected: bool) -> Result<usize, String> {
     let results = rows.iter().filter(is_result).count();
     let baseline = manifest["baseline_results"].as_u64().unwrap_or_default() as usize;
-    if baseline < results || baseline > results && !is_protected {
+    if baseline != results && !is_protected {
         return Err(format!("the parts have {results} results, but the manifest is {manifest}"));
     }
     Ok(baseline)

@@ -101,14 +101,6 @@ fn images_beside_addresses_are_chosen_only_by_their_name() {
 }
 
 #[test]
-fn a_cursor_of_the_first_release_can_be_continued() {
-    let shard = Shard::new("l.txt", "a.png\nb.png\n", &[]);
-    let file = ShardCursor::decode(&shard.root_page().unwrap().findings.shards[0]).unwrap().file;
-    let cursor = Cursor(encode(&(file, [6_u64, 1_000, 1])).into());
-    assert_eq!(list_shard(&shard.source, &cursor, &[]).unwrap().page.files[0].key, "b.png");
-}
-
-#[test]
 fn json_values_keep_their_types_and_all_their_digits() {
     let list = r#"{"p": "a.png", "x": 1}
         {"p": "b.png", "x": 0.21291890726713458, "m": {"z": [null, 2], "a": true}}

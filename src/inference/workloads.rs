@@ -3,7 +3,7 @@
 //! | workload | first request | later requests | limits |
 //! |---|---|---|---|
 //! | `model` | an ONNX file | a round of images | derived from the warm-up |
-//! | `raw-model` | an ONNX file | its input tensors | those of a warm-up |
+//! | `raw-model` | an ONNX file | its input tensors | the limits of a warm-up |
 //! | `exporter` | | | none |
 //! | `gpu-probe` | a request for the names of the GPUs | | none |
 //! | `cuda-init` | | | none |

@@ -34,7 +34,8 @@ pub enum GlobError {
     /// Its number ranges are too long.
     #[error("it names more than {NUMBERS_MAX} numbers: use `*` instead")]
     TooManyNumbers,
-    /// Its alternatives have too many combinations to check each.
+    /// The glob's alternatives, such as `{train,valid}`, have too many combinations to check that
+    /// each combination matches a file.
     #[error("it has too many alternatives before a range or other alternatives: use `*` instead")]
     TooManyAlternatives,
 }

@@ -110,7 +110,7 @@ struct Exporter<'a> {
 
 impl Exporter<'_> {
     /// Returns `DLC_PYTHON`, or else the wheel's Python or one on the `PATH` that has the packages,
-    /// or else that of the pinned environment.
+    /// or else the Python of the pinned environment.
     fn choose_interpreter(&self) -> Result<Interpreter, ExportError> {
         if let Some(program) = std::env::var_os("DLC_PYTHON").filter(|program| !program.is_empty())
         {

@@ -1,5 +1,5 @@
-//! Reads the cache of the Hugging Face libraries. Several users may share it, so its files are as
-//! untrusted as those of any other model.
+//! Reads the cache of the Hugging Face libraries. Several users may share the cache, so dlc trusts
+//! a cached file no more than any other file of a model.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};

@@ -67,7 +67,7 @@ def _to_path(text: str) -> str:
 def redact(entry: str) -> str:
     """Returns a path or an address without anything that could be a password or a parameter.
 
-    The entry need not be a valid URL. In doubt, this removes too much.
+    The entry need not be a valid URL. If a part might be a secret, that part is removed.
     """
     start = _SCHEME.match(entry)
     scheme = start[0] if start else ""

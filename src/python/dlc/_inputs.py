@@ -58,7 +58,10 @@ class Dataset(NamedTuple):
     errors: Mapping[int, str] = {}
 
     def complete(self, rows: Any, offset: int) -> Any:
-        """Adds those three to a table or a batch, whose first row is that of the input `offset`."""
+        """Adds the cells' errors, the kept columns and the frame's index to a table or a batch.
+
+        The first of `rows` belongs to the input with the number `offset`.
+        """
         if self.errors:
             rows = _replace_errors(rows, self.errors, offset)
         if self.kept is not None:

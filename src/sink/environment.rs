@@ -90,7 +90,7 @@ pub trait Environment {
     /// Encodes a file with `rows`, which has `preamble` after its first four bytes.
     ///
     /// # Errors
-    /// A row does not fit the layout.
+    /// A row does not fit the layout, or the job was cancelled and its rows take too long.
     fn encode(&self, layout: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause>;
 
     /// Decodes the result of [`Environment::encode`], which may have been tampered with. The rows

@@ -11,6 +11,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from conftest import command, wait_until
 from numbered_images import infer_command, png, read_rows, write_number_model
 
 NOON = datetime.datetime(1969, 7, 20, 12, 0, 1)
@@ -152,9 +153,29 @@ def test_a_list_of_nulls_does_not_grow_with_the_fields_of_its_elements(files):
 def test_null_values_of_a_fixed_size_count_with_that_size():
     values = pa.array([[None] * 200_000, [None]], pa.list_(pa.binary(4096)))
     write("shard.parquet", [1, 2], blobs=values)
-    command = infer_command("shard.parquet", "--column", "image", "--keep", "blobs")
-    assert subprocess.run(command).returncode == 3
+    infer = infer_command("shard.parquet", "--column", "image", "--keep", "blobs")
+    assert subprocess.run(infer).returncode == 3
     assert {row["file"]: row["number"] for row in read_rows("table")} == {
         "shard.parquet#0": None,
         "shard.parquet#1": 2,
     }
+
+
+def test_cancel_stops_the_encoder_of_values_that_take_long(node):
+    """Each row is within the limits, and all of them would take minutes to encode."""
+    count = 2_000
+    line = json.dumps({"path": "00.png", "tags": [WIDE, *NULLS[:4_000]]}) + "\n"
+    Path("photos/list.jsonl").write_text(line * count)
+
+    def ask(*arguments):
+        return json.loads(command("--node", node, "--json", *arguments))
+
+    options = ["--keep", "tags", "--out", "tables/t/", "--detach"]
+    job = ask("infer", "colors.onnx", "./photos/list.jsonl", *options)["job"]
+    wait_until(lambda: ask("job_stats")["jobs"][0]["count"] == count)
+    ask("cancel", str(job))
+    wait_until(lambda: ask("job_info")["jobs"][0]["status"] == "CANCELLED")
+    lease = max(Path("tables/t").glob("_lease-*.json"))
+    wait_until(lambda: json.loads(lease.read_text())["is_released"])
+    written = sum(pq.read_metadata(part).num_rows for part in Path("tables/t").glob("*.parquet"))
+    assert written < count

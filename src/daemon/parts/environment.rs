@@ -9,6 +9,7 @@ use dlc_sink::{Cause, Environment, Storage, TableLayout};
 use dlc_source::Writable;
 use dlc_table::TableWriter;
 
+use super::cancellation::Cancellation;
 use super::decoder;
 use crate::storage::reader::ReplicaReader;
 
@@ -21,6 +22,7 @@ pub(super) struct NodeEnvironment {
     pub(super) root: String,
     pub(super) storage: Box<dyn Storage + Send>,
     pub(super) reader: ReplicaReader,
+    pub(super) cancellation: Cancellation,
 }
 
 impl Environment for NodeEnvironment {
@@ -50,7 +52,10 @@ impl Environment for NodeEnvironment {
             embedding::fix_length(&mut schema, length);
         }
         let mut table = TableWriter::with_preamble(Vec::new(), schema, layout.model, preamble);
-        rows.iter().try_for_each(|row| table.write_row(row))?;
+        for row in rows {
+            self.cancellation.check()?;
+            table.write_row(row)?;
+        }
         Ok(table.finish()?)
     }
 

@@ -3,6 +3,7 @@
 //! Any access to a destination can hang, so nobody waits for such a thread. One that is stopped ends
 //! when its access returns, and the lease keeps it from doing harm until then.
 
+mod cancellation;
 mod decoder;
 mod environment;
 pub(crate) mod reading;
@@ -14,9 +15,10 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::parts::{WriterActivity, WriterStatus};
 use dlc_protocol::types::JobId;
-use dlc_sink::{Cause, Writer, WriterOrders, WriterReport};
+use dlc_sink::{Cause, Goal, Writer, WriterOrders, WriterReport};
 use dlc_source::Writable;
 
+use self::cancellation::Cancellation;
 pub use self::decoder::run_if_sandboxed;
 use self::environment::NodeEnvironment;
 use crate::channels::send_latest;
@@ -28,6 +30,7 @@ use crate::storage::scrub::Scrubber;
 struct Mailbox {
     sender: Sender<WriterOrders>,
     unread: Receiver<WriterOrders>,
+    cancellation: Cancellation,
 }
 
 /// The `node` thread's handle of the writers. No method blocks.
@@ -45,24 +48,34 @@ impl WriterThreads {
 
     /// Passes `orders` to the writer of their job. Returns the report of one that cannot start.
     pub(crate) fn send(&mut self, orders: WriterOrders) -> Option<NodeEvent> {
-        if let Some(Mailbox { sender, unread }) = self.mailboxes.get(&orders.job) {
-            send_latest(sender, unread, orders);
-            return None;
+        let WriterOrders { job, generation, .. } = orders;
+        if !self.mailboxes.contains_key(&job)
+            && let Err(cause) = self.start(orders.clone())
+        {
+            let activity =
+                WriterActivity::Denied(format!("cannot write to {}: {cause}", orders.parts.root));
+            let status = WriterStatus { generation, activity, ..Default::default() };
+            return Some(NodeEvent::Writer(WriterReport { job, status, earlier: None }));
         }
-        let cause = self.start(orders.clone()).err()?;
-        let activity =
-            WriterActivity::Denied(format!("cannot write to {}: {cause}", orders.parts.root));
-        let status = WriterStatus { generation: orders.generation, activity, ..Default::default() };
-        Some(NodeEvent::Writer(WriterReport { job: orders.job, status, earlier: None }))
+        let mailbox = &self.mailboxes[&job];
+        if orders.goal == Goal::Abandon {
+            mailbox.cancellation.request();
+        }
+        send_latest(&mailbox.sender, &mailbox.unread, orders);
+        None
     }
 
     pub(crate) fn stop(&mut self, job: JobId) {
-        self.mailboxes.remove(&job);
+        if let Some(mailbox) = self.mailboxes.remove(&job) {
+            mailbox.cancellation.request();
+        }
     }
 
     fn start(&mut self, orders: WriterOrders) -> Result<(), Cause> {
         let job = orders.job;
+        let cancellation = Cancellation::default();
         let environment = NodeEnvironment {
+            cancellation: cancellation.clone(),
             writable: self.writable.clone(),
             root: orders.parts.root.clone(),
             storage: self.writable.destination(&orders.parts.root)?,
@@ -77,7 +90,7 @@ impl WriterThreads {
         };
         let mailbox = unread.clone();
         std::thread::Builder::new().name("writer".into()).spawn(move || thread.run(&mailbox))?;
-        self.mailboxes.insert(job, Mailbox { sender, unread });
+        self.mailboxes.insert(job, Mailbox { sender, unread, cancellation });
         Ok(())
     }
 }

@@ -221,8 +221,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
         spec: job.spec.clone(),
         parts: job.spec.parts()?.clone(),
         sdfs_prefix: job.inputs.stored().map(|list| list.prefix.clone()).unwrap_or_default(),
-        has_shards: listing
-            .is_some_and(|listing| listing.source.selection.format() != Format::Images),
+        format: listing.map_or(Format::Images, |listing| listing.source.selection.format()),
         columns: SourceColumns {
             input: listing.and_then(|listing| listing.source.selection.column.clone()),
             kept: job.spec.output.kept.clone(),

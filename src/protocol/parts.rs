@@ -28,6 +28,7 @@ pub(crate) use self::signatures::without_signature;
 use crate::kept::KeptColumn;
 use crate::model::ModelIdentity;
 use crate::omissions::Tally;
+use crate::selection::Format;
 use crate::stored::{from_v2, since_v3};
 use crate::types::{BlobId, Digest, JobId, NodeId};
 use crate::{encode, v2};
@@ -104,6 +105,10 @@ pub struct Opened {
     pub retained_files: Vec<u8>,
     /// The serials of the earlier rows of all those files.
     pub claimed: Vec<Range<u64>>,
+    /// The format in which earlier runs have read the same dataset. It keeps a stray file from
+    /// changing which files of a directory are inputs.
+    #[serde(deserialize_with = "since_v3")]
+    pub earlier_format: Option<Format>,
 }
 
 /// What the listing of a run has resolved. Later runs keep it, so that all parts have one schema.

@@ -11,6 +11,7 @@ pub use crate::format::{
 use crate::kept::KeptColumn;
 use crate::model::FileRef;
 use crate::parts::SettingsTag;
+use crate::stored::since_v3;
 
 /// A list that a client uploads has at most this many bytes, because a node keeps it in memory.
 pub const UPLOADED_BYTES_MAX: u64 = 256 << 20;
@@ -43,6 +44,9 @@ pub struct Run {
     pub tag: SettingsTag,
     /// Whether it has rows of an earlier run.
     pub is_repeated: bool,
+    /// See [`Opened::earlier_format`](crate::parts::Opened::earlier_format).
+    #[serde(deserialize_with = "since_v3")]
+    pub earlier_format: Option<Format>,
 }
 
 impl Selection {

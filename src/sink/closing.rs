@@ -35,7 +35,7 @@ impl Closing {
         match self {
             Closing::Reconciling(reconciling) => {
                 let Some(summary) = reconciling.step(editor)? else { return Ok(()) };
-                record_summary(editor.destination, summary);
+                record_summary(editor, summary);
                 *self = Closing::Merging(Merging::new(&editor.destination.table));
             }
             Closing::Pruning(pruning) if !pruning.is_done() => pruning.step(editor, None)?,
@@ -51,7 +51,13 @@ impl Closing {
 
 /// Records that the table follows the dataset. Merging mixes the rows of this run with earlier rows,
 /// so a successor could not reconcile them again.
-fn record_summary(Destination { lease, table, .. }: &mut Destination, summary: RunSummary) {
+fn record_summary(editor: &mut Editor, summary: RunSummary) {
+    let Destination { lease, table, .. } = editor.destination;
+    // Stale results may be in the earlier format, whose files are only missing tonight.
+    let has_results = summary.computed + summary.unchanged > summary.errors.total();
+    if has_results && summary.stale.total() == 0 {
+        lease.record.settings.dataset_format = Some(editor.orders.format);
+    }
     // While results are protected, the next run is compared with the same size. It then protects
     // them too, and needs no option if the dataset has been restored.
     if summary.protected == 0 {

@@ -3,6 +3,7 @@
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::parts::{PartsSpec, SourceColumns};
 use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::selection::Format;
 use dlc_protocol::types::JobId;
 use rangemap::RangeSet;
 
@@ -19,8 +20,8 @@ pub struct WriterOrders {
     pub parts: PartsSpec,
     /// For a job over SDFS files, the start of their names that the column `file` omits.
     pub sdfs_prefix: String,
-    /// Whether its dataset consists of shards or lists, as far as its listing knows.
-    pub has_shards: bool,
+    /// The format of the job's dataset, as far as the listing knows.
+    pub format: Format,
     /// What its listing has resolved so far.
     pub columns: SourceColumns,
     /// Set once the log has [`Opened::first_epoch`](dlc_protocol::parts::Opened::first_epoch).

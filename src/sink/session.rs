@@ -145,6 +145,7 @@ impl Session {
             unchanged_files: Arc::default(),
             retained_files: Vec::new(),
             claimed: Vec::new(),
+            earlier_format: lease.record.settings.dataset_format,
         };
         let earlier = Arc::new(EarlierRows::new(table, first_epoch, &lease.record.settings));
         self.phase = Phase::Appending(earlier.clone());

@@ -22,6 +22,9 @@ pub(crate) struct Settings {
     tag: String,
     /// The dataset of the latest run.
     dataset: String,
+    /// The format in which that dataset was read. It is unknown until a run of this release has
+    /// completed.
+    pub(crate) dataset_format: Option<Format>,
     pub(crate) append: bool,
     /// Whether `--append` has added the rows of another dataset.
     pub(crate) has_several_datasets: bool,
@@ -49,6 +52,7 @@ impl Settings {
             earlier_models: Vec::new(),
             tag: format!("{tag:016x}"),
             dataset,
+            dataset_format: None,
             append: parts.is_appending,
             has_several_datasets: false,
             roots: vec![root],
@@ -92,6 +96,9 @@ impl Settings {
         let has_root = !Format::of(&spec.dataset).is_text_list() && spec.uploaded.is_none();
         let earlier = std::mem::replace(&mut self.dataset, dataset.clone());
         let replaces_dataset = parts.allowed_changes.contains(&TableChange::Dataset);
+        if earlier != dataset || replaces_dataset {
+            self.dataset_format = None;
+        }
         if earlier != dataset && !replaces_dataset {
             // A table follows its dataset, so a mistyped path would remove all of its rows.
             if !self.append {

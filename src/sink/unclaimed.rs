@@ -9,7 +9,7 @@ use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::IdentityKind;
 use dlc_protocol::results::Row;
-use dlc_protocol::selection::literal_start;
+use dlc_protocol::selection::{Format, literal_start};
 use rangemap::RangeSet;
 
 use crate::destination::Editor;
@@ -87,7 +87,8 @@ impl Unclaimed {
         }
         let is_fault = |doubt: &Row| identity_of(doubt).kind.is_fault();
         // The entries of yesterday's list are not stale if today's list is damaged.
-        let has_own_lists = editor.orders.has_shards && !settings.has_several_datasets;
+        let has_own_lists =
+            editor.orders.format != Format::Images && !settings.has_several_datasets;
         let (_, own) = editor.destination.table.split(record.first_epoch);
         Unclaimed {
             first_epoch: record.first_epoch,

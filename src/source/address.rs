@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::path::Path;
 
-use dlc_protocol::address::{S3_SCHEME, is_in_bucket, is_url};
+use dlc_protocol::address::{S3_SCHEME, is_in_bucket, is_url, redact};
 use dlc_protocol::scheme::check_scheme;
 use percent_encoding::percent_decode_str;
 use rustix::io::Errno;
@@ -30,6 +30,13 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
     }
     let path = &*local_path(entry);
     check_scheme(path)?;
+    // Resolving this `..` could remove the `?` or the `:` by which a secret is recognized later.
+    if let Some((before, _)) = path.rsplit_once("/../")
+        && before.contains(['?', '#', ';', '&', ':', '%'])
+        && redact(path) != path
+    {
+        return Err(FileError::NoScheme);
+    }
     let mut links_left = LINKS_MAX;
     resolve_path(list, path, &mut links_left)
 }
@@ -107,6 +114,7 @@ mod tests {
             assert_eq!(resolve(list, entry).as_deref(), Ok(expected));
         }
         assert_eq!(resolve("/a.txt", "s3://b/a/../c.jpg"), Err(FileError::DotsInKey));
+        assert_eq!(resolve("/a.txt", "host/a.jpg?key=a/../secret"), Err(FileError::NoScheme));
         assert!(matches!(resolve("/a.txt", "gs://b/c.jpg"), Err(FileError::Scheme(_))));
     }
 }

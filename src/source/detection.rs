@@ -8,9 +8,14 @@
 //! |---|---|
 //! | more than 100 images | images. The listing stops there |
 //! | no images | shards |
+//! | tar files, and the job keeps columns | as in the last two lines |
 //! | shards that do not [outweigh](Source::shards_outweigh) its images | images |
 //! | up to 10 images, or no more images than shards | shards |
 //! | anything else | it is refused, because either could be meant |
+//!
+//! No such rules decide every small directory as its owner would. So a repeated run never changes
+//! between images and shards while the directory still has files of the kind that its table was
+//! computed from. The run reads those files again, or is refused if the other files dominate.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,11 +45,17 @@ const INPUTS_PER_IMAGE_MIN: u64 = 2;
 /// The inputs of a format's shards are estimated from this many of the largest.
 const SAMPLED_SHARDS: usize = 3;
 
-/// The files of a dataset that has few images.
+/// The files of a dataset, as far as they decide its format.
 #[derive(Default)]
 struct Census {
     images: Vec<RelativePath>,
     shards: BTreeMap<Format, Shards>,
+}
+
+impl Census {
+    fn has_many_images(&self) -> bool {
+        self.images.len() > COUNTED_IMAGES_MAX
+    }
 }
 
 /// The shards in one format.
@@ -76,10 +87,20 @@ impl Source {
         if self.format() != Format::Images {
             return Ok(self);
         }
-        match self.take_census()? {
-            Some(census) if self.has_only_stray_images(&census)? => self.with_shards(census.shards),
-            _ => self.with_images(),
+        let census = self.take_census()?;
+        let Some(image) = census.images.first() else { return self.with_shards(census.shards) };
+        let Some(shards) = self.find_intended_shards(&census)? else { return self.with_images() };
+        let has_only_stray_images =
+            !census.has_many_images() && census.images.len() <= STRAY_IMAGES_MAX.max(shards.count);
+        if !has_only_stray_images || self.earlier_format() == Some(Format::Images) {
+            let root = self.store.path().into();
+            return Err(RootError::ImagesAndShards(root, image.clone(), shards.first.clone()));
         }
+        self.with_shards(census.shards)
+    }
+
+    fn earlier_format(&self) -> Option<Format> {
+        self.selection.run?.earlier_format
     }
 
     /// Lists the source up to its first image or shard. Returns whether there is one.
@@ -126,9 +147,10 @@ impl Source {
         }
     }
 
-    /// Returns `None` as soon as there are more than [`COUNTED_IMAGES_MAX`] images.
-    fn take_census(&self) -> Result<Option<Census>, RootError> {
+    /// Lists the directory until further files cannot change the decision.
+    fn take_census(&self) -> Result<Census, RootError> {
         let glob = self.glob()?;
+        let earlier_shards = self.earlier_format().filter(|format| *format != Format::Images);
         let mut census = Census::default();
         for entry in self.entries(None)? {
             record_progress();
@@ -148,31 +170,45 @@ impl Source {
                 }
                 EntryKind::Skipped(_) => {}
             }
-            if census.images.len() > COUNTED_IMAGES_MAX {
-                return Ok(None);
+            census.images.truncate(COUNTED_IMAGES_MAX + 1);
+            // The shards of the table may be listed after any number of images.
+            let awaits_shards =
+                earlier_shards.is_some_and(|format| !census.shards.contains_key(&format));
+            if census.has_many_images() && !awaits_shards {
+                break;
             }
         }
-        Ok(Some(census))
+        Ok(census)
     }
 
-    fn has_only_stray_images(&self, census: &Census) -> Result<bool, RootError> {
-        let Some(image) = census.images.first() else { return Ok(true) };
+    /// Returns the shards that the user may mean, although the directory has images too.
+    fn find_intended_shards<'a>(
+        &self,
+        census: &'a Census,
+    ) -> Result<Option<&'a Shards>, RootError> {
+        if let Some(shards) = self.earlier_format().and_then(|format| census.shards.get(&format)) {
+            return Ok(Some(shards));
+        }
+        if census.has_many_images() {
+            return Ok(None);
+        }
+        // Images have nothing to keep, so `--keep` names the members of the archives.
+        if !self.selection.kept.is_empty()
+            && let Some(shards) = census.shards.get(&Format::Tar)
+        {
+            return Ok(Some(shards));
+        }
         // A single shard among other kinds of files is a backup or a description of the images.
         let has_both_kinds =
             [Format::Tar, Format::Parquet].iter().all(|format| census.shards.contains_key(format));
         let is_mixed = has_both_kinds || census.images.len() > IMAGES_BESIDE_ONE_SHARD_MAX;
         let shards_min = if is_mixed { 2 } else { 1 };
         for (format, shards) in &census.shards {
-            if !self.shards_outweigh(*format, shards, shards_min, &census.images)? {
-                continue;
+            if self.shards_outweigh(*format, shards, shards_min, &census.images)? {
+                return Ok(Some(shards));
             }
-            if census.images.len() <= STRAY_IMAGES_MAX.max(shards.count) {
-                return Ok(true);
-            }
-            let root = self.store.path().into();
-            return Err(RootError::ImagesAndShards(root, image.clone(), shards.first.clone()));
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Returns whether `shards` have far more inputs than there are `images`, apart from the inputs

@@ -106,7 +106,7 @@ pub enum FileError {
         /// one group in a summary.
         tried: String,
     },
-    /// The entry of a list has a user, but no scheme.
+    /// The entry of a list has a user or parameters, but no scheme.
     #[error("the entry is a URL without a scheme: begin it with https: or http:")]
     NoScheme,
     /// The entry of a list has another scheme.

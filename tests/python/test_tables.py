@@ -26,6 +26,16 @@ def write_images(directory, *numbers):
         Path(directory, f"{position}.png").write_bytes(png(number))
 
 
+def write_shard(path, *numbers):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    with tarfile.open(path, "w") as archive:
+        for position, number in enumerate(numbers):
+            member = tarfile.TarInfo(f"{position}.png")
+            member.size = len(png(number))
+            archive.addfile(member, io.BytesIO(png(number)))
+    os.utime(path, (0, numbers[0]))
+
+
 def run(*arguments, status=0, **settings):
     """Returns the counts of a run, or its notices if it should not succeed."""
     ended = subprocess.run(infer_command(*arguments, **settings), capture_output=True, text=True)
@@ -69,18 +79,9 @@ def test_appending_gives_a_file_one_row_whichever_dataset_names_it():
 
 
 def test_appending_gives_the_members_of_a_shard_one_row_each():
-    def write_shard(*numbers):
-        with tarfile.open("all/june/0.tar", "w") as archive:
-            for position, number in enumerate(numbers):
-                member = tarfile.TarInfo(f"{position}.png")
-                member.size = len(png(number))
-                archive.addfile(member, io.BytesIO(png(number)))
-        os.utime("all/june/0.tar", (0, numbers[0]))
-
-    Path("all/june").mkdir(parents=True)
-    write_shard(1, 2)
+    write_shard("all/june/0.tar", 1, 2)
     assert [run(dataset, "--append")["computed"] for dataset in ["all", "all/june"]] == [2, 0]
-    write_shard(3)
+    write_shard("all/june/0.tar", 3)
     run("all/june")
     assert [numbers(), numbers("table/_removed")] == [[2, 3], [1]]
 
@@ -112,6 +113,27 @@ def test_a_table_loses_a_tenth_or_ten_of_its_results_without_permission(
         assert len(numbers()) == count
     assert run("images", "--allow-change", "size")["removed"] == deleted
     assert run("images")["rows"] == count - deleted
+
+
+def test_a_table_of_shards_is_not_replaced_by_images_beside_them():
+    write_shard("data/z.tar", 1, 2)
+    run("data")
+    write_images("data", 7, 8, 9)
+    counts = run("data")
+    assert [counts["unchanged"], counts["skipped"], numbers()] == [2, 3, [1, 2]]
+    write_images("data", *range(101, 221))
+    assert "both images" in run("data", status=1)
+    Path("data/z.tar").unlink()
+    assert run("data")["rows"] == 120
+
+
+def test_a_table_of_images_is_not_replaced_by_shards_beside_them():
+    write_images("data", 1)
+    run("data")
+    write_shard("data/backup.tar", 2, 3, 4, 5, 6)
+    assert "both images" in run("data", status=1)
+    assert numbers() == [1]
+    assert run("data", "--allow-change", "dataset")["rows"] == 5
 
 
 def test_a_restored_dataset_needs_no_permission_after_a_wrong_mount():

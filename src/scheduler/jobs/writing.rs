@@ -125,7 +125,8 @@ impl Inputs {
             Inputs::Listed(listing) => {
                 let mut selection = Selection::clone(&listing.source.selection);
                 let is_repeated = opened.earlier_columns.is_some();
-                selection.run = Some(Run { tag: opened.tag, is_repeated });
+                let earlier_format = opened.earlier_format;
+                selection.run = Some(Run { tag: opened.tag, is_repeated, earlier_format });
                 if let Some(columns) = opened.earlier_columns.clone() {
                     // Unchanged shards are not read again, so only the parts know their types.
                     selection.kept = columns.kept;

@@ -10,7 +10,7 @@ use dlc_protocol::listing::{ListedFile, ListedPage};
 use dlc_protocol::parts::{DestinationFile, SourceColumns, WriterActivity};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::selection::has_shards;
+use dlc_protocol::selection::Format;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
 use dlc_scheduler::lookup::apply_verdicts;
@@ -47,7 +47,7 @@ impl Coordinator {
             generation: 1,
             parts: spec.parts().expect("it writes parts").clone(),
             sdfs_prefix: String::new(),
-            has_shards: has_shards(&spec.dataset),
+            format: Format::of(&spec.dataset),
             spec,
             columns: SourceColumns::default(),
             first_epoch: None,

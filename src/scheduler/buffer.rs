@@ -93,6 +93,11 @@ impl RowBuffer {
         self.tasks.front().map(|task| (task.arrived, task.rows[0].0))
     }
 
+    /// Returns when the newest row arrived.
+    pub(crate) fn newest(&self) -> Option<Time> {
+        self.tasks.back().map(|task| task.arrived)
+    }
+
     /// Removes the rows that `job` has sealed.
     pub(crate) fn drop_sealed(&mut self, job: &Job) {
         self.tasks.iter_mut().for_each(|task| task.rows.retain(|(input, _)| !job.has_row(*input)));

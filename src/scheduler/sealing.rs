@@ -29,7 +29,7 @@ use crate::{ActiveJob, Holders, Scheduler, SchedulerOutput};
 /// A takeover thus loses little of the work, and a long job has few segments.
 const SEAL_DELAY_DIVISOR: u32 = 20;
 const SEAL_DELAY_MIN: Duration = Duration::from_secs(2);
-const SEAL_DELAY_MAX: Duration = Duration::from_secs(60);
+pub(crate) const SEAL_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Only rows in parts outlive the cluster, and a writer makes few of those from many segments.
 const SEAL_DELAY_MAX_FOR_PARTS: Duration = Duration::from_secs(10);
 /// Large rows are sealed as soon as they take this many bytes, and no segment takes more.

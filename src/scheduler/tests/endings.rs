@@ -255,6 +255,8 @@ fn a_job_without_progress_has_a_problem_unless_it_is_paused() {
     leader.wait(1_000);
     leader.assert_problem("a task takes long");
     leader.succeed('a');
+    assert_eq!(leader.info().problem, None, "a row has just arrived");
+    leader.wait(20_000);
     leader.assert_problem("no progress for over 20 s");
     let Some(SchedulerOutput::Store(file)) = leader.file_outputs.pop() else { panic!() };
     leader.scheduler.handle_stored(leader.now, &file, Err(Refusal::Rebuilding));

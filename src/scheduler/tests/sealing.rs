@@ -172,6 +172,19 @@ fn large_rows_are_done_only_when_sealed() {
 }
 
 #[test]
+fn a_job_is_not_stalled_while_it_collects_rows_for_a_segment() {
+    let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 1);
+    let mut problems = Vec::new();
+    for _ in 0..20 {
+        leader.wait(5_000);
+        leader.finish_task('a', embedding());
+        problems.push(leader.info().problem);
+    }
+    assert!(problems[..12].iter().all(Option::is_none), "{problems:?}");
+    assert!(problems[19].is_some(), "no segment was stored for 100 s");
+}
+
+#[test]
 fn an_overlapping_segment_is_refused_whole_and_a_cancelled_job_takes_no_new_rows() {
     let mut jobs = leader(inputs(9).into(), OutputSpec::embedding(), "a", 1).jobs;
     assert!(jobs.seal(&logged_segment(0..3)));

@@ -71,7 +71,7 @@ fn redact_rows(mut tail: Value) -> Value {
 /// of the array that contains it.
 fn redact_names(value: Value, key: &str) -> Value {
     /// Allowlist of string fields. Any other string may contain a private name.
-    const PUBLIC_KEYS: [&str; 13] = [
+    const PUBLIC_KEYS: [&str; 14] = [
         "id",
         "name",
         "node",
@@ -85,6 +85,7 @@ fn redact_names(value: Value, key: &str) -> Value {
         "status",
         "digest",
         "events",
+        "failover",
     ];
     match value {
         Value::Array(entries) => {

@@ -1,5 +1,7 @@
 //! `status`: an overview of members, files and jobs. The dashboard shows the same data.
 
+mod health;
+
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -11,12 +13,13 @@ use dlc_protocol::client::{
     ConnectionRequest, EventFilter, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo,
     ModelDevice, NodeRequest, ReadRequest, Reply, Role, Straggler, UnderReplicated,
 };
-use dlc_protocol::types::NodeId;
+use dlc_protocol::types::{NodeId, REPLICAS};
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::AlternateScreen;
 use indicatif::{DecimalBytes, HumanCount, HumanDuration};
 use serde_json::{Value, json};
 
+use self::health::Health;
 use crate::files::{SINGLE_COPY, describe_degraded_nodes};
 use crate::members::tcp_blocked_message;
 use crate::{Caller, CommandError, CommandOutput, command_output, tables};
@@ -68,6 +71,7 @@ struct Snapshot {
     /// The name of the queried node.
     node: String,
     members: Vec<MemberInfo>,
+    health: Health,
     events: Vec<String>,
     /// The coordinator's view. `None` if there is no coordinator.
     cluster: Option<CoordinatorView>,
@@ -87,12 +91,15 @@ impl Snapshot {
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
         let why = ConnectionRequest::Why { node: None, filter };
         let mut events = ask!(client.request(why), Reply::Events)?;
+        let log = ask!(client.request(NodeRequest::LogState), Reply::LogState)?;
+        let health = Health::new(&members, &log.missing_voters, &events);
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
         let has_coordinator = members.iter().any(|member| member.role == Role::Coordinator);
         let cluster = has_coordinator.then(|| CoordinatorView::fetch(client));
         Ok(Snapshot {
             node: id.split(':').next().unwrap_or_default().into(),
             members,
+            health,
             events,
             cluster: cluster.transpose()?,
         })
@@ -128,18 +135,22 @@ impl Snapshot {
             "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members,
             "coordinator": coordinator.map(|member| &member.name),
             "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
+            "departed": self.health.departed, "survives_failure": self.health.survives_failure,
+            "failover": coordinator.map(|_| self.health.describe_failover()),
         });
         command_output(self.describe(), json)
     }
 
     fn describe(&self) -> String {
         let mut parts = vec![tables::from_objects(&self.members, &MEMBER_COLUMNS)];
+        parts.push(self.health.describe_departures());
         let unreachable = self.members.iter().filter(|member| !member.reachable);
         parts.extend(
             unreachable.map(|member| tcp_blocked_message(&self.node, &member.name, member.addr)),
         );
         match &self.cluster {
             Some(cluster) => parts.extend([
+                self.health.describe_failover().into(),
                 cluster.describe_late_nodes(),
                 cluster.describe_unconfined_nodes(),
                 cluster.describe_files(),
@@ -226,6 +237,9 @@ impl CoordinatorView {
         let bytes = DecimalBytes(files.stored_bytes);
         let replication = match (files.total, files.seconds_left()) {
             (0, _) if files.target == 1 => SINGLE_COPY.into(),
+            (0, _) if (files.target as usize) < REPLICAS => {
+                format!("{} copies of each", files.target)
+            }
             (0, _) => "all fully replicated".into(),
             (total, Some(seconds)) => format!("{total} under-replicated, {seconds} s left"),
             (total, None) => format!("{total} under-replicated: see `under`"),

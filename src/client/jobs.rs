@@ -22,7 +22,7 @@ pub use self::parts::{find_model, find_writers};
 pub use self::results::{
     IfIncomplete, JobResults, ResultsError, Rows, await_summary, results, rows_so_far,
 };
-pub use self::thumbnails::{local_thumbnail, thumbnail};
+pub use self::thumbnails::{has_expired, local_thumbnail, thumbnail};
 use crate::datasets::TemporaryDataset;
 use crate::failover::Failover;
 use crate::registry::RegistryError;

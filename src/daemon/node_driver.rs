@@ -22,6 +22,7 @@ use dlc_raft::LogWrite;
 
 use crate::channels::send_queued;
 use crate::driver_request::DriverRequest;
+use crate::history::Topic;
 use crate::net::peers::{Peer, PeerHandle};
 use crate::parts::WriterThreads;
 use crate::ping_handle::{PingCommand, PingHandle};
@@ -358,6 +359,11 @@ impl NodeDriver {
                 sent.map_err(|_| ThreadError::ChannelUnavailable("preprocess"))?;
             }
             Output::StopTask => self.task_stop.raise(),
+            Output::NewCoordinator(node, term) => {
+                let event = format!("{node} is the coordinator, term {}", term.0);
+                let Shared { history, clock, .. } = &*self.shared;
+                history.record(clock.wall(), &node, Topic::Membership, event);
+            }
             Output::CheckSource { job, source } => {
                 self.source_commands.push_back(SourceCommand::Check { job, source });
             }

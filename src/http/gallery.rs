@@ -82,7 +82,9 @@ impl Gallery {
         filter: &Filter,
     ) -> Result<Value, HttpError> {
         let sample = self.samples_of(job).lock().refresh(client, job)?;
-        Ok(sample.describe(filter))
+        let mut description = sample.describe(filter);
+        description["images_expired"] = sample.have_images_expired(client).into();
+        Ok(description)
     }
 
     /// Returns the image of a row as a new JPEG, on which its map is drawn.
@@ -103,6 +105,13 @@ impl Gallery {
         let jpeg = jobs::thumbnail(client, location, file, IMAGE_SIDE);
         let jpeg = jpeg.map(|jpeg| sample.draw_map(row, jpeg));
         done.recv().expect("the gallery has the sender");
+        if jpeg.is_err() && sample.have_images_expired(client) {
+            return Err(HttpError::new(
+                404,
+                "images_expired",
+                format!("the uploaded images of job {job} have expired"),
+            ));
+        }
         jpeg.map_err(|error| HttpError::new(404, "image_unavailable", error))
     }
 

@@ -18,7 +18,7 @@ use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{Assignment, DeviceName, LoadFailure, TaskResult};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{
-    BlobId, ClusterId, DiskState, Health, JobId, Member, ServerId, View, WallTime,
+    BlobId, ClusterId, DiskState, Health, JobId, Member, NodeId, ServerId, Term, View, WallTime,
 };
 use dlc_raft::{LogWrite, PersistentState};
 use dlc_scheduler::job_file::JobFile;
@@ -242,6 +242,8 @@ pub enum Output {
     /// End the running task as soon as possible, because its job takes no more rows. The task still
     /// completes with [`NodeEvent::TaskDone`], which may lack any of its rows.
     StopTask,
+    /// Records in the history of events that this node has learned of a new coordinator.
+    NewCoordinator(NodeId, Term),
     /// Check whether this node can read a job's directory, which is below one of its shares.
     /// Completes with [`NodeEvent::SourceChecked`], even if the mount hangs.
     CheckSource {

@@ -617,7 +617,9 @@ impl Node {
     fn handle_leader(&mut self, term: Term, leader: Option<ServerId>) {
         let now = self.ctx.now;
         match &leader {
-            Some(leader) => log::info!("{} is the coordinator, term {}", leader.node, term.0),
+            Some(leader) => {
+                self.ctx.outputs.push_back(Output::NewCoordinator(leader.node.clone(), term));
+            }
             None => log::info!("no coordinator is known, term {}", term.0),
         }
         let name = leader.as_ref().map(|leader| leader.node.clone());

@@ -238,12 +238,36 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
     for page in &mut pages {
         page.wait_for("document.querySelector('[data-name=n3]').dataset.state === 'failed'");
         page.wait_for(&says("fully replicated"));
+        page.wait_for(&says("survives the failure of any one node"));
+        page.wait_for(&says("is the coordinator"));
         page.wait_for("document.querySelectorAll('.ended').length === 2");
         page.wait_for("/images in [\\d.]+ s.*accuracy \\d+\\.\\d %/.test(document.querySelector('.ended').innerText)");
         assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
         page.check_accessibility("at rest");
         assert!(page.console.is_empty(), "{:?}", page.console);
     }
+}
+
+#[test]
+fn the_status_names_a_failed_coordinator_its_successor_and_the_lack_of_failover() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::with_nodes(dir.path(), 3);
+    cluster.wait_for_voters();
+    let first = cluster.wait_for_coordinator("n1");
+    let survivor = if first == "n1" { "n2" } else { "n1" };
+    wait_until("the cluster has failover", TIMEOUT, || {
+        cluster.ok(survivor, &["status"]).contains("survives the failure of any one node")
+    });
+    cluster.kill(&first);
+    cluster.wait_for_members(2);
+    let second = cluster.wait_for_coordinator(survivor);
+    let status = cluster.ok(survivor, &["status"]);
+    assert!(
+        status.contains(&format!("Failed: {first}")) && status.contains("No failover:"),
+        "{status}"
+    );
+    let events = cluster.json(survivor, &["status"])["events"].to_string();
+    assert!(events.contains(&format!("{second} is the coordinator")), "{events}");
 }
 
 /// Starts a node, and opens its dashboard with the token. Returns `None` if the test is skipped.
@@ -254,6 +278,7 @@ fn open_with_token(cluster: &mut Cluster, dir: &Path) -> Option<(Browser, Socket
         return None;
     };
     page.wait_for("health.textContent === 'healthy' && files.innerText.includes('only one copy')");
+    page.wait_for("failover.innerText.startsWith('No failover')");
     Some((page, addr, token))
 }
 

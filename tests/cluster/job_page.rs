@@ -4,6 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use dlc_protocol::datasets::TEMPORARY_TTL;
 use serde_json::{Value, json};
 use test_support::detectors::{red_rectangle, yolov8};
 use test_support::onnx::columns;
@@ -246,4 +247,24 @@ fn extended_the_overview_stays_short_with_a_hundred_nodes_and_jobs() {
         assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
         page.check_accessibility(&format!("large overview, {width}"));
     }
+}
+
+#[test]
+fn the_page_says_once_that_uploaded_images_have_expired() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    crate::custom_models::draw_bars(&dir.join("photos"));
+    let cluster = start_cluster(dir, 1);
+    cluster.ok("n1", &["infer", "net.onnx", "photos", "-o", "rows.csv"]);
+    wait_until("the upload has expired", TEMPORARY_TTL + TIMEOUT, || {
+        !cluster.ok("n1", &["ls"]).contains("dlc-temporary")
+    });
+    let url = cluster.json("n1", &["dashboard", "0"])["url"].take();
+    let Some(mut page) = Browser::open(url.as_str().unwrap(), 1280) else {
+        return skipped("chromium is not installed");
+    };
+    page.wait_for("document.querySelectorAll('.picture:not(:has(img))').length === 4");
+    let text = page.evaluate("document.body.innerText").to_string();
+    assert!(text.matches("expired").count() == 1 && !text.contains("no preview"), "{text}");
 }

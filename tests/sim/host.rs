@@ -519,6 +519,7 @@ impl Sim {
             }
             Output::Run(assignment) => self.run_task(id, assignment),
             // A real task may also be too far advanced to stop.
+            Output::NewCoordinator(..) => {}
             Output::StopTask => self.count("tasks of ended jobs"),
             Output::CheckSource { job, source } => self.check_source(id, job, &source),
             Output::Download(order) => self.follow_download_order(id, order),

@@ -7,7 +7,7 @@ use dlc_image::isolated;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply};
 use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::selection::split_root;
-use dlc_protocol::types::FileName;
+use dlc_protocol::types::{FileName, FileRole};
 
 use crate::{Client, ClientError, ask, transfer};
 
@@ -40,6 +40,18 @@ pub fn local_thumbnail(dataset: &str, file: &str, side: u32) -> Option<Vec<u8>> 
         return None;
     }
     isolated::thumbnail(&std::fs::read(path).ok()?, side).ok()
+}
+
+/// Returns whether the image `file` was uploaded only for its job, and has been deleted since. All
+/// images of a job expire together.
+pub fn has_expired(client: &mut Client, location: &FileLocation, file: &str) -> bool {
+    let FileLocation::Stored(prefix) = location else { return false };
+    let Ok(name) = FileName::new(&format!("{prefix}{file}")) else { return false };
+    name.role() == FileRole::Temporary
+        && matches!(
+            transfer::locate(client, &name, 1),
+            Err(ClientError::Refused(Refusal::NotFound(_)))
+        )
 }
 
 fn of_stored_file(client: &mut Client, name: &str, side: u32) -> Result<Vec<u8>, ClientError> {

@@ -76,6 +76,13 @@ impl Sample {
         Ok(Sample { location, is_final, kind, tiles: tiles.collect() })
     }
 
+    /// Returns whether the job's images were a temporary upload, which is gone.
+    pub(super) fn have_images_expired(&self, client: &mut Client) -> bool {
+        let Some(location) = &self.location else { return false };
+        let mut results = self.tiles.iter().filter(|tile| tile.error.is_none());
+        results.next().is_some_and(|tile| jobs::has_expired(client, location, &tile.file))
+    }
+
     pub(super) fn file_of(&self, row: &str) -> Option<&str> {
         Some(&self.tile_of(row)?.file)
     }

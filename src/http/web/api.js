@@ -39,7 +39,8 @@ async function send(path, method) {
   // Only the response to GET has the reason.
   if (method === "HEAD") return send(path, "GET");
   const text = await response.text();
-  throw new Error(text.startsWith("{") ? JSON.parse(text).error : text);
+  const { error, code } = text.startsWith("{") ? JSON.parse(text) : { error: text };
+  throw Object.assign(new Error(error), { code });
 }
 
 /** Requests `/api/PATH`, and resolves with the parsed JSON. */

@@ -64,7 +64,9 @@ function createPicture({ loadImage, size, boxes }) {
   const picture = element("span", { className: "picture" }, image);
   image.loadImage = async () => {
     try {
-      image.src = await loadImage();
+      const url = await loadImage();
+      if (url) image.src = url;
+      else image.remove();
       if (size) picture.append(drawBoxes(size, boxes));
     } catch (error) {
       picture.replaceChildren(element("i", {}, `no preview: ${error.message}`));
@@ -76,8 +78,8 @@ function createPicture({ loadImage, size, boxes }) {
 
 /**
  * Creates the tile of a `file`. It shows its `error`, or else the image whose URL `loadImage`
- * resolves with. `boxes` are in the pixels of `size`. `truth` corrects a wrong `badge`. `areas` are
- * the classes that are colored in the image.
+ * resolves with, if any. `boxes` are in the pixels of `size`. `truth` corrects a wrong `badge`.
+ * `areas` are the classes that are colored in the image.
  */
 export function createTile({ file, error, loadImage, badge = "", truth, size, boxes, areas }) {
   const picture =

@@ -17,10 +17,23 @@ let nextRefresh = 0;
 /** Counts the requests, so that a late response does not replace a newer one. */
 let generation = 0;
 
+/** Resolves with the URL of a row's image, or with null if the job's images have expired. */
+async function imageOf(job, row) {
+  if (!$("expired").hidden) return null;
+  try {
+    return await requestImage(`jobs/${job}/images/${row}`);
+  } catch (error) {
+    // The images can expire while the page is open.
+    if (error.code !== "images_expired" || job !== currentJob()) throw error;
+    $("expired").hidden = false;
+    return null;
+  }
+}
+
 function tileOf(job, { row, file, error, truth, size, predictions, areas }) {
   const best = predictions[0];
   const badge = best && !size ? `${formatPercent(best.confidence)} ${best.label}` : "";
-  const loadImage = () => requestImage(`jobs/${job}/images/${row}`);
+  const loadImage = () => imageOf(job, row);
   const correction = badge && truth !== best.label ? truth : null;
   const drawings = { size, boxes: predictions, areas };
   return createTile({ file, error, loadImage, badge, truth: correction, ...drawings });
@@ -71,6 +84,7 @@ async function load() {
   if (!result.final) nextRefresh = Date.now() + (result.sampled === 0 ? 0 : REFRESH_PERIOD_MS);
   if (result instanceof Error) return update($("matches"), result.message);
   update($("matches"), describeMatches(result, query.size > 0));
+  $("expired").hidden = !result.images_expired;
   renderLabels(result);
   renderTiles(job, result.rows);
 }
@@ -85,6 +99,7 @@ export function resetResults() {
   nextRefresh = 0;
   renderTiles(null, []);
   update($("matches"));
+  $("expired").hidden = true;
   $("labels-card").hidden = true;
   $("label").replaceChildren();
   $("below").value = "";

@@ -1,0 +1,114 @@
+//! Which members have failed, and whether the cluster can survive the next failure.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use dlc_protocol::client::{MemberInfo, Role};
+use dlc_protocol::types::{MemberState, NodeId, WallTime};
+use serde::Serialize;
+
+/// How long a member that has gone is still shown, unless it still has a vote.
+const DEPARTURE_SHOWN: Duration = Duration::from_secs(3_600);
+
+/// How a member has gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Departure {
+    Failed,
+    Stopped,
+    Left,
+}
+
+/// A node that is no member any more.
+#[derive(Serialize)]
+pub(super) struct DepartedMember {
+    name: String,
+    state: Departure,
+}
+
+/// The members that a cluster has lost, and whether it can lose another member.
+pub(super) struct Health {
+    pub(super) departed: Vec<DepartedMember>,
+    /// Whether a majority of the voters remains if any one node fails now.
+    pub(super) survives_failure: bool,
+    /// The number of members that are no workers, and so may get a vote.
+    possible_voters: usize,
+}
+
+impl Health {
+    /// `events` are the lines of the node's history, oldest first.
+    pub(super) fn new(
+        members: &[MemberInfo],
+        missing_voters: &[NodeId],
+        events: &[String],
+    ) -> Health {
+        let mut departed = find_departures(events);
+        for voter in missing_voters {
+            departed.entry(voter.as_str()).or_insert(Departure::Failed);
+        }
+        let mut voters = missing_voters.len();
+        let mut live_voters: usize = 0;
+        for member in members {
+            departed.remove(member.name.as_str());
+            if matches!(member.role, Role::Coordinator | Role::Standby) {
+                voters += 1;
+                live_voters += usize::from(member.state == MemberState::Alive);
+            }
+        }
+        let departed = departed.into_iter();
+        Health {
+            departed: departed
+                .map(|(name, state)| DepartedMember { name: name.into(), state })
+                .collect(),
+            survives_failure: 2 * live_voters.saturating_sub(1) > voters,
+            possible_voters: members.iter().filter(|member| member.role != Role::Worker).count(),
+        }
+    }
+
+    /// Returns one line for the failed members, and one line for the stopped members, if there are any.
+    pub(super) fn describe_departures(&self) -> String {
+        let mut lines = Vec::new();
+        for (state, title) in [(Departure::Failed, "Failed"), (Departure::Stopped, "Stopped")] {
+            let members = self.departed.iter().filter(|member| member.state == state);
+            let names = Vec::from_iter(members.map(|member| member.name.as_str()));
+            if !names.is_empty() {
+                lines.push(format!("{title}: {}", names.join(", ")));
+            }
+        }
+        lines.join("\n")
+    }
+
+    /// Says what the next failure would do to a cluster that has a coordinator.
+    pub(super) fn describe_failover(&self) -> &'static str {
+        if self.survives_failure {
+            return "The cluster survives the failure of any one node.";
+        }
+        if self.possible_voters >= 3 {
+            return "No failover yet: the next failure can stop the cluster, until enough standbys are ready.";
+        }
+        "No failover: the next failure can stop the cluster. Failover needs three nodes without --worker."
+    }
+}
+
+/// Returns how each node has gone most recently. The history is stored as text, in lines such as
+/// `2027-01-01 12:00:00.000 UTC n3 was removed: …`, which `dlc_membership::Event` words.
+fn find_departures(events: &[String]) -> BTreeMap<&str, Departure> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let oldest = WallTime(now.saturating_sub(DEPARTURE_SHOWN).as_millis() as u64).format_datetime();
+    let mut departures = BTreeMap::new();
+    // Such times sort like their texts.
+    for line in events.iter().filter(|line| **line >= oldest) {
+        let Some((_, event)) = line.split_once(" UTC ") else { continue };
+        let Some((name, change)) = event.split_once(' ') else { continue };
+        for (words, departure) in [
+            ("was removed:", Departure::Failed),
+            ("was stopped", Departure::Stopped),
+            ("left", Departure::Left),
+        ] {
+            if change.starts_with(words) {
+                departures.insert(name, departure);
+            }
+        }
+    }
+    departures
+}

@@ -21,7 +21,7 @@ use dlc_cli::onnx_session::SessionArguments;
 use dlc_cli::predictor::ServeArguments;
 use dlc_cli::slurm::{self, Leader};
 use dlc_cli::temporary_node::{TemporaryNode, TemporaryNodeError};
-use dlc_cli::{Caller, CommandError, CommandOutput, NodeKind, console, retired, run};
+use dlc_cli::{Caller, CommandError, CommandOutput, NodeKind, console, mistakes, run};
 use dlc_client::Client;
 use dlc_client::ErrorKind::{Internal, InvalidInput, Unavailable};
 use dlc_daemon::config;
@@ -31,7 +31,7 @@ use dlc_protocol::client::EventFilter;
 use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::terminal::{notice, print, sanitize, write_stdout};
+use dlc_util::terminal::{notice, print, sanitize, set_verbose, write_stdout};
 use dlc_util::{atomic_file, parent, progress, signals};
 use serde_json::json;
 
@@ -45,6 +45,11 @@ const INSTALLED_CONFIG: &str = "/etc/dlc/node.conf";
 /// The value of `--node` that asks for a temporary node, even if another one is running.
 const PRIVATE: &str = "private";
 
+const EXAMPLES: &str = "  dlc infer facebook/dinov2-small photos -o embeddings/
+  dlc infer microsoft/resnet-50 photos -o labels.csv
+
+These commands need no cluster. `dlc infer -h` shows their options.";
+
 /// The programs beside this one that it can start. The wheel does not put them on the `PATH`, where
 /// `node` would hide Node.js.
 const SERVERS: [&str; 2] = ["node", "introducer"];
@@ -53,12 +58,16 @@ const SERVERS: [&str; 2] = ["node", "introducer"];
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
-/// Run one command against a node of the cluster
+/// dlc runs an image model on many images, and writes the results as a table
 #[derive(Parser)]
 #[command(name = "dlc", version = env!("DLC_VERSION"), help_template = help_template())]
+#[command(next_help_heading = "General")]
+#[command(mut_arg("cluster_key", |key| key.hide_short_help(true)))]
 struct Arguments {
-    /// Node to connect to, or `private` for one that ends with the command [default: the first running node under run/, or the installed node]
-    #[arg(long, global = true, value_name = "HOST:PORT", env = "DLC_NODE")]
+    /// A node of the cluster, or `private` for no cluster
+    ///
+    /// The default is $DLC_NODE, or else a node that runs on this machine.
+    #[arg(long, global = true, value_name = "HOST:PORT", env = "DLC_NODE", hide_env = true)]
     node: Option<String>,
     /// Print the output as JSON
     #[arg(long, global = true)]
@@ -88,7 +97,9 @@ fn help_template() -> String {
     let commands = list_commands()
         + "\n\nServers\n  node           Run a member of the cluster\
            \n  introducer     Run the service through which nodes find each other";
-    format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{commands}\n\nOptions\n{{options}}\n")
+    format!(
+        "{{about}}.\n\n{EXAMPLES}\n\n{{usage-heading}} {{usage}}\n\n{commands}\n\nOptions\n{{options}}\n"
+    )
 }
 
 fn main() -> ExitCode {
@@ -100,9 +111,14 @@ fn main() -> ExitCode {
     {
         return become_server(program.as_ref());
     }
+    let words = Vec::from_iter(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
+    // Other tools use this word for `infer`. Here it is the subprocess of `dlc.Predictor`.
+    if words.get(1).is_some_and(|command| command == "predict") && !parent::is_program() {
+        return fail(2, InvalidInput, "there is no command `predict`: type `dlc infer` instead");
+    }
     let arguments = match Arguments::try_parse() {
-        Err(error) if let Some(advice) = retired::explain(&error, std::env::args_os()) => {
-            return fail(2, InvalidInput, advice);
+        Err(error) if let Some(advice) = mistakes::explain(&error, &words) => {
+            return fail(2, InvalidInput, &advice);
         }
         Err(error) if parent::is_program() => {
             // The later paragraphs show the usage of the command line.
@@ -130,6 +146,7 @@ fn main() -> ExitCode {
         // Needs neither a key nor a node.
         return finish(Ok(run::help(text)), arguments.json);
     }
+    set_verbose(command.is_verbose());
     if let Err(error) = command.check_usage() {
         return finish(Err(error.into()), arguments.json);
     }
@@ -312,7 +329,7 @@ fn connect(
         }
         (None, keyring)
             if has_no_cluster
-                && command.can_run_standalone()
+                && (command.can_run_standalone() || command.lacks_output())
                 && keyring.as_ref().err().is_none_or(KeyError::is_absent) =>
         {
             start_standalone(command)
@@ -331,6 +348,10 @@ fn connect(
 
 /// Starts a temporary node for `command`.
 fn start_standalone(command: &Command) -> anyhow::Result<(Client, Option<TemporaryNode>)> {
+    ensure!(
+        !command.lacks_output(),
+        "`infer` needs a place for its rows, because no cluster is in use: add `--out rows.parquet`"
+    );
     ensure!(
         command.can_run_standalone(),
         "this command needs a cluster, but --node or $DLC_NODE is `{PRIVATE}`: give it a node's \

@@ -2,50 +2,68 @@
 
 use std::str::FromStr;
 
+use dlc_model::backend::Device;
 use dlc_model::postprocess::{self, OutputRequest, parse_threshold};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_table::Schema;
 
+const ROWS: &str = "Contents of the rows";
+const DETECTION: &str = "Detectors";
+
 /// The options of `infer` that decide what the rows hold.
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub struct InferenceOptions {
-    /// Zero-shot labels for a CLIP or SigLIP model, as in "rose, tulip". Or a file NAME.txt with one
-    /// label per line, which may contain commas
-    #[arg(long, value_name = "LIST")]
-    pub(crate) labels: Option<String>,
-    /// What the rows hold: classification, multi-label, embedding, detection, segmentation, matting,
-    /// depth or raw [default: the model's own]
-    #[arg(long)]
+    /// What to compute [default: the model's own task]
+    ///
+    /// TASK is classification, multi-label, embedding, detection, segmentation, matting,
+    /// depth or raw.
+    #[arg(long, help_heading = ROWS)]
     pub(crate) task: Option<OutputKind>,
-    /// Use this output of the model. Repeat it to select several raw outputs
-    #[arg(long = "output", value_name = "NAME")]
-    pub(crate) outputs: Vec<String>,
+    /// Zero-shot labels for CLIP or SigLIP: "rose, tulip"
+    ///
+    /// LIST may also be a file NAME.txt with one label per line, which may contain commas.
+    #[arg(long, value_name = "LIST", help_heading = ROWS)]
+    pub(crate) labels: Option<String>,
     /// List up to K labels per row
-    #[arg(long, value_name = "K", value_parser = positive::<u32>)]
+    #[arg(long, value_name = "K", value_parser = positive::<u32>, help_heading = ROWS)]
     pub(crate) top: Option<u32>,
-    /// List all labels or boxes whose confidence exceeds T [default for boxes: 0.5]
-    #[arg(long, value_name = "T", value_parser = parse_threshold)]
+    /// List all labels or boxes with a confidence above T
+    ///
+    /// The default for boxes is 0.5.
+    #[arg(long, value_name = "T", value_parser = parse_threshold, help_heading = ROWS)]
     pub(crate) threshold: Option<f32>,
-    /// Add each image's embedding to its row. The table must be Parquet or JSON Lines.
-    #[arg(long)]
+    /// Add each image's embedding to its label
+    ///
+    /// The table must be Parquet or JSON Lines.
+    #[arg(long, help_heading = ROWS)]
     pub(crate) embeddings: bool,
     /// Scale embeddings to length 1
-    #[arg(long)]
+    #[arg(long, help_heading = ROWS)]
     pub(crate) normalize: bool,
-    /// Never decode a large JPEG at a reduced scale. That is slower, and closer to Python's pixels.
-    /// Segmentation, matting and depth always do this
-    #[arg(long)]
+    /// Use the model's output tensor of this name
+    ///
+    /// Repeat the option to select several raw outputs.
+    #[arg(long = "output", value_name = "NAME", help_heading = ROWS, hide_short_help = true)]
+    pub(crate) outputs: Vec<String>,
+    /// Never decode a large JPEG at a reduced scale
+    ///
+    /// That is slower, and closer to Python's pixels. Segmentation, matting and depth always do this.
+    #[arg(long, help_heading = ROWS, hide_short_help = true)]
     pub(crate) full_decode: bool,
-    /// Run a detector on tiles of SIZE x SIZE pixels and on the whole image, and merge the boxes
-    #[arg(long, value_name = "SIZE", value_parser = positive::<u32>)]
+    /// Also detect on tiles of SIZE x SIZE pixels
+    ///
+    /// The boxes of the tiles and of the whole image are merged.
+    #[arg(long, value_name = "SIZE", value_parser = positive::<u32>, help_heading = DETECTION)]
     pub(crate) tile: Option<u32>,
-    /// The share of a tile's side by which it overlaps the next one [default: 0.2]
-    #[arg(long, value_name = "SHARE", requires = "tile", value_parser = share)]
+    /// The fraction of a tile's side by which it overlaps the next tile [default: 0.2]
+    #[arg(long, value_name = "FRACTION", requires = "tile", value_parser = share)]
+    #[arg(help_heading = DETECTION, hide_short_help = true)]
     pub(crate) overlap: Option<f64>,
-    /// Run this classifier or embedding model on each box of a detector. --labels, --task, --output,
-    /// --top, --embeddings and --normalize then apply to it
-    #[arg(long, value_name = "MODEL")]
+    /// Run a classifier or an embedding model on each box
+    ///
+    /// --labels, --task, --output, --top, --embeddings and --normalize then apply to that model.
+    #[arg(long, value_name = "MODEL", help_heading = DETECTION)]
     pub(crate) each_box: Option<String>,
 }
 
@@ -80,6 +98,11 @@ impl InferenceOptions {
 /// Parses a count. Clap's own range check would print Rust's range syntax.
 pub(crate) fn positive<T: FromStr + From<u8> + PartialOrd>(word: &str) -> Result<T, &'static str> {
     word.parse().ok().filter(|number| *number >= T::from(1)).ok_or("expected a positive integer")
+}
+
+/// Checks the name of a device, which is passed on to a node as it is.
+pub(crate) fn device(word: &str) -> Result<String, <Device as FromStr>::Err> {
+    word.parse::<Device>().map(|_| word.into())
 }
 
 fn share(word: &str) -> Result<f64, &'static str> {

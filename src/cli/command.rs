@@ -2,19 +2,21 @@
 //!
 //! clap parses them for both `dlc` and the node console, and [`crate::run`] executes them.
 
-use clap::{ArgAction, CommandFactory as _, Parser};
+use clap::{CommandFactory as _, Parser};
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::arguments::{dataset, positive};
 use crate::infer::{InferArguments, UsageError};
 use crate::predictor::PackArguments;
-use crate::retired;
+use crate::{mistakes, retired};
 
 /// The sections of `help`, each with the name of its first command.
-const HELP_SECTIONS: [(&str, &str); 4] = [
+const HELP_SECTIONS: [(&str, &str); 6] = [
+    ("Models", "infer"),
+    ("Jobs on a cluster", "results"),
+    ("Datasets on a cluster", "upload_data"),
     ("Members", "join"),
     ("Files", "put"),
-    ("Models and jobs", "train"),
     ("State and repair", "rebuild"),
 ];
 
@@ -22,8 +24,118 @@ const HELP_SECTIONS: [(&str, &str); 4] = [
 /// A command of `dlc` or of the node console.
 #[derive(Clone, Debug, PartialEq, Parser)]
 #[command(name = "", rename_all = "snake_case", disable_help_subcommand = true)]
-#[command(mut_subcommands(allow_dashes))]
+#[command(mut_subcommands(allow_dashes), mut_subcommands(wrap_long_help))]
 pub enum Command {
+    /// Run a model on images, and write one row per image
+    #[command(after_help = "Example: infer facebook/dinov2-small photos -o embeddings/")]
+    Infer(InferArguments),
+    /// Train a classifier on your images, or prepare LeNet and ResNet
+    #[command(after_help = "Example: train pets ~/pets")]
+    Train {
+        /// The model to publish or to train [default: publish lenet and resnet50]
+        name: Option<String>,
+        /// Train a linear probe with one class for each subdirectory of FOLDER. Asks before it
+        /// replaces a model, unless standard input is empty
+        folder: Option<String>,
+        /// The model whose embeddings the probe classifies [default: facebook/dinov2-small]
+        #[arg(long, value_name = "BACKBONE", requires = "folder")]
+        model: Option<String>,
+    },
+    /// List a cluster's models, show a model's settings, or remove one
+    #[command(after_help = "Example: models remove pets")]
+    Models {
+        /// Without a subcommand, lists the models.
+        #[command(subcommand)]
+        action: Option<ModelsCommand>,
+    },
+    /// Write the rows of an ended job as CSV, JSON Lines or Parquet
+    #[command(after_help = "Example: results 0 rows.parquet")]
+    Results {
+        /// The job id
+        job: JobId,
+        /// NAME.csv, NAME.jsonl or NAME.parquet; a pipe; or - for CSV on standard output
+        file: String,
+        /// Write the rows that exist if the job was cancelled, has failed or has lost some
+        #[arg(long)]
+        partial: bool,
+    },
+    /// List all jobs
+    JobInfo,
+    /// Show the latency, throughput and nodes of all jobs
+    JobStats,
+    /// Show the newest N result rows of a job
+    Tail {
+        /// The job id
+        job: JobId,
+        /// The number of rows
+        #[arg(value_name = "N", value_parser = positive::<u32>)]
+        rows: u32,
+    },
+    /// Show a job's progress until it has ended
+    Wait {
+        /// The job id
+        job: JobId,
+    },
+    /// Compare the rows of a job with true labels or boxes
+    #[command(after_help = "Example: evaluate 0 --report evaluation.html")]
+    Evaluate {
+        /// The job id
+        job: JobId,
+        /// The true boxes for a detection job, in the COCO format. Run the job with --threshold 0
+        #[arg(long, value_name = "FILE.json")]
+        annotations: Option<String>,
+        /// Write an HTML report: a sample of the results, and any accuracy and mistakes
+        #[arg(long, value_name = "FILE.html")]
+        report: Option<String>,
+    },
+    /// Stop scheduling a job's tasks; running tasks finish
+    Pause {
+        /// The job id
+        job: JobId,
+    },
+    /// Resume a paused job
+    Resume {
+        /// The job id
+        job: JobId,
+    },
+    /// Cancel a job, or `all`; finished rows are kept
+    Cancel {
+        /// The job id, or `all`
+        job: CancelTarget,
+    },
+    /// Set a job's share of the cluster relative to other jobs
+    Weight {
+        /// The job id
+        job: JobId,
+        /// The new weight
+        #[arg(value_name = "W", value_parser = positive::<u32>)]
+        weight: u32,
+    },
+    /// Upload a directory of images, or matching files, as a dataset
+    #[command(after_help = "Example: upload_data ~/photos/flowers")]
+    UploadData {
+        /// A directory, or a pattern: photos/cat.jpg means the local files photos/cat*.jpg. A
+        /// pattern without DIR that matches nothing here is looked up in data/samples
+        #[arg(value_name = "DIR|[DIR/]PATTERN", value_parser = dataset)]
+        source: String,
+        /// Upload only the first COUNT files; required for a pattern
+        #[arg(value_parser = positive::<usize>)]
+        count: Option<usize>,
+        /// The dataset to create or replace [default: the last component of the path]
+        #[arg(long)]
+        name: Option<String>,
+    },
+    /// Download every file of a dataset
+    #[command(after_help = "Example: download_data flowers copies")]
+    DownloadData {
+        /// An uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg
+        #[arg(value_parser = dataset)]
+        dataset: String,
+        /// The local directory to write to
+        dir: String,
+    },
+    /// List the uploaded datasets
+    Datasets,
     /// Join the cluster
     Join {
         /// Start a new cluster if this node does not belong to one
@@ -98,116 +210,6 @@ pub enum Command {
     Under,
     /// Verify every replica, name the damaged files, and repair them
     Fsck,
-    /// Publish LeNet and ResNet-50, or train a model for your classes
-    #[command(after_help = "Example: train pets ~/pets")]
-    Train {
-        /// The model to publish or to train [default: publish lenet and resnet50]
-        name: Option<String>,
-        /// Train a linear probe with one class for each subdirectory of FOLDER. Asks before it
-        /// replaces a model, unless standard input is empty
-        folder: Option<String>,
-        /// The model whose embeddings the probe classifies [default: imagenet]
-        #[arg(long, value_name = "BACKBONE", requires = "folder")]
-        model: Option<String>,
-    },
-    /// List the published models, show a manifest, or remove a model
-    #[command(after_help = "Example: models remove pets")]
-    Models {
-        /// Without a subcommand, lists the models.
-        #[command(subcommand)]
-        action: Option<ModelsCommand>,
-    },
-    /// Start an inference job; with --out, wait and write its table
-    #[command(after_help = "Example: infer resnet50 ./photos --out rows.parquet")]
-    Infer(InferArguments),
-    /// Write the rows of an ended job as CSV, JSON Lines or Parquet
-    #[command(after_help = "Example: results 0 rows.parquet")]
-    Results {
-        /// The job id
-        job: JobId,
-        /// NAME.csv, NAME.jsonl or NAME.parquet; a pipe; or - for CSV on standard output
-        file: String,
-        /// Write the rows that exist if the job was cancelled, has failed or has lost some
-        #[arg(long)]
-        partial: bool,
-    },
-    /// List all jobs
-    JobInfo,
-    /// Show the latency, throughput and nodes of all jobs
-    JobStats,
-    /// Upload a directory of images, or matching files, as a dataset
-    #[command(after_help = "Example: upload_data ~/photos/flowers")]
-    UploadData {
-        /// A directory, or a pattern: photos/cat.jpg means the local files photos/cat*.jpg. A
-        /// pattern without DIR that matches nothing here is looked up in data/samples
-        #[arg(value_name = "DIR|[DIR/]PATTERN", value_parser = dataset)]
-        source: String,
-        /// Upload only the first COUNT files; required for a pattern
-        #[arg(value_parser = positive::<usize>)]
-        count: Option<usize>,
-        /// The dataset to create or replace [default: the last component of the path]
-        #[arg(long)]
-        name: Option<String>,
-    },
-    /// Download every file of a dataset
-    #[command(after_help = "Example: download_data flowers copies")]
-    DownloadData {
-        /// An uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg
-        #[arg(value_parser = dataset)]
-        dataset: String,
-        /// The local directory to write to
-        dir: String,
-    },
-    /// List the uploaded datasets
-    Datasets,
-    /// Show the newest N result rows of a job
-    Tail {
-        /// The job id
-        job: JobId,
-        /// The number of rows
-        #[arg(value_name = "N", value_parser = positive::<u32>)]
-        rows: u32,
-    },
-    /// Show a job's progress until it has ended
-    Wait {
-        /// The job id
-        job: JobId,
-    },
-    /// Compare the rows of a job with true labels or boxes
-    #[command(after_help = "Example: evaluate 0 --report evaluation.html")]
-    Evaluate {
-        /// The job id
-        job: JobId,
-        /// The true boxes for a detection job, in the COCO format. Run the job with --threshold 0
-        #[arg(long, value_name = "FILE.json")]
-        annotations: Option<String>,
-        /// Write an HTML report: a sample of the results, and any accuracy and mistakes
-        #[arg(long, value_name = "FILE.html")]
-        report: Option<String>,
-    },
-    /// Stop scheduling a job's tasks; running tasks finish
-    Pause {
-        /// The job id
-        job: JobId,
-    },
-    /// Resume a paused job
-    Resume {
-        /// The job id
-        job: JobId,
-    },
-    /// Cancel a job, or `all`; finished rows are kept
-    Cancel {
-        /// The job id, or `all`
-        job: CancelTarget,
-    },
-    /// Set a job's share of the cluster relative to other jobs
-    Weight {
-        /// The job id
-        job: JobId,
-        /// The new weight
-        #[arg(value_name = "W", value_parser = positive::<u32>)]
-        weight: u32,
-    },
     /// Recover from the permanent loss of quorum; asks first
     Rebuild,
     /// Show who suspected or removed a member, and on what evidence
@@ -257,6 +259,16 @@ impl Command {
     /// The arguments do not fit together.
     pub fn check_usage(&self) -> Result<(), UsageError> {
         if let Command::Infer(infer) = self { infer.check_usage() } else { Ok(()) }
+    }
+
+    /// Returns whether the command has `--verbose`.
+    pub fn is_verbose(&self) -> bool {
+        matches!(self, Command::Infer(infer) if infer.verbose)
+    }
+
+    /// Returns whether the command is `infer` without `--out`, with which it would need no cluster.
+    pub fn lacks_output(&self) -> bool {
+        matches!(self, Command::Infer(infer) if infer.out.is_none())
     }
 
     /// Returns whether the command needs no existing cluster state, so that a temporary node can
@@ -341,12 +353,26 @@ fn retention(word: &str) -> Result<Retention, &'static str> {
     }
 }
 
-/// Lets single positional arguments begin with a dash, as file names may. Lists still need `--`
-/// before such a name, because options may follow them.
+/// Lets the names of files begin with a dash. An optional argument may not, and neither may the
+/// arguments of `infer`, because they would swallow a mistyped option.
 fn allow_dashes(command: clap::Command) -> clap::Command {
-    command.mut_args(|arg| {
-        let is_single = arg.is_positional() && matches!(arg.get_action(), ArgAction::Set);
-        arg.allow_hyphen_values(is_single)
+    let is_infer = command.get_name() == "infer";
+    command.mut_args(|argument| {
+        if !argument.is_positional() {
+            return argument;
+        }
+        let is_name = !is_infer && (argument.is_required_set() || argument.get_id() == "sdfs");
+        argument.allow_hyphen_values(is_name).allow_negative_numbers(true)
+    })
+}
+
+/// Breaks the paragraphs of the long help into lines that fit a terminal beside their indentation.
+fn wrap_long_help(command: clap::Command) -> clap::Command {
+    const WIDTH: usize = 70;
+    command.mut_args(|argument| {
+        let Some(text) = argument.get_long_help().map(ToString::to_string) else { return argument };
+        let paragraphs = text.lines().map(|line| dlc_util::terminal::wrap(line, WIDTH).join("\n"));
+        argument.long_help(Vec::from_iter(paragraphs).join("\n"))
     })
 }
 
@@ -366,9 +392,9 @@ pub fn parse_line(line: &str) -> Result<Option<Command>, String> {
         _ => word,
     };
     // clap expects the program name as the first argument.
-    let words = std::iter::once(String::new()).chain(words.into_iter().map(expand));
-    Command::try_parse_from(words).map(Some).map_err(|error| {
-        if let Some(advice) = retired::explain(&error, line.split_whitespace()) {
+    let words = Vec::from_iter(std::iter::once(String::new()).chain(words.into_iter().map(expand)));
+    Command::try_parse_from(&words).map(Some).map_err(|error| {
+        if let Some(advice) = mistakes::explain(&error, &words) {
             return format!("error: {advice}");
         }
         let text = error.to_string();
@@ -390,7 +416,9 @@ fn help(name: &str) -> Result<String, &'static str> {
     let mut commands = Command::command();
     let advice = retired::replacement(name).unwrap_or("`help` lists the commands");
     let command = commands.find_subcommand_mut(name).ok_or(advice)?;
-    Ok(command.render_help().to_string().trim_end().into())
+    let has_long_help = command.get_arguments().any(|argument| argument.get_long_help().is_some());
+    let text = if has_long_help { command.render_long_help() } else { command.render_help() };
+    Ok(Vec::from_iter(text.to_string().lines().map(str::trim_end)).join("\n"))
 }
 
 /// Lists all commands with their summaries, in sections.

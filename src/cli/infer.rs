@@ -9,6 +9,7 @@ pub(crate) mod destination;
 use std::io::IsTerminal as _;
 use std::num::NonZero;
 use std::path::Path;
+use std::time::Instant;
 
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::{Client, ClientError, ErrorKind, registry};
@@ -20,6 +21,7 @@ use dlc_protocol::parts::TableChange;
 use dlc_protocol::scheme::{SchemeError, check_scheme};
 use dlc_protocol::selection::{Selection, split_root};
 use dlc_protocol::types::{JobId, ModelName};
+use dlc_util::parent;
 use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
@@ -27,57 +29,100 @@ use serde_json::{Value, json};
 use crate::arguments::{self, InferenceOptions, positive};
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::report::ReportFile;
-use crate::table_output::{TableOutput, TablePath};
+use crate::summary::{self, Pace};
+use crate::table_output::{TableOutput, TablePath, is_table_path};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, labels, wait};
+
+const OUTPUT: &str = "Output";
+const INPUTS: &str = "Inputs";
+const EXECUTION: &str = "Execution";
 
 /// The arguments of `infer`.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct InferArguments {
-    /// The name of a model, OWNER/NAME on Hugging Face, a `save_pretrained` directory, or a file
-    /// NAME.onnx
+    /// OWNER/NAME on Hugging Face, a model's directory, or NAME.onnx
+    ///
+    /// The directory is one that `save_pretrained` has written. OWNER/NAME@REVISION names a branch
+    /// or a commit, and OWNER/NAME:PATH.onnx a file in the repository. MODEL may also be a model
+    /// that `train` has made, or that `models` lists.
     model: String,
-    /// A path or s3:// address below a share: a directory, a glob, .tar or .parquet shards, or a
-    /// .txt, .csv, .tsv or .jsonl list. Archives and lists may end in .gz or .zst. Or an uploaded
-    /// dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg. Or - for a list on standard
-    /// input. Local images below no share are uploaded, up to 1 GB
+    /// A directory, a quoted glob, shards, or a list of paths or URLs
+    ///
+    /// DATASET is a local path or an s3:// address. Shards are .tar or .parquet files. A list is a
+    /// .txt, .csv, .tsv, .jsonl or .parquet file, or - for standard input. Archives and lists may be
+    /// compressed with gzip or zstd.
+    ///
+    /// On a cluster, DATASET may also be a name from `upload_data`, where cat.jpg means the files
+    /// cat*.jpg. If the cluster cannot read your images, dlc uploads them first. The limit is 1 GB.
     #[arg(value_parser = arguments::dataset)]
     dataset: String,
-    /// The maximum number of images per task [default: chosen for each node]
+    /// The same as --batch-size
     #[arg(value_parser = positive::<u32>)]
     batch: Option<u32>,
-    /// Wait for the job, and write its rows to NAME.csv, NAME.jsonl or NAME.parquet; a pipe; or -
-    /// for standard output. With DIR/ or s3://BUCKET/PREFIX/, the cluster writes Parquet parts, and
-    /// computes only what they lack. If no node runs, start one for this command
-    #[arg(long, value_name = "FILE|DIR/")]
+
+    /// Write NAME.parquet, NAME.csv, NAME.jsonl or DIR/
+    ///
+    /// DIR/ or s3://BUCKET/PREFIX/ gets a table of Parquet files, and the same command later
+    /// computes only the rows that the table lacks. A pipe, or - for standard output, gets CSV.
+    ///
+    /// With --out, the command needs no cluster. Without it, the command submits the job to a
+    /// running cluster, and returns at once.
+    #[arg(short, long, value_name = "FILE|DIR/", help_heading = OUTPUT)]
     pub(crate) out: Option<String>,
-    /// With --out, also write a page with a sample of the results, and with the accuracy if the
-    /// dataset has true labels
+    /// Also write a page with a sample of the results
+    ///
+    /// The page shows the accuracy too, if the dataset has true labels.
     #[arg(long, value_name = "PAGE.html", requires = "out", conflicts_with = "detach")]
+    #[arg(help_heading = OUTPUT)]
     report: Option<String>,
-    /// With --out DIR/, return without waiting for the job
-    #[arg(long, requires = "out")]
-    pub(crate) detach: bool,
-    /// With --out DIR/, keep the rows of inputs that the dataset no longer has, instead of moving them
-    /// to DIR/_removed/. The table then keeps this setting, and accepts further datasets
-    #[arg(long, requires = "out")]
+    /// Keep the rows in DIR/ whose images are gone
+    ///
+    /// Otherwise those rows move to DIR/_removed/. The table keeps this setting, and then accepts
+    /// further datasets.
+    #[arg(long, requires = "out", help_heading = OUTPUT)]
     append: bool,
-    /// With --out DIR/, continue the table although its `model` or its `dataset` was another one, or
-    /// although its `size` falls by more than a tenth. The columns must be the same
+    /// Continue DIR/ with another `model`, `dataset` or `size`
+    ///
+    /// `size` lets the table shrink by more than a tenth. The columns must stay the same.
     #[arg(long, value_name = "CHANGE", value_delimiter = ',', requires = "out")]
+    #[arg(help_heading = OUTPUT, hide_short_help = true)]
     allow_change: Vec<TableChange>,
-    /// The column of a table that has the images or their addresses, if several could
-    #[arg(long, value_name = "NAME")]
-    column: Option<String>,
-    /// Copy these columns of a table, or these members of tar shards (txt, cls, json), into the rows
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    keep: Vec<String>,
-    /// Try the job on only the first N inputs. Not with --out DIR/
-    #[arg(long, value_name = "N", value_parser = positive::<u64>)]
+
+    /// Try only the first N images, and estimate a large job
+    ///
+    /// The output must be a single file.
+    #[arg(long, value_name = "N", value_parser = positive::<u64>, help_heading = INPUTS)]
     limit: Option<u64>,
+    /// The column that has the images or their addresses
+    #[arg(long, value_name = "NAME", help_heading = INPUTS)]
+    column: Option<String>,
+    /// Copy these columns of the dataset into the rows
+    ///
+    /// For tar shards, name the members txt, cls or json.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = INPUTS)]
+    keep: Vec<String>,
+
     #[command(flatten)]
     options: InferenceOptions,
-    /// The job's share of the cluster relative to other jobs
+
+    /// auto, cpu, cuda, cuda:N or webgpu [default: auto]
+    ///
+    /// In a running cluster, each node has its own device, which `node --device` sets.
+    #[arg(long, value_parser = arguments::device, help_heading = EXECUTION)]
+    pub(crate) device: Option<String>,
+    /// The most images per batch [default: automatic]
+    #[arg(long, value_name = "N", value_parser = positive::<u32>, conflicts_with = "batch")]
+    #[arg(help_heading = EXECUTION)]
+    batch_size: Option<u32>,
+    /// Also print the model's settings and the bottleneck
+    #[arg(short, long, help_heading = EXECUTION)]
+    pub(crate) verbose: bool,
+    /// On a cluster, return without waiting for DIR/ to be written
+    #[arg(long, requires = "out", help_heading = EXECUTION, hide_short_help = true)]
+    pub(crate) detach: bool,
+    /// On a cluster, the job's rate relative to the other jobs
     #[arg(long, value_name = "W", default_value_t = 1, value_parser = positive::<u32>)]
+    #[arg(help_heading = EXECUTION, hide_short_help = true)]
     weight: u32,
 }
 
@@ -99,6 +144,9 @@ impl InferArguments {
             && std::path::absolute(out).ok() == std::path::absolute(report).ok()
         {
             return Err(UsageError::SameOutput(out.clone()));
+        }
+        if let Some(table) = self.options.outputs.iter().find(|name| is_table_path(name)) {
+            return Err(UsageError::OutputForOut(table.clone()));
         }
         self.check_placement()?;
         self.out.iter().chain(&self.report).try_for_each(|path| check_scheme(path))?;
@@ -146,6 +194,9 @@ pub(crate) fn infer(
     arguments: &InferArguments,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
+    if arguments.device.is_some() && caller.node == NodeKind::Lasting {
+        return Err(UsageError::DeviceOfCluster.into());
+    }
     let Some(out) = &arguments.out else {
         return announce(prepare(client, arguments, SinkSpec::Sdfs, caller.node)?.submit(client)?);
     };
@@ -170,7 +221,7 @@ pub(crate) fn infer(
     if caller.node == NodeKind::Lasting {
         notice(&format!("submitted job {job}"));
     }
-    wait_and_write(client, job, output, report, caller).map_err(|error| {
+    wait_and_write(client, job, arguments.limit, output, report, caller).map_err(|error| {
         match (error, caller.node) {
             (CommandError::Client(ClientError::Interrupted), NodeKind::Lasting) => {
                 InferError::JobLeftRunning { job, out: out.clone() }.into()
@@ -229,7 +280,13 @@ fn prepare(
     }
     let model = jobs::find_model(client, model, options.each_box.as_deref(), &request, &sink)?;
     let spec = JobSpec::new(model.model.key(), &dataset.name).with_columns(column.clone(), keep);
-    let spec = JobSpec { batch_size: *batch, weight: *weight, sink, limit, ..spec };
+    let spec = JobSpec {
+        batch_size: batch.or(arguments.batch_size),
+        weight: *weight,
+        sink,
+        limit,
+        ..spec
+    };
     let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;
     job.unshared = dataset.unshared;
     Ok(job)
@@ -238,10 +295,12 @@ fn prepare(
 fn wait_and_write(
     client: &mut Client,
     job: JobId,
+    limit: Option<u64>,
     output: TableOutput,
     report: Option<ReportFile>,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
+    let started = Instant::now();
     let ended = wait::follow(client, job, caller.node)?;
     let mut json = wait::describe(&ended);
     json["rows"] = json!(ended.stats.count);
@@ -251,18 +310,31 @@ fn wait_and_write(
     wait::announce_limit(&ended);
     let mut results = jobs::results(client, job)?;
     results.check_complete(IfIncomplete::Refuse)?;
-    let (path, text) = match output.write(results, caller)? {
-        Some(written) => (written.path.clone(), written.to_text()),
-        None => {
-            // Nothing may follow the rows.
-            json = Value::Null;
-            ("the table".into(), String::new())
-        }
-    };
+    let written = output.write(results, caller)?;
+    let pace = Pace { images: written.rows, seconds: started.elapsed().as_secs_f64() };
+    json["seconds"] = json!(pace.seconds);
+    json["bytes"] = json!(written.bytes);
     // The table comes first, so that a failure of the report loses no rows.
     if let Some(report) = report {
         report.write_job(client, job)?;
     }
+    // Python has named a temporary file, which means nothing to its user.
+    let shown_path = written.path.as_deref().filter(|_| !parent::is_program());
+    let mut text = summary::of_file(shown_path, written.bytes, pace);
+    if limit.is_some()
+        && let Some(estimate) = summary::estimate_million(&ended, &written)
+    {
+        text = format!("{text}\n{estimate}");
+    }
+    // In these cases the text does not reach the user on standard output.
+    if shown_path.is_none() || ended.stats.errors > 0 {
+        notice(&std::mem::take(&mut text));
+    }
+    if written.path.is_none() {
+        // Nothing may follow the rows.
+        json = Value::Null;
+    }
+    let path = written.path.unwrap_or("the table".into());
     let text = match ended.stats.errors {
         0 => Ok(text),
         errors => Err(InferError::TableErrorRows { path, errors, rows: ended.stats.count }.into()),
@@ -308,6 +380,15 @@ impl Failure for InferError {
 /// A wrong usage that the argument parser cannot detect.
 #[derive(Debug, thiserror::Error)]
 pub enum UsageError {
+    /// `--output` was given this path of a table.
+    #[error("--output chooses a tensor of the model: to write the table, type `--out {0}`")]
+    OutputForOut(String),
+    /// `--device` was given, but the nodes of a cluster run the job.
+    #[error(
+        "--device cannot change a running cluster: start its nodes with `node --device`, or add \
+         `--node private` to run the job on this machine alone"
+    )]
+    DeviceOfCluster,
     /// The report would replace the table.
     #[error("{0} is given for both --out and --report: name two files")]
     SameOutput(String),

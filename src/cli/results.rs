@@ -38,11 +38,11 @@ pub(crate) fn results(
     if !is_complete {
         warn_of_missing_rows(job);
     }
-    let Some(written) = written else {
+    let Some(path) = written.path else {
         return command_output("", Value::Null);
     };
     let json = json!({ "job": job, "rows": written.rows, "complete": is_complete });
-    command_output(written.to_text(), json)
+    command_output(format!("wrote {} to {path}", terminal::counted(written.rows, "row")), json)
 }
 
 /// `get JOB.csv`: writes the rows of a job, or those so far if it is running.

@@ -1,7 +1,5 @@
 //! What replaces the commands and options that release 0.2 has removed.
 
-use std::ffi::OsStr;
-
 use clap::error::ContextKind;
 
 const CLASSIFY: &str = "`classify` was removed in 0.2. Use: dlc infer MODEL DIR --out rows.csv\n\
@@ -21,15 +19,10 @@ pub(crate) fn replacement(command: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns what to use instead, if the parser has failed on `words` with a removed command or option.
-pub fn explain(
-    error: &clap::Error,
-    mut words: impl Iterator<Item = impl AsRef<OsStr>>,
-) -> Option<&'static str> {
+/// Returns what to use instead, if the parser has failed on a removed command or option.
+pub(crate) fn explain(error: &clap::Error) -> Option<&'static str> {
     if let Some(command) = error.get(ContextKind::InvalidSubcommand) {
         return replacement(&command.to_string());
     }
-    // The error need not name the option, because the parser may take it for a positional argument.
-    let is_sorting = words.any(|word| word.as_ref().to_string_lossy().starts_with("--sort-into"));
-    is_sorting.then_some(SORT_INTO)
+    (error.get(ContextKind::InvalidArg)?.to_string() == "--sort-into").then_some(SORT_INTO)
 }

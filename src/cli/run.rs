@@ -29,6 +29,7 @@ pub fn run(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     command.check_usage()?;
+    dlc_util::terminal::set_verbose(command.is_verbose());
     match command {
         Command::Join { new: false } => members::join(client, JoinMode::Existing),
         Command::Join { new: true } => members::join(client, JoinMode::New),

@@ -20,6 +20,11 @@ use crate::{Caller, CommandError, output_file};
 /// The path that means standard output.
 pub(crate) const STDOUT: &str = "-";
 
+/// Returns whether `word` looks like a value of `--out`.
+pub(crate) fn is_table_path(word: &str) -> bool {
+    word == STDOUT || word.ends_with('/') || TableFormat::of_path(word.as_ref()).is_ok()
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PathKind {
     Stdout,
@@ -118,8 +123,7 @@ pub(crate) struct TableOutput {
 }
 
 impl TableOutput {
-    /// Writes the rows of an ended job. Returns `None` if they went to standard output, where
-    /// nothing may follow them.
+    /// Writes the rows of an ended job.
     ///
     /// # Errors
     /// The format cannot hold the columns, the rows cannot be read or written, or the user
@@ -128,7 +132,7 @@ impl TableOutput {
         self,
         JobResults { summary, mut rows }: JobResults,
         caller: &mut Caller,
-    ) -> Result<Option<WrittenTable>, CommandError> {
+    ) -> Result<WrittenTable, CommandError> {
         let interruptible = Interruptible::begin();
         // The types of kept columns are known only once the job has ended.
         let layout = TableLayout::new(self.format, rows.table_schema()?)?;
@@ -137,6 +141,7 @@ impl TableOutput {
             Destination::Pipe { path, pipe } => Sink::Pipe { path, pipe },
             Destination::File(target) => Sink::File { file: target.create()?, target },
         };
+        let sink = MeasuredSink { sink, bytes: 0, footer_bytes: 0 };
         let mut table = TableWriter::new(sink, layout, &rows.model);
         let bar = progress::files(summary.rows, "writing");
         for row in bar.wrap_iter(rows) {
@@ -145,13 +150,14 @@ impl TableOutput {
         }
         table.describe_coverage(summary.skipped, summary.is_complete);
         let rows = table.row_count();
-        let path = table.finish().map_err(unwrap_error)?.commit()?;
+        let MeasuredSink { sink, bytes, footer_bytes } = table.finish().map_err(unwrap_error)?;
+        let path = sink.commit()?;
         bar.finish_and_clear();
-        Ok(path.map(|path| WrittenTable { path, rows }))
+        Ok(WrittenTable { path, rows, bytes, footer_bytes })
     }
 }
 
-/// An open destination. Its I/O errors wrap a [`CommandError`].
+/// An open destination.
 enum Sink<'a> {
     Stdout { print: &'a mut dyn FnMut(&[u8]) -> io::Result<()> },
     Pipe { path: String, pipe: File },
@@ -188,9 +194,22 @@ impl Sink<'_> {
     }
 }
 
-impl Write for Sink<'_> {
+/// Measures what is written to a [`Sink`]. Its I/O errors wrap a [`CommandError`].
+struct MeasuredSink<'a> {
+    sink: Sink<'a>,
+    bytes: u64,
+    footer_bytes: u64,
+}
+
+impl Write for MeasuredSink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.write_chunk(bytes).map(|()| bytes.len()).map_err(io::Error::other)
+        self.sink.write_chunk(bytes).map_err(io::Error::other)?;
+        self.bytes += bytes.len() as u64;
+        // A Parquet file ends with the length of its footer and with its magic number. The encoder
+        // returns the whole footer at once.
+        let length = bytes.strip_suffix(b"PAR1").and_then(<[u8]>::last_chunk);
+        self.footer_bytes = length.map_or(0, |length| u32::from_le_bytes(*length).into());
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -202,17 +221,14 @@ fn unwrap_error(error: io::Error) -> CommandError {
     error.downcast().unwrap_or_else(|error| EncodeError(error).into())
 }
 
-/// A complete table that did not go to standard output.
+/// A complete table.
 pub(crate) struct WrittenTable {
-    pub(crate) path: String,
+    /// `None` if the table went to standard output, where nothing may follow it.
+    pub(crate) path: Option<String>,
     pub(crate) rows: u64,
-}
-
-impl WrittenTable {
-    /// Returns the line that tells the user.
-    pub(crate) fn to_text(&self) -> String {
-        format!("wrote {} to {}", dlc_util::terminal::counted(self.rows, "row"), self.path)
-    }
+    pub(crate) bytes: u64,
+    /// The part of the bytes that describes the columns of a Parquet file.
+    pub(crate) footer_bytes: u64,
 }
 
 /// The encoder of a table failed.

@@ -203,7 +203,7 @@ impl TemporaryNode {
     pub fn start(
         command: &command::Command,
     ) -> Result<(TemporaryNode, Client), TemporaryNodeError> {
-        terminal::notice("starting a node on this machine for the duration of this command");
+        terminal::detail("starting a node on this machine for the duration of this command");
         TemporaryNode::start_in(&Cluster::New(Ipv4Addr::LOCALHOST.into()), &host_name(), command)
     }
 
@@ -332,6 +332,11 @@ fn node_command(program: &Path, cluster: &Cluster, served: &command::Command) ->
         command.args(["--share", &share]);
     }
     command.args(served.destination().iter().flat_map(|root| ["--writable", root]));
+    if let command::Command::Infer(infer) = served
+        && let Some(device) = &infer.device
+    {
+        command.args(["--device", device]);
+    }
     for name in IGNORED_VARIABLES {
         command.env_remove(name);
     }

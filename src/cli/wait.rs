@@ -8,13 +8,13 @@ use dlc_protocol::omissions::{Group, Omissions};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
-use dlc_util::terminal::{counted, notice};
+use dlc_util::terminal::{counted, detail, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
 use crate::error::{EXIT_BAD_ROWS, EXIT_FAILURE, Failure};
 use crate::temporary_disk::{RowsNotStored, is_disk_full};
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, summary};
 
 /// Blocks until `job` has ended.
 ///
@@ -140,12 +140,13 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSu
     let mut json = json!({
         "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
         "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
-        "warnings": info.warnings.total(), "column": info.column,
+        "warnings": info.warnings.total(), "column": info.column, "seconds": stats.seconds,
     });
     stages::add_to_json(&mut json, stages);
     if let Some((parts, progress)) = &info.parts {
         json["out"] = json!(parts.root);
         json["rows"] = json!(progress.table.as_ref().map(|table| table.rows));
+        json["bytes"] = json!(progress.table.as_ref().map(|table| table.bytes));
         let run = progress.run();
         json["computed"] = json!(run.map_or(stats.count, |run| run.computed));
         json["unchanged"] = json!(progress.unchanged);
@@ -159,10 +160,10 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSu
     json
 }
 
-/// Says on stderr what has limited a job, for a command whose output is something else.
+/// With `--verbose`, says what has limited a job.
 pub(crate) fn announce_limit(ended: &JobSummary) {
     if let Some(limit) = stages::describe_limit(&ended.stages.total) {
-        notice(&format!("the job was {limit}"));
+        detail(&format!("the job was {limit}"));
     }
 }
 
@@ -183,13 +184,18 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
         check_stale(ended, &parts.root)?;
     }
     if errors > 0 {
-        announce_limit(ended);
+        if let Some(limit) = stages::describe_limit(&ended.stages.total) {
+            notice(&format!("the job was {limit}"));
+        }
         return Err(JobError::ErrorRows { job, errors, rows }.into());
     }
     let count = counted(rows, "row");
     let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count}");
     if let Some((parts, _)) = &info.parts {
-        text = format!("Job {job} has ended. {}", describe_table(ended, &parts.root));
+        text = format!(
+            "Job {job} has ended. {}",
+            summary::of_parts(ended, &parts.root, stats.seconds)
+        );
     }
     if info.accuracy.is_some() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
@@ -259,25 +265,6 @@ pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandEr
         0 => Ok(()),
         stale => Err(JobError::StaleRows { out: out.into(), stale }.into()),
     }
-}
-
-/// Says what a completed job has left in its destination `out`.
-pub(crate) fn describe_table(JobSummary { info, stats, .. }: &JobSummary, out: &str) -> String {
-    let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
-    let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
-    let run = progress.run();
-    let computed = run.map_or(stats.count, |run| run.computed);
-    let mut text = format!("{out} has {rows}: {} computed", HumanCount(computed));
-    for (count, state) in [
-        (Some(progress.unchanged), "unchanged"),
-        (run.map(|run| run.stale.total()), "stale"),
-        (progress.vanished(), "kept by --append"),
-    ] {
-        if let Some(count @ 1..) = count {
-            text += &format!(", {} {state}", HumanCount(count));
-        }
-    }
-    text
 }
 
 /// How a job has ended, if not with a result for each input.

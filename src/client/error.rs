@@ -183,7 +183,9 @@ impl ClientError {
             ClientError::UnexpectedReply { .. } | ClientError::Write(_) => ErrorKind::Internal,
             ClientError::Name(_) => ErrorKind::InvalidInput,
             ClientError::Import(ImportError::Download(error)) => match error.cause {
-                HubError::NoRepository { .. } | HubError::NoModel => ErrorKind::NotFound,
+                HubError::NoRepository { .. } | HubError::NoModel | HubError::NoFile => {
+                    ErrorKind::NotFound
+                }
                 HubError::TooLarge { .. } => ErrorKind::InvalidInput,
                 HubError::Write(_) => ErrorKind::Internal,
                 _ => ErrorKind::Unavailable,

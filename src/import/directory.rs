@@ -198,7 +198,7 @@ fn is_parsed(path: &Path) -> bool {
 
 /// Accepts paths such as `model.onnx.data` and `weights/0.bin`. Only its name shows that a file
 /// holds weights.
-fn is_named_like_weights(path: &Path) -> bool {
+pub(crate) fn is_named_like_weights(path: &Path) -> bool {
     path.iter().filter(|part| *part != ".").all(|part| {
         let part = part.to_string_lossy();
         let ending = part.rsplit('.').next().unwrap_or_default();

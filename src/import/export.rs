@@ -7,12 +7,14 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`checkpoint`] | downloads and checks the model's files, without Python |
+//! | [`shipped`] | gives a popular model a graph that was exported in advance, without Python |
 //! | [`python`] | finds an interpreter, and runs the exporter in it |
 //! | [`confinement`] | decides which files and variables the exporter gets in its sandbox |
 //! | [`environment`] | creates an environment if no interpreter has the packages |
 //! | [`description`] | turns what the exporter has measured into a manifest |
 //! | [`verify`], [`compare`] | compares dlc with the original pipeline from file to row, within fixed limits |
 //! | [`labels`] | embeds zero-shot labels with the model's text tower |
+//! | [`onnx_download`] | downloads the ONNX file of a repository that has nothing to export |
 //! | [`cache`] | keeps all of these results, whatever is interrupted |
 
 mod cache;
@@ -23,7 +25,9 @@ mod description;
 mod environment;
 mod error;
 pub(crate) mod labels;
+pub(crate) mod onnx_download;
 mod python;
+mod shipped;
 mod verify;
 
 use std::fs;
@@ -32,10 +36,15 @@ use std::path::{Path, PathBuf};
 use dlc_image::DECODER_VERSION;
 use dlc_model::manifest::TextEncoder;
 use dlc_model::postprocess::OutputRequest;
+use dlc_protocol::model::HubCommit;
 use dlc_protocol::types::Digest;
+use dlc_util::progress::StepClock;
+use dlc_util::terminal::detail;
+use dlc_util::units::format_bytes;
 use dlc_util::{atomic_file, progress};
 
 use self::cache::Entry;
+pub(crate) use self::cache::record_use;
 use self::checkpoint::Checkpoint;
 use self::description::Description;
 pub use self::error::ExportError;
@@ -44,10 +53,20 @@ use crate::hub::Repository;
 use crate::identity;
 use crate::prepare::{PrepareError, PreparedModel, prepare};
 
-/// Returns the commit that `repository` stood for at its last use, if its export is in the cache.
+/// Python loads the model and then reports three steps. The verification is the last step.
+const EXPORT_STEPS: usize = 5;
+
+/// Returns the commit that `repository` stood for at its last use, if that model is in the cache.
 pub(crate) fn last_commit(repository: Repository) -> Option<String> {
     let commit = fs::read_to_string(last_commit_file(repository).ok()?).ok()?;
-    Export::of_commit(repository, &commit).ok()?.entry.is_complete().then_some(commit)
+    let is_exported = Export::of_commit(repository, &commit).ok()?.entry.is_complete();
+    let is_exported = is_exported && repository.file().is_none();
+    (is_exported || onnx_download::is_cached(repository.at(&commit))).then_some(commit)
+}
+
+/// Records the answer of [`last_commit`]. If that fails, the next use only needs the hub again.
+pub(crate) fn record_commit(repository: Repository, commit: &str) {
+    let _ = last_commit_file(repository).map(|path| atomic_file::write(path, commit.as_bytes()));
 }
 
 fn last_commit_file(repository: Repository) -> Result<PathBuf, ExportError> {
@@ -72,6 +91,9 @@ pub(crate) fn of_repository(
     commit: &str,
 ) -> Result<Option<PreparedModel>, ExportError> {
     let pinned = repository.at(commit);
+    if repository.file().is_some() || onnx_download::is_cached(pinned) {
+        return Ok(None);
+    }
     // A repository with an ONNX file needs no cache.
     let export = Export::of_commit(repository, commit);
     let is_cached = export.as_ref().is_ok_and(|export| export.entry.is_complete());
@@ -87,8 +109,6 @@ pub(crate) fn of_repository(
         }
         Ok(())
     })?;
-    // Without this file, the next use only needs the hub again.
-    let _ = atomic_file::write(last_commit_file(repository)?, commit.as_bytes());
     Ok(Some(export.read()?))
 }
 
@@ -108,8 +128,14 @@ pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryM
             ));
         }
         let target = directory.resolve(MODULE_FILE).map_err(ExportError::file(MODULE_FILE))?;
-        let mut module = prepare_verified(&name, "", &target)?;
-        module.manifest.source = identity::of_onnx(&module.file).map_err(PrepareError::from)?;
+        let verified = prepare_verified("", &target)?;
+        if verified.is_new {
+            verified.announce(&name);
+        } else {
+            detail(&format!("{name} {}", verified.verdict));
+        }
+        let mut module = verified.model;
+        module.manifest.source = identity::of_onnx(&module.file)?;
         module.path = path.join(format!("{name}.onnx"));
         return Ok(DirectoryModel::Exported(module.into()));
     }
@@ -131,6 +157,8 @@ struct Export {
     name: String,
     /// A commit, or the digest of a directory.
     revision: String,
+    /// Set if the checkpoint comes from the hub.
+    commit: Option<HubCommit>,
     entry: Entry,
 }
 
@@ -140,12 +168,18 @@ impl Export {
             display_name: display_name.into(),
             name: name.into(),
             revision: revision.into(),
-            entry: Entry::new("exports", name, &[revision, &python::exporter_version()])?,
+            commit: None,
+            entry: Entry::new(
+                "exports",
+                name,
+                &[revision, &python::exporter_version(), &shipped::version()],
+            )?,
         })
     }
 
     fn of_commit(repository: Repository, commit: &str) -> Result<Export, ExportError> {
-        Export::new(&repository.to_string(), repository.name(), commit)
+        let export = Export::new(&repository.to_string(), repository.name(), commit)?;
+        Ok(Export { commit: repository.at(commit).pinned_commit(), ..export })
     }
 
     fn file(&self) -> PathBuf {
@@ -160,20 +194,29 @@ impl Export {
         Ok(prepared)
     }
 
-    /// Exports, verifies and saves the checkpoint. Returns the model's text encoder, if any.
+    /// Saves the checkpoint as an ONNX file with a manifest. Returns the model's text encoder, if any.
     fn create(
         &self,
         checkpoint: &Checkpoint,
         out: &Path,
     ) -> Result<Option<TextEncoder>, ExportError> {
-        let display_name = &self.display_name;
-        let work = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
-        let work = work.path();
-        python::run(python::Task::Export, display_name, checkpoint, work)?;
-        let PreparedModel { file, mut manifest, note, .. } =
-            prepare_verified(display_name, &self.revision, &work.join("model.onnx"))?;
-        manifest.source = checkpoint.identity()?;
+        let verified = match self.bind_shipped_graph(checkpoint)? {
+            Some(verified) => verified,
+            None => self.run_exporter(checkpoint, out)?,
+        };
+        let identity = checkpoint.identity()?;
         checkpoint.check_unchanged()?;
+        let name = &self.display_name;
+        match self.commit {
+            Some(_) => verified.announce(&format!(
+                "downloaded {name} ({}), which",
+                format_bytes(checkpoint.bytes())
+            )),
+            None => verified.announce(name),
+        }
+        let PreparedModel { file, mut manifest, note, .. } = verified.model;
+        manifest.source = identity;
+        let note = format!("it {}; {note}", verified.verdict);
         for (extension, bytes) in
             [("onnx", file), ("toml", manifest.to_bytes()), ("txt", note.into())]
         {
@@ -182,34 +225,73 @@ impl Export {
         }
         Ok(manifest.text_encoder)
     }
+
+    fn bind_shipped_graph(
+        &self,
+        checkpoint: &Checkpoint,
+    ) -> Result<Option<VerifiedModel>, ExportError> {
+        let Some((graph, tensors)) = shipped::find(checkpoint)? else { return Ok(None) };
+        Ok(Some(VerifiedModel {
+            model: graph.bind(&tensors, &self.file(), &self.revision)?,
+            verdict: graph.describe_verification(self.commit.as_ref()),
+            preprocessing: graph.description.brief().into(),
+            is_new: true,
+        }))
+    }
+
+    fn run_exporter(
+        &self,
+        checkpoint: &Checkpoint,
+        out: &Path,
+    ) -> Result<VerifiedModel, ExportError> {
+        let name = &self.display_name;
+        let work = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
+        let mut clock = StepClock::new(format!("exporting {name}"), EXPORT_STEPS);
+        python::run(python::Task::Export, name, checkpoint, work.path(), &mut clock)?;
+        clock.begin("verifying the export");
+        prepare_verified(&self.revision, &work.path().join("model.onnx"))
+    }
+}
+
+/// A model that gives the rows of its original.
+struct VerifiedModel {
+    model: PreparedModel,
+    /// Says how the model was verified. The text can follow the model's name.
+    verdict: String,
+    /// Says briefly how images are resized.
+    preprocessing: String,
+    /// Whether no earlier command has come to this verdict.
+    is_new: bool,
+}
+
+impl VerifiedModel {
+    /// Prints the two lines of a model's first use.
+    fn announce(&self, subject: &str) {
+        progress::notice(&format!("{subject} {}", self.verdict));
+        progress::notice(&self.preprocessing);
+    }
 }
 
 /// Reads the exported ONNX file at `path`, and verifies it with the exporter's files beside it.
-fn prepare_verified(
-    display_name: &str,
-    revision: &str,
-    path: &Path,
-) -> Result<PreparedModel, ExportError> {
+fn prepare_verified(revision: &str, path: &Path) -> Result<VerifiedModel, ExportError> {
     let directory = checkpoint::open_directory(&path.with_file_name(""))?;
     let (description, text) = Description::read(&directory)?;
-    let mut prepared = description.prepare(&directory, path, revision)?;
-    let PreparedModel { file, manifest, .. } = &mut prepared;
+    let file = directory.read_model(path).map_err(PrepareError::from)?;
+    let mut model =
+        description.prepare(file, &description.read_outputs(&directory)?, path, revision)?;
+    let PreparedModel { file, manifest, .. } = &mut model;
     manifest.digest = Some(Digest::of(file).to_string());
+    let preprocessing = description.brief().into();
+
     // The verdict is in the user's cache, because one in the model's directory could be forged.
     let version = format!("{} {DECODER_VERSION}", python::exporter_version());
     let subject = Digest::of(&[text, manifest.to_bytes(), version.into()].concat());
-    let verdict = cache::file("verdicts", &subject.to_string()).ok();
-    let agreement = match verdict.as_ref().and_then(|path| fs::read_to_string(path).ok()) {
-        Some(agreement) => agreement,
-        None => {
-            progress::notice(&format!("{display_name}: verifying the export"));
-            let agreement =
-                verify::verify(manifest, file, &description.samples, &directory)?.to_string();
-            // Without this file, the next use only verifies the model again.
-            let _ = verdict.map(|path| atomic_file::write(path, agreement.as_bytes()));
-            agreement
-        }
-    };
-    progress::notice(&format!("{display_name} {agreement}"));
-    Ok(prepared)
+    let cached = cache::file("verdicts", &subject.to_string()).ok();
+    if let Some(Ok(verdict)) = cached.as_ref().map(fs::read_to_string) {
+        return Ok(VerifiedModel { model, verdict, preprocessing, is_new: false });
+    }
+    let verdict = verify::verify(manifest, file, &description.samples, &directory)?.to_string();
+    // Without this file, the next use only verifies the model again.
+    let _ = cached.map(|path| atomic_file::write(path, verdict.as_bytes()));
+    Ok(VerifiedModel { model, verdict, preprocessing, is_new: true })
 }

@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::preprocessor::{Sourced, read_processor_file};
 
-const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
+pub(crate) const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
 const KERAS_GUESS: &str = "a guess, as usual in Keras";
 /// The side of the input of YOLO, in pixels, if neither the graph nor its metadata says anything.
 const YOLO_SIDE: u32 = 640;

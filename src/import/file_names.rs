@@ -2,13 +2,15 @@
 
 use std::path::Path;
 
-/// Where a repository has its ONNX export, if any.
-pub(crate) const MODEL_FILE: &str = "onnx/model.onnx";
+/// Where a repository may have an ONNX file, in order of precedence. Beside the image tower of a
+/// model such as CLIP, `onnx/model.onnx` has both towers and needs a text.
+pub(crate) const HUB_ONNX_FILES: [&str; 3] =
+    ["onnx/vision_model.onnx", "onnx/model.onnx", "model.onnx"];
 /// Optional configuration files in the root of the repository.
 pub(crate) const CONFIG_FILES: [&str; 3] =
     ["config.json", "preprocessor_config.json", "processor_config.json"];
 /// Where a directory may have an ONNX file of its own.
-pub const ONNX_FILES: [&str; 2] = ["model.onnx", MODEL_FILE];
+pub const ONNX_FILES: [&str; 3] = ["model.onnx", "onnx/vision_model.onnx", "onnx/model.onnx"];
 /// Where a `dlc.Model` has its graph, among the exporter's other files.
 pub(crate) const MODULE_FILE: &str = "dlc-export/model.onnx";
 /// The weights of transformers and timm, in their order of precedence. An index lists shards.
@@ -23,6 +25,12 @@ pub(crate) const OPEN_CLIP_WEIGHTS: [&str; 2] =
     ["open_clip_model.safetensors", "open_clip_pytorch_model.bin"];
 pub(crate) const ADAPTER_CONFIG: &str = "adapter_config.json";
 pub(crate) const ADAPTER_WEIGHTS: [&str; 2] = ["adapter_model.safetensors", "adapter_model.bin"];
+
+/// Returns whether `name` has the extension `.onnx`, in any case.
+pub fn is_onnx_path(name: &str) -> bool {
+    let extension = Path::new(name).extension();
+    extension.is_some_and(|extension| extension.eq_ignore_ascii_case("onnx"))
+}
 
 /// Returns whether `directory` holds a model of any kind, even one that cannot be imported.
 pub fn has_model(directory: &Path) -> bool {

@@ -14,12 +14,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
-use dlc_model::onnx::FILE_BYTES_MAX;
 use dlc_protocol::model::HubCommit;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use indicatif::ProgressBar;
-use tempfile::TempDir;
 use ureq::http::{Method, Request, Response, StatusCode};
 use ureq::tls::{RootCerts, TlsConfig};
 use url::Url;
@@ -27,45 +25,51 @@ use url::Url;
 pub(crate) use self::cache::CachedSnapshot;
 use self::digest::FileDigest;
 pub use self::error::{DownloadError, HubError};
-use crate::directory::CONFIG_BYTES_MAX;
-use crate::file_names::{ADAPTER_CONFIG, CONFIG_FILES, MODEL_FILE, OPEN_CLIP_CONFIG};
+pub(crate) use self::settings::is_offline;
+use crate::file_names::{
+    ADAPTER_CONFIG, CONFIG_FILES, HUB_ONNX_FILES, OPEN_CLIP_CONFIG, is_onnx_path,
+};
 
 /// Interval between checks for Ctrl-C during a download.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-/// Optional ONNX external data.
-const EXTERNAL_DATA_FILE: &str = "onnx/model.onnx_data";
 const REDIRECTS_MAX: usize = 10;
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// `OWNER/NAME` or `OWNER/NAME@REVISION`.
+/// A model on the hub: `OWNER/NAME[@REVISION][:PATH.onnx]`.
 #[derive(Clone, Copy)]
 pub struct Repository<'a> {
     owner: &'a str,
     name: &'a str,
     revision: &'a str,
+    file: Option<&'a str>,
 }
 
 impl fmt::Display for Repository<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.id())?;
-        if self.revision == "main" {
-            return Ok(());
+        if self.revision != "main" {
+            write!(f, "@{}", self.revision)?;
         }
-        write!(f, "@{}", self.revision)
+        self.file.map_or(Ok(()), |file| write!(f, ":{file}"))
     }
 }
 
 impl<'a> Repository<'a> {
     /// Returns `None` if `text` is not a valid repository name.
     pub(crate) fn parse(text: &'a str) -> Option<Repository<'a>> {
-        let (path, revision) = text.split_once('@').unwrap_or((text, "main"));
-        let is_plain = |part: &str| {
-            let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-            !part.is_empty() && !part.starts_with('.') && part.chars().all(allowed)
+        let (text, file) = match text.split_once(':') {
+            Some((text, file)) if is_onnx_path(file) && is_plain_path(file) => (text, Some(file)),
+            _ => (text, None),
         };
-        let (owner, name) = path.split_once('/')?;
-        let is_valid = is_plain(owner) && is_plain(name) && revision.split('/').all(is_plain);
-        is_valid.then_some(Repository { owner, name, revision })
+        let (id, revision) = text.split_once('@').unwrap_or((text, "main"));
+        let (owner, name) = id.split_once('/')?;
+        let is_valid = is_plain_path(id) && !name.contains('/') && is_plain_path(revision);
+        is_valid.then_some(Repository { owner, name, revision, file })
+    }
+
+    /// Returns the ONNX file that the user has named, if any.
+    pub(crate) fn file(&self) -> Option<&'a str> {
+        self.file
     }
 
     /// Returns `OWNER/NAME`.
@@ -79,7 +83,7 @@ impl<'a> Repository<'a> {
     }
 
     /// Returns the same repository at another revision.
-    pub(crate) fn at(self, revision: &'a str) -> Repository<'a> {
+    pub fn at(self, revision: &'a str) -> Repository<'a> {
         Repository { revision, ..self }
     }
 
@@ -97,7 +101,12 @@ impl<'a> Repository<'a> {
         if settings::is_offline() {
             return self.cached_commit().map(Some).ok_or(HubError::Offline);
         }
-        for name in [CONFIG_FILES[0], MODEL_FILE, OPEN_CLIP_CONFIG, ADAPTER_CONFIG] {
+        if let Some(name) = self.file {
+            return Ok(self.head(name, timeout)?.ok_or(HubError::NoFile)?.commit);
+        }
+        for name in
+            [CONFIG_FILES[0], OPEN_CLIP_CONFIG, ADAPTER_CONFIG].into_iter().chain(HUB_ONNX_FILES)
+        {
             if let Some(file) = self.head(name, timeout)? {
                 return Ok(file.commit);
             }
@@ -108,7 +117,7 @@ impl<'a> Repository<'a> {
     /// Returns the commit of the revision in the libraries' cache, if that has its weights.
     fn cached_commit(&self) -> Option<String> {
         let snapshot = CachedSnapshot::find(&self.id(), self.revision)?;
-        snapshot.has_model().then_some(snapshot.commit)
+        self.file.map_or(snapshot.has_model(), |name| snapshot.has(name)).then_some(snapshot.commit)
     }
 
     /// Returns whether the file `name` exists.
@@ -126,7 +135,7 @@ impl<'a> Repository<'a> {
     }
 
     fn url(&self, file: &str) -> String {
-        let Repository { owner, name, revision } = self;
+        let Repository { owner, name, revision, .. } = self;
         let revision = revision.replace('/', "%2F");
         format!("{}/{owner}/{name}/resolve/{revision}/{file}", settings::endpoint())
     }
@@ -141,26 +150,26 @@ impl<'a> Repository<'a> {
         DownloadError { repository: self.to_string(), cause }
     }
 
-    /// Downloads the ONNX model and its companion files. Returns the temporary directory that holds
-    /// them and the path of the ONNX file.
-    pub(crate) fn download_onnx(&self) -> Result<(TempDir, PathBuf), DownloadError> {
-        let Repository { owner, name, .. } = self;
-        let io_error = |error| self.error(HubError::Write(error));
-        let directory = TempDir::new().map_err(io_error)?;
-        // Publishing falls back to this directory's name if the model's own name is taken.
-        let files = directory.path().join(format!("{owner}-{name}"));
-        std::fs::create_dir_all(files.join("onnx")).map_err(io_error)?;
-        let model_path = files.join("onnx").join(format!("{name}.onnx"));
-        if !self.fetch(MODEL_FILE, &model_path, FILE_BYTES_MAX)? {
-            let cause = if settings::is_offline() { HubError::Offline } else { HubError::NoModel };
-            return Err(self.error(cause));
+    /// Returns the ONNX file that the user has named, or else the usual file that the repository has.
+    pub(crate) fn find_onnx_file(&self) -> Result<Option<&'a str>, DownloadError> {
+        if self.file.is_some() {
+            return Ok(self.file);
         }
-        for name in CONFIG_FILES {
-            self.fetch(name, &files.join(name), CONFIG_BYTES_MAX)?;
+        for name in HUB_ONNX_FILES {
+            if self.has(name)? {
+                return Ok(Some(name));
+            }
         }
-        let remaining = FILE_BYTES_MAX - model_path.metadata().map_err(io_error)?.len();
-        self.fetch(EXTERNAL_DATA_FILE, &files.join(EXTERNAL_DATA_FILE), remaining)?;
-        Ok((directory, model_path))
+        Ok(None)
+    }
+
+    /// Returns the error for a model whose file was not found.
+    pub(crate) fn missing_model(&self) -> DownloadError {
+        self.error(match self.file {
+            _ if settings::is_offline() => HubError::Offline,
+            Some(_) => HubError::NoFile,
+            None => HubError::NoModel,
+        })
     }
 
     /// Downloads the file `name`, of at most `bytes_max`, to `path`. Returns whether it exists.
@@ -278,6 +287,12 @@ impl Download {
         }
         Ok(Transfer::Saved(digest))
     }
+}
+
+/// Returns whether `path` can be appended to a URL or a directory as it is, and stays below it.
+pub(crate) fn is_plain_path(path: &str) -> bool {
+    path.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-/".contains(letter))
+        && path.split('/').all(|name| !name.is_empty() && !name.starts_with('.'))
 }
 
 /// Returns `text` if it is the hash of a commit.

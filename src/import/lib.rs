@@ -15,7 +15,7 @@
 //! |---|---|
 //! | `resolve` | decides whether a name is an ONNX file, a directory or a repository |
 //! | `commits` | decides which commit a name on Hugging Face stands for |
-//! | `export` | exports a transformers or timm model to ONNX, and verifies it |
+//! | `export` | gives a checkpoint a shipped graph, or exports it to ONNX and verifies the export |
 //! | `hub` | downloads files from Hugging Face |
 //! | [`identity`] | says what determines the rows of a model |
 //! | `prepare` | derives the manifest of an ONNX file |
@@ -40,10 +40,9 @@ mod tasks;
 pub use self::commits::{RefreshError, Snapshot};
 pub use self::directory::{ReadError, read_onnx_file};
 pub use self::export::ExportError;
-pub use self::file_names::{ONNX_FILES, has_model};
+pub use self::file_names::{ONNX_FILES, has_model, is_onnx_path};
 pub use self::hub::{DownloadError, HubError, Repository};
 pub use self::prepare::PrepareError;
 pub use self::resolve::{
-    ImportError, ImportedModel, hub_repository, is_onnx_path, resolve, resolve_snapshot,
-    zero_shot_head,
+    ImportError, ImportedModel, hub_repository, resolve, resolve_snapshot, zero_shot_head,
 };

@@ -26,6 +26,8 @@ pub(crate) struct PreparedModel {
     pub(crate) manifest: Manifest,
     /// Tells the user which preprocessing, outputs and labels were assumed.
     pub(crate) note: String,
+    /// Whether a part of the preprocessing is a guess.
+    pub(crate) is_guess: bool,
     /// Whether the request has decided the task or the output.
     pub(crate) is_chosen: bool,
 }
@@ -40,10 +42,11 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
     let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
     // `models show > NAME.toml` creates the file before it has any content.
     let text = directory.read_text(name)?.filter(|text| !text.is_empty());
-    let (manifest, mut note, is_chosen) = match text {
+    let Interpretation { manifest, mut note, is_guess, is_chosen } = match text {
         Some(text) => {
             let note = format!("its manifest is {}", manifest_path.display());
-            (Manifest::parse(text.as_bytes(), name)?, note, false)
+            let manifest = Manifest::parse(text.as_bytes(), name)?;
+            Interpretation { manifest, note, is_guess: false, is_chosen: false }
         }
         None => derive_manifest(&graph, &directory, request)?,
     };
@@ -56,15 +59,22 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
     graph.form.masks_padding =
         manifest.input.fit == Fit::Letterbox || !manifest.input.steps.is_empty();
     let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
-    Ok(PreparedModel { path: path.into(), file, manifest, note, is_chosen })
+    Ok(PreparedModel { path: path.into(), file, manifest, note, is_guess, is_chosen })
 }
 
-/// Returns the manifest, the note about it, and whether `request` has made a choice.
+/// The fields of a [`PreparedModel`] that follow from the files beside its graph.
+struct Interpretation {
+    manifest: Manifest,
+    note: String,
+    is_guess: bool,
+    is_chosen: bool,
+}
+
 fn derive_manifest(
     graph: &GraphInfo,
     directory: &ModelDirectory,
     request: &OutputRequest,
-) -> Result<(Manifest, String, bool), PrepareError> {
+) -> Result<Interpretation, PrepareError> {
     let mut metadata = ExportMetadata::collect(graph, directory)?;
     let meaning = tasks::interpret(graph, &metadata, request)?;
     if let Some(detector) = meaning.detector {
@@ -73,7 +83,7 @@ fn derive_manifest(
     if meaning.task.has_map() {
         metadata.guess_stretch();
     }
-    let Preprocessing { mut input, mean, std, mut description } =
+    let Preprocessing { mut input, mean, std, mut description, is_guess } =
         Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape)?;
     if input.fit == Fit::Letterbox
         && let Some(stride) = exporters::dynamic_stride(graph)
@@ -90,7 +100,7 @@ fn derive_manifest(
         detector: meaning.detector,
         ..Manifest::of_onnx(input, mean, std)
     };
-    Ok((manifest, note, meaning.is_chosen))
+    Ok(Interpretation { manifest, note, is_guess, is_chosen: meaning.is_chosen })
 }
 
 /// Turns a letterbox into the smallest rectangle that suits the model, as Ultralytics does.

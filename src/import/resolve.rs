@@ -8,11 +8,12 @@ use dlc_model::manifest::{Manifest, TextEncoder};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::types::Digest;
+use dlc_util::terminal::{detail, is_verbose};
 
 use crate::commits::Snapshot;
 use crate::directory::ReadError;
-use crate::export::{self, DirectoryModel, ExportError};
-use crate::file_names::has_model;
+use crate::export::{self, DirectoryModel, ExportError, onnx_download};
+use crate::file_names::{has_model, is_onnx_path};
 use crate::hub::{DownloadError, HubError, Repository};
 use crate::identity;
 use crate::prepare::{PrepareError, PreparedModel, prepare};
@@ -27,18 +28,38 @@ pub struct ImportedModel {
     pub origin: ModelOrigin,
     /// A path from which a name for the model can be derived. It need not exist.
     pub path: PathBuf,
-    /// Tells the user which preprocessing, outputs and labels were assumed.
-    pub note: String,
+    /// What dlc has assumed about an ONNX file, if the user should read that once the model runs.
+    pub notice: Option<String>,
     /// Whether the request has decided the task or the output.
     pub is_chosen: bool,
 }
 
 impl ImportedModel {
     fn new(prepared: PreparedModel, name: &str, origin: ModelOrigin) -> Result<Self, ImportError> {
-        let PreparedModel { path, file, mut manifest, note, is_chosen } = prepared;
+        let PreparedModel { path, file, mut manifest, note, is_chosen, .. } = prepared;
         manifest.digest = Some(Digest::of(&file).to_string());
         manifest.validate(name).map_err(|error| ImportError::onnx(name, error))?;
-        Ok(ImportedModel { weights: file, manifest, origin, path, note, is_chosen })
+        detail(&format!("{name}: {note}"));
+        Ok(ImportedModel { weights: file, manifest, origin, path, notice: None, is_chosen })
+    }
+
+    /// Like [`ImportedModel::new`], for an ONNX file that nothing has verified. Such a model gets a
+    /// notice at its first use, and at every use if its preprocessing is a guess.
+    fn unverified(
+        prepared: PreparedModel,
+        name: &str,
+        origin: ModelOrigin,
+    ) -> Result<Self, ImportError> {
+        let notice = format!("{name}: {}", prepared.note);
+        let is_guess = prepared.is_guess;
+        let mut model = ImportedModel::new(prepared, name, origin)?;
+        let subject = [model.origin.to_string().into_bytes(), model.manifest.to_bytes()].concat();
+        let needs_notice = is_guess || export::record_use(Digest::of(&subject));
+        // With `--verbose`, the same line is printed already.
+        if needs_notice && !is_verbose() {
+            model.notice = Some(notice);
+        }
+        Ok(model)
     }
 }
 
@@ -52,15 +73,19 @@ impl ImportedModel {
 /// The model cannot be downloaded, read or exported, or its export differs from the original.
 pub fn resolve(name: &str, request: &OutputRequest) -> Result<Option<ImportedModel>, ImportError> {
     let path = Path::new(name);
-    if is_onnx_path(name) {
-        return resolve_file(path, name, request).map(Some);
-    }
     if let Some(repository) = hub_repository(name) {
         return resolve_snapshot(&Snapshot::newest(repository)?, request).map(Some);
+    }
+    if is_onnx_path(name) {
+        return resolve_file(path, name, request).map(Some);
     }
     if path.is_dir() && (name.contains('/') || has_model(path) || path.join("config.json").exists())
     {
         return resolve_directory(name, request).map(Some);
+    }
+    // Ultralytics downloads such a file on its first use, so the file need not exist.
+    if path.extension().is_some_and(|extension| extension == "pt") {
+        return Err(ImportError::PyTorchFile(path.into()));
     }
     if path.is_file() {
         return Err(ImportError::NotOnnx(path.into()));
@@ -68,18 +93,11 @@ pub fn resolve(name: &str, request: &OutputRequest) -> Result<Option<ImportedMod
     Ok(None)
 }
 
-/// Returns whether `name` has the extension `.onnx`, in any case.
-pub fn is_onnx_path(name: &str) -> bool {
-    let extension = Path::new(name).extension();
-    extension.is_some_and(|extension| extension.eq_ignore_ascii_case("onnx"))
-}
-
 /// Returns the repository on Hugging Face that `name` stands for. A local path takes precedence.
 pub fn hub_repository(name: &str) -> Option<Repository<'_>> {
-    if is_onnx_path(name) || Path::new(name).exists() {
-        return None;
-    }
-    Repository::parse(name)
+    let repository = Repository::parse(name)?;
+    let is_local = Path::new(name).exists() || is_onnx_path(name) && repository.file().is_none();
+    (!is_local).then_some(repository)
 }
 
 /// Like [`resolve`], for a caller that has chosen the commit of a repository.
@@ -96,17 +114,34 @@ pub fn resolve_snapshot(
             .map_err(|cause| ImportError::export(&name, cause))?,
         None => None,
     };
+    let import = if exported.is_some() { ImportedModel::new } else { ImportedModel::unverified };
     let mut prepared = match exported {
         Some(prepared) => prepared,
-        None => {
-            let (_directory, path) = snapshot.pinned().download_onnx()?;
-            read_onnx(&path, request).map_err(|cause| ImportError::onnx(&name, cause))?
-        }
+        None => download_onnx(snapshot, request)?,
     };
+    if let Some(commit) = &snapshot.commit {
+        export::record_commit(snapshot.repository, commit);
+    }
     prepared.manifest.source.commit = snapshot.commit();
     // Every job that names the repository gets the model of its origin, but a choice is one job's.
     let origin = if prepared.is_chosen { ModelOrigin::OnnxFile } else { ModelOrigin::Hub };
-    ImportedModel::new(prepared, &name, origin(name.clone()))
+    import(prepared, &name, origin(name.clone()))
+}
+
+fn download_onnx(
+    snapshot: &Snapshot,
+    request: &OutputRequest,
+) -> Result<PreparedModel, ImportError> {
+    let repository = snapshot.repository;
+    let name = repository.to_string();
+    let download =
+        onnx_download::get(snapshot.pinned()).map_err(|cause| ImportError::export(&name, cause))?;
+    let mut prepared =
+        read_onnx(&download.path, request).map_err(|cause| ImportError::onnx(&name, cause))?;
+    // The model is named like its repository, or else like this directory if that name is taken.
+    prepared.path =
+        format!("{}/{}.onnx", repository.id().replace('/', "-"), repository.name()).into();
+    Ok(prepared)
 }
 
 fn resolve_directory(name: &str, request: &OutputRequest) -> Result<ImportedModel, ImportError> {
@@ -128,7 +163,11 @@ fn resolve_file(
 ) -> Result<ImportedModel, ImportError> {
     let absolute = std::path::absolute(path).map_err(|error| ImportError::io(name, error))?;
     let prepared = read_onnx(path, request).map_err(|cause| ImportError::onnx(name, cause))?;
-    ImportedModel::new(prepared, name, ModelOrigin::OnnxFile(absolute.to_string_lossy().into()))
+    ImportedModel::unverified(
+        prepared,
+        name,
+        ModelOrigin::OnnxFile(absolute.to_string_lossy().into()),
+    )
 }
 
 fn read_onnx(path: &Path, request: &OutputRequest) -> Result<PreparedModel, PrepareError> {
@@ -164,6 +203,13 @@ pub enum ImportError {
          model in Python and use `dlc.Model.from_torch`, or export it with `torch.onnx.export`"
     )]
     NotOnnx(PathBuf),
+    /// The name is that of a pickle with a whole model, as Ultralytics saves it.
+    #[error(
+        "{0} is a PyTorch file: run `yolo export model={0} format=onnx` and name {onnx}, or use \
+         `dlc.Model.from_torch` or `torch.onnx.export` if it is not a YOLO model",
+        onnx = .0.with_extension("onnx").display()
+    )]
+    PyTorchFile(PathBuf),
     /// A user's ONNX file, or one of its companion files, is unusable.
     #[error("cannot import {model}: {cause}")]
     Onnx {

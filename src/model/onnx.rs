@@ -8,6 +8,7 @@
 //! ONNX Runtime gets its graph [without the weights](detach_weights).
 
 mod adapt;
+mod bind;
 mod complexity;
 mod describe;
 mod detach;
@@ -19,6 +20,7 @@ mod schema;
 use std::borrow::Cow;
 
 pub use self::adapt::{InputForm, LEVELS_PREFIX, MASK_NAME, adapt, take_levels};
+pub use self::bind::{FloatTensor, bind_inputs};
 pub use self::describe::{Ending, GraphInfo, GraphOutput, PixelRange, describe};
 pub use self::detach::{DETACHED_FILE, detach_weights};
 pub use self::error::OnnxError;

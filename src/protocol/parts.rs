@@ -132,6 +132,9 @@ pub struct PartsSummary {
     /// Set if the run has completed.
     #[serde(default)]
     pub run: Option<Box<RunSummary>>,
+    /// The size of all parts together. It is 0 for a job of release 0.2.
+    #[serde(default, deserialize_with = "since_v3")]
+    pub bytes: u64,
 }
 
 /// What a completed run has done to its table.

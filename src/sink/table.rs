@@ -103,6 +103,7 @@ impl Table {
             errors: self.parts.iter().map(|part| part.index.errors.total()).sum(),
             fingerprint: PartFile::fingerprint(&files),
             run: run.map(Box::new),
+            bytes: files.iter().map(|file| file.bytes).sum(),
         }
     }
 

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | more than 100 images | images. The listing stops there |
 //! | no images | shards |
-//! | tar files, and the job keeps columns | as in the last two lines |
+//! | tar files, and the job keeps columns | shards if the images are as few as below, or else it is refused |
 //! | shards that do not [outweigh](Source::shards_outweigh) its images | images |
 //! | up to 10 images, or no more images than shards | shards |
 //! | anything else | it is refused, because either could be meant |

@@ -19,7 +19,10 @@ const BUFFER_BYTES: usize = 64 << 10;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableError {
     /// The extension of this path names no [`TableFormat`].
-    #[error("cannot tell the format of {0}: use a name that ends in .csv, .jsonl or .parquet")]
+    #[error(
+        "cannot tell the format of {0}: use a name that ends in .csv, .jsonl or .parquet. For a \
+         directory of Parquet files, `infer` takes `--out {0}/`"
+    )]
     UnknownFormat(PathBuf),
     /// CSV was requested for a table with this column of lists.
     #[error(

@@ -15,3 +15,4 @@ pub mod signals;
 pub mod small_lru;
 pub mod terminal;
 pub mod thread_usage;
+pub mod units;

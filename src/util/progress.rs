@@ -1,5 +1,6 @@
 //! Progress on stderr: a bar on a terminal, and otherwise a line every 30 seconds.
 
+mod step_clock;
 mod watchdog;
 
 use std::fmt::Write;
@@ -9,7 +10,9 @@ use indicatif::{
     HumanBytes, HumanDuration, ProgressBar, ProgressFinish, ProgressState, ProgressStyle,
 };
 
+pub use self::step_clock::StepClock;
 pub use self::watchdog::{WatchGuard, notice, suspend, wait_for_stall, watch};
+use crate::units::format_seconds;
 
 const LARGE_FILE_BYTES: u64 = 8 << 20;
 
@@ -76,6 +79,10 @@ impl Unit {
         }
         text
     }
+}
+
+fn with_clock(text: &str, elapsed: Duration) -> String {
+    format!("{text} ({} so far)", format_seconds(elapsed.as_secs_f64()))
 }
 
 fn start(bar: ProgressBar, action: &'static str, unit: Unit) -> ProgressBar {

@@ -5,6 +5,7 @@
 //! sequence injection.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -174,6 +175,28 @@ pub fn notice(text: &str) {
     }
     // One write, so that no log line lands in the middle of it.
     let _ = std::io::stderr().write_all(format!("{}\n", for_display(text)).as_bytes());
+}
+
+thread_local! {
+    /// A node runs the commands of its console and of its HTTP server on several threads.
+    static IS_VERBOSE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Decides whether [`detail`] prints anything for the command that this thread runs.
+pub fn set_verbose(is_verbose: bool) {
+    IS_VERBOSE.set(is_verbose);
+}
+
+/// Returns whether the command that this thread runs has `--verbose`.
+pub fn is_verbose() -> bool {
+    IS_VERBOSE.get()
+}
+
+/// Prints a [`notice`] that only `--verbose` shows.
+pub fn detail(text: &str) {
+    if is_verbose() {
+        notice(text);
+    }
 }
 
 /// Saves the terminal settings before the line editor starts. If `redraw` is given, log lines are

@@ -303,7 +303,7 @@ fn a_model_is_fetched_by_name_from_hugging_face() {
     let hub = serve_hub(dir.join("hub"));
     let nowhere = "http://127.0.0.1:9";
     for (endpoint, model, expected) in [
-        (&hub[..], "some/other", "has no file onnx/model.onnx"),
+        (&hub[..], "some/other", "no file onnx/model.onnx"),
         (&hub[..], "cut/bars", "the download was interrupted"),
         (&hub[..], "huge/bars", "the limit is 16 GB"),
         (nowhere, "some/bars", "is unreachable"),

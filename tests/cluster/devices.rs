@@ -61,7 +61,7 @@ fn run(inputs: &Path, name: &str, configure: impl FnOnce(&mut Command)) -> Run {
     start(&mut cluster, inputs, name, configure);
     cluster.wait_for_members(1);
     let infer =
-        ["--json", "infer", "../net.onnx", "../photos", "--task", "embedding", "--out", "-"];
+        ["--json", "infer", "../net.onnx", "../photos", "--task", "embedding", "-v", "--out", "-"];
     let output = cluster.dlc(name, &infer);
     let embedding = |line| serde_json::from_str::<Value>(line).unwrap()["embedding"].take();
     let values = |line| serde_json::from_value::<Vec<f64>>(embedding(line)).expect(&output.stderr);

@@ -169,13 +169,16 @@ fn a_hub_model_is_exported_once_and_then_needs_no_network() {
     expect_refusal(fixture.infer("some/bars", &hub).env("HF_HUB_OFFLINE", "1"), "OFFLINE");
     let messages = expect_bars(&mut fixture.infer("some/bars", &hub));
     assert!(messages.contains("agrees with the original on 1 test images"), "{messages}");
+    let step = "exporting some/bars, step 1 of 5: loading the model in Python (TIME so far)";
+    assert!(crate::transcript::mask_measurements(&messages).contains(step), "{messages}");
     fixture.cluster.ok("n1", &["models", "remove", "bars"]);
     expect_bars(&mut fixture.infer("some/bars", NOWHERE));
     assert_eq!(fixture.calls().len(), 1);
 
     // A damaged export is made again.
     fixture.cluster.ok("n1", &["models", "remove", "bars"]);
-    fs::write(fixture.cached_exports()[0].join("bars.onnx"), "").unwrap();
+    let export = fixture.cached_exports()[0].join("bars.onnx");
+    fs::write(&export, vec![0; export.metadata().unwrap().len() as usize]).unwrap();
     expect_bars(&mut fixture.infer("some/bars", &hub));
     // A directory is exported again only if it has changed.
     expect_bars(&mut fixture.infer("hub/some/bars", NOWHERE));

@@ -20,6 +20,7 @@ const REPEATABLE: [&str; 2] = ["$ cat ", "$ dlc list_mem"];
 /// Removes the lines of tables, and the numbers that differ between runs: times, ports, confidences
 /// and percentages. Counts stay.
 fn normalize(line: &str) -> String {
+    let line = transcript::mask_measurements(line);
     let words = Vec::from_iter(
         line.split([' ', '|', '+']).filter(|word| word.contains(char::is_alphanumeric)),
     );

@@ -20,6 +20,7 @@ mod exporters;
 mod exports;
 mod failures;
 mod files;
+mod first_run;
 mod guides;
 mod http_jobs;
 mod infer;

@@ -128,7 +128,7 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         assert_eq!(output.status, 1, "{output:?}");
         let error = output.stderr;
         // Ignore the notice about a slow warm-up.
-        let is_error = |line: &&str| !line.starts_with("a node is warming up ");
+        let is_error = |line: &&str| !line.starts_with("still loading ");
         let lines: Vec<&str> = error.lines().filter(is_error).collect();
         assert!(lines.len() == 1 && lines[0].contains(reason), "{reason}: {error}");
     };

@@ -48,6 +48,12 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     let saved = fs::read_to_string(home.join(".local/share/dlc/models/second.toml")).unwrap();
     assert!(saved.contains("/columns.onnx\""), "{saved}");
 
+    // Another release may convert the same backbone to a file with other bytes.
+    let digest = saved.lines().find(|line| line.starts_with("digest = ")).unwrap();
+    let earlier = saved.replace(digest, &format!("digest = \"{}\"", "0".repeat(64)));
+    fs::write(home.join(".local/share/dlc/models/second.toml"), earlier).unwrap();
+    assert!(run(home, "infer second sides/val/left --out -", 0).contains("150.png,left,"));
+
     let report = || fs::read_to_string(home.join("page.html")).unwrap();
     for out in ["rows.csv", "table/"] {
         run(home, &format!("infer mine sides/val --out {out} --report page.html"), 3);

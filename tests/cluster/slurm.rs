@@ -10,6 +10,7 @@ use test_support::{TIMEOUT, wait_until};
 use crate::infer::{IMAGES, start_stalled, write_model_and_photos};
 use crate::stall::Stall;
 use crate::standalone::{directories, dlc, nodes, text};
+use crate::transcript::mask_measurements;
 
 const DIGITS: usize = 60;
 const TASKS: usize = 4;
@@ -88,6 +89,7 @@ fn the_tasks_of_infer_write_one_table() {
     wait_until("each task has a node", TIMEOUT, || nodes(home).len() == 2);
     drop(stall);
     let printed = [leader, worker].map(|task| text(&succeed(task).stdout));
-    assert_eq!(printed, [format!("wrote {IMAGES} rows to rows.csv\n"), String::new()]);
+    let summary = format!("wrote {IMAGES} rows to rows.csv in TIME (RATE), SIZE\n");
+    assert_eq!(Vec::from_iter(printed.iter().map(|text| mask_measurements(text))), [&summary, ""]);
     assert_eq!((nodes(home).len(), directories(home)), (0, 0));
 }

@@ -89,7 +89,7 @@ fn check_outputs(terminal: &mut Terminal, steps: &[(&str, &str)]) {
 
 fn check_files(terminal: &mut Terminal) {
     let steps = [
-        ("help", "Models and jobs"),
+        ("help", "Jobs on a cluster"),
         ("stauts", "'status'"),
         ("put digit0.png pets/cat.png", "File uploaded successfully"),
         ("ls pets/cat.png", "| Process IDs"),

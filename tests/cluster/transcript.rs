@@ -28,7 +28,33 @@ impl Step {
     /// differs between runs.
     pub fn is_shown_in(&self, output: &str, normalize: fn(&str) -> String) -> bool {
         let mut lines = output.lines().map(normalize);
-        let shown = self.expected.iter().map(|line| normalize(line));
-        shown.filter(|line| !line.is_empty()).all(|shown| lines.any(|line| line == shown))
+        self.expected.iter().all(|shown| {
+            let is_shortened = shown.ends_with('…');
+            let shown = normalize(shown);
+            shown.is_empty()
+                || lines.any(|line| line == shown || is_shortened && line.starts_with(&shown))
+        })
     }
+}
+
+/// Replaces each time, rate and size in `text` by `TIME`, `RATE` or `SIZE`.
+pub fn mask_measurements(text: &str) -> String {
+    let mut masked: Vec<String> = Vec::new();
+    for word in text.split_inclusive([' ', '\n']) {
+        let unit = word.trim_end_matches([' ', '\n', ',', ')']);
+        let mask = match unit {
+            "s" | "min" | "h" => "TIME",
+            "images/s" => "RATE",
+            "B" | "kB" | "MB" | "GB" => "SIZE",
+            _ => {
+                masked.push(word.into());
+                continue;
+            }
+        };
+        let number = masked.pop().unwrap_or_default();
+        let parenthesis = if number.starts_with('(') { "(" } else { "" };
+        masked.push(format!("{parenthesis}{mask}{}", &word[unit.len()..]));
+    }
+    // A long time has two units.
+    masked.concat().replace("TIME TIME", "TIME")
 }

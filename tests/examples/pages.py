@@ -11,8 +11,8 @@ from pathlib import Path
 HOW_TO = Path(__file__).resolve().parents[2] / "bin/docs/how-to"
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 NOT_COMMANDS = {"json", "text", "yaml"}
-# Numbers, absolute paths and a job's bottleneck depend on the images and on the machine.
-VARYING = re.compile(r"(?<!\S)/\S+|-?\d[\d.,]*|(?<=limited by )[a-z ]+")
+# Numbers, their units and absolute paths depend on the images and on the machine.
+VARYING = re.compile(r"(?<!\S)/\S+|(?:\d+ min )?[\d.]+ (?:s|[kMG]?B)\b|-?\d[\d.,]*")
 
 
 def normalize(text):
@@ -20,9 +20,9 @@ def normalize(text):
 
 
 def check_output(shown, output):
-    """A line that the page has shortened with `…` is not compared."""
+    """A line that the page has shortened in its middle with `…` is not compared."""
     for line in shown:
-        if line != "^C" and "…" not in line:
+        if line != "^C" and "…" not in line.removesuffix(" in …"):
             assert normalize(line) in normalize(output), f"{line!r} is not in:\n{output}"
 
 

@@ -3,6 +3,7 @@
 | part | checks |
 |---|---|
 | `hub` | six real models, by name and from an empty cache, on 20 photographs |
+| `shipped` | the graphs that need no Python, also fine-tuned, and against their exports |
 | `architectures` | small models with random weights; rewrites their table in the reference |
 | `wrong-crop` | that both the verification and this test notice a wrong crop |
 | `reproducible` | that two exports of one checkpoint are equal byte for byte |
@@ -145,6 +146,8 @@ def test_wrong_crop():
     comparison.check_embedding(directory, photographs(5))
     [manifest] = Path("cache").glob("dlc/export/exports/cropped-*/cropped.toml")
     manifest.write_text(manifest.read_text().replace("cover = [224, 224]", "cover = [256, 256]"))
+    # dlc would notice the change, and export the model again.
+    manifest.with_name(".digest").unlink()
     check = comparison.check_embedding
     verdict = judge("a wrong crop after the verification is", check, directory, photographs(5))
     require(verdict.startswith("WRONG: the cosine"), "this test misses a wrong crop")
@@ -187,6 +190,12 @@ def test_from_torch():
 def judge_all(cases, *arguments):
     verdicts = [judge(name, cases[name], *arguments) for name in filter(is_selected, cases)]
     require(all(verdict.startswith("agrees") for verdict in verdicts), "a case does not agree")
+
+
+def test_shipped():
+    import shipped
+
+    judge_all(shipped.list_cases(), photographs(5))
 
 
 def test_checkpoints():
@@ -251,6 +260,7 @@ def test_preprocessing():
 
 PARTS = {
     "hub": test_hub,
+    "shipped": test_shipped,
     "architectures": test_architectures,
     "wrong-crop": test_wrong_crop,
     "reproducible": test_reproducible,

@@ -8,8 +8,14 @@ cd "$(dirname "$0")/../.."
 if [ -z "${DLC_PYTHON:-}" ]; then
     DLC_PYTHON=python3
     if ! python3 -c 'import onnxscript, open_clip, peft, scipy, timm, transformers' 2>/dev/null; then
-        "$DLC_BIN/dlc" --node private infer timm/resnet18.a1_in1k ./data/photographs --out - \
-            >/dev/null
+        # No shipped graph fits this checkpoint, and only timm can tell that it is none.
+        checkpoint=$(cache_dir)/no-checkpoint
+        mkdir -p "$checkpoint"
+        echo '{"architecture": "none"}' >"$checkpoint/config.json"
+        touch "$checkpoint/model.safetensors"
+        say "preparing the exporter's Python, which takes minutes the first time"
+        answer=$("$DLC_BIN/dlc" --node private models show "$checkpoint" 2>&1 || true)
+        [[ $answer == *"does not know the architecture"* ]] || fail "$answer"
         # Environments with earlier requirements stay in the cache.
         for environment in "$(cache_dir)"/export/environments/*/environment; do
             [ "${newest:-}" -nt "$environment" ] || newest=$environment

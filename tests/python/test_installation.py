@@ -32,7 +32,7 @@ def test_the_program_the_api_and_the_package_list_the_same_tasks():
     listed = f"{', '.join(tasks)} or {last}"
     refused = subprocess.run(["dlc", "infer", "--task=other"], capture_output=True, text=True)
     assert listed in refused.stderr
-    assert listed in command("help", "infer")
+    assert listed in " ".join(command("help", "infer").split())
     api = (ROOT / "src/http/openapi.json").read_text()
     lists = re.findall(r'\[\s*"classification",[^]]*]', api)
     assert list(map(json.loads, lists)) == [[*tasks, last]] * 2

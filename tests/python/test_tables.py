@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import re
 import shutil
 import subprocess
 import tarfile
@@ -246,3 +247,12 @@ def test_the_debug_log_says_why_an_input_is_computed_again(monkeypatch):
     monkeypatch.setenv("RUST_LOG", "debug")
     assert "computes 0.png again: its file has changed" in run("images", status=3)
     assert "computes 0.png again: its row is an error" in run("images", status=3)
+
+
+def test_python_prints_the_summary_of_the_command_line(capsys):
+    measurements = r" in .+ s \(.+ images/s\), .+B"
+    dlc.infer("colors.onnx", "photos", device="cpu", batch_size=5)
+    assert re.fullmatch("computed 12 rows" + measurements, capsys.readouterr().err.splitlines()[-1])
+    dlc.infer("colors.onnx", "photos", out="table")
+    summary = capsys.readouterr().err.splitlines()[-1]
+    assert re.fullmatch("table/ has 12 rows: 12 computed" + measurements, summary)

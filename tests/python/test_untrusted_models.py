@@ -300,7 +300,7 @@ def test_the_test_files_of_a_saved_model_are_confined_and_limited(monkeypatch, t
     pack = ["dlc", "models", "pack", "./saved", "packed"]
     variables = {**os.environ, "LD_DEBUG": "files"}
     log = subprocess.run(pack, env=variables, capture_output=True, text=True, check=True).stderr
-    assert "verifying" in log and "calling init" in log
+    assert "agrees with the original" in log and "calling init" in log
     assert [line for line in log.splitlines() if "jpeg.so" in line] == []
 
     os.truncate("saved/dlc-export/landscape.png", 600 << 20)

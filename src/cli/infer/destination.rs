@@ -8,13 +8,13 @@ use dlc_protocol::address::{is_in_bucket, normalize_root};
 use dlc_protocol::client::Refusal;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
-use dlc_util::progress;
 use dlc_util::terminal::{counted, notice};
+use dlc_util::{parent, progress};
 
 use super::UsageError;
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::report::ReportFile;
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, wait};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, summary, wait};
 
 /// How long `--detach` waits to learn whether the destination is refused. That includes seeing the
 /// lease of another job renewed.
@@ -85,6 +85,7 @@ pub(super) fn wait_for_parts(
     report: Option<ReportFile>,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
+    let started = Instant::now();
     let ended = match (wait::follow(client, job, caller.node), caller.node) {
         (Err(CommandError::Client(ClientError::Interrupted)), NodeKind::Lasting) => {
             return Err(DestinationError::JobLeftWriting { job, out: out.into() }.into());
@@ -97,7 +98,9 @@ pub(super) fn wait_for_parts(
         (ended, _) => ended?,
     };
     wait::announce_limit(&ended);
-    let json = wait::describe(&ended);
+    let seconds = started.elapsed().as_secs_f64();
+    let mut json = wait::describe(&ended);
+    json["seconds"] = seconds.into();
     if let Err(error) = wait::check_completed(&ended) {
         if caller.node == NodeKind::Temporary {
             // The writer releases its lease, so that the next run need not wait.
@@ -108,13 +111,18 @@ pub(super) fn wait_for_parts(
     if let Some(report) = report {
         report.write_job(client, job)?;
     }
-    let error = match (wait::check_stale(&ended, out), ended.stats.errors) {
-        (Ok(()), 0) => return command_output(wait::describe_table(&ended, out), json),
-        (Ok(()), errors) => DestinationError::PartsErrorRows { out: out.into(), errors }.into(),
-        (Err(error), _) => error,
+    let verdict = match (wait::check_stale(&ended, out), ended.stats.errors) {
+        (Ok(()), errors @ 1..) => {
+            Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into())
+        }
+        (verdict, _) => verdict,
     };
-    notice(&wait::describe_table(&ended, out));
-    wait::finish(Err(error), json, caller)
+    let text = summary::of_parts(&ended, out, seconds);
+    // In these cases the text does not reach the user on standard output.
+    if verdict.is_err() || parent::is_program() {
+        notice(&text);
+    }
+    wait::finish(verdict.map(|()| text), json, caller)
 }
 
 /// Ends the job of a temporary node. If that fails, the next run only has more to do.
@@ -139,7 +147,7 @@ enum DestinationError {
     )]
     JobLeftWriting { job: JobId, out: String },
     /// The user has interrupted `infer --out DIR/`, whose job ends with its temporary node.
-    #[error("interrupted: {out} has the rows so far, and the same command continues")]
+    #[error("interrupted: {out} keeps the rows that were written, and the same command continues")]
     JobSuspended { out: String },
 }
 

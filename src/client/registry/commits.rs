@@ -41,7 +41,8 @@ pub(super) fn find_snapshot(
     let commit = snapshot.commit();
     if commit.is_some() {
         // The main branch may be at the same commit.
-        let origins = [name.clone(), snapshot.repository.id()].map(ModelOrigin::Hub);
+        let origins =
+            [name.clone(), snapshot.repository.at("main").to_string()].map(ModelOrigin::Hub);
         for entry in published(client)? {
             if origins.contains(&entry.model.origin)
                 && read_manifest(client, &entry)?.source.commit == commit

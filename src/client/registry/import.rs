@@ -26,10 +26,24 @@ const NAME_LENGTH_MAX: usize = 55;
 /// The manifest is invalid, or the model fails its warm-up.
 pub(super) fn publish_imported(
     client: &mut Client,
+    mut model: ImportedModel,
+    display_name: &str,
+) -> Result<PublishedModel, ClientError> {
+    let notice = model.notice.take();
+    let published = publish_under_free_name(client, model, display_name)?;
+    // The settings of a model that does not run would only distract from its error.
+    if let Some(notice) = notice {
+        terminal::notice(&notice);
+    }
+    Ok(published)
+}
+
+fn publish_under_free_name(
+    client: &mut Client,
     model: ImportedModel,
     display_name: &str,
 ) -> Result<PublishedModel, ClientError> {
-    let ImportedModel { weights: file, mut manifest, origin, path, note, is_chosen } = model;
+    let ImportedModel { weights: file, mut manifest, origin, path, is_chosen, .. } = model;
     let weights = manifest.weights_digest().expect("an imported model has a digest");
     let content = ModelContent::with_digest(file, weights, "onnx");
     loop {
@@ -68,7 +82,7 @@ pub(super) fn publish_imported(
         let name = &manifest.name;
         let published = publish(client, &manifest, content.clone(), origin.clone(), if_taken);
         match &published {
-            Ok(_) => terminal::notice(&format!("{display_name} is published as {name}: {note}")),
+            Ok(_) => terminal::detail(&format!("the cluster knows {display_name} as {name}")),
             // Another client took the name in the meantime.
             Err(ClientError::Refused(Refusal::ModelReplaced(_))) => continue,
             Err(_) => {}
@@ -91,6 +105,8 @@ pub(crate) fn refresh_labels(
         && (task.is_classifier()
             || matches!(task, OutputKind::Detection | OutputKind::Segmentation))
         && let ModelOrigin::OnnxFile(path) = origin
+        // Any other origin is a name on the hub, which a server must not download.
+        && Path::new(path).is_absolute()
         && dlc_import::is_onnx_path(path)
         && let Ok(Some(model)) = dlc_import::resolve(path, &request)
         && !model.manifest.labels.is_empty()

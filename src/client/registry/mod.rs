@@ -43,8 +43,8 @@ use crate::{Client, ClientError, ask, transfer};
 
 /// Interval between polls while a node warms up a model.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
-/// Number of polls after which the user is told about the wait.
-const SILENT_POLLS: usize = 250;
+/// Number of polls after which the user is told about the wait. They take at least 30 s.
+const SILENT_POLLS: usize = 1_500;
 /// ResNet-50 with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
 
@@ -93,7 +93,8 @@ pub fn find_pinned(
     recorded: &[HubCommit],
 ) -> Result<PublishedModel, ClientError> {
     if let Some(repository) = dlc_import::hub_repository(name) {
-        let recorded = recorded.iter().find(|recorded| recorded.repository == name);
+        let without_file = name.split(':').next().unwrap_or_default();
+        let recorded = recorded.iter().find(|recorded| recorded.repository == without_file);
         return match recorded.and_then(|recorded| Snapshot::recorded(repository, &recorded.commit))
         {
             Some(snapshot) => commits::find_snapshot(client, &snapshot, request),
@@ -278,7 +279,9 @@ impl ModelCopy {
     /// The model cannot be downloaded, read or exported.
     pub fn import(name: &str, request: &OutputRequest) -> Result<Option<ModelCopy>, ClientError> {
         let Some(model) = dlc_import::resolve(name, request)? else { return Ok(None) };
-        terminal::notice(&format!("{name}: {}", model.note));
+        if let Some(notice) = &model.notice {
+            terminal::notice(notice);
+        }
         let name = import::names(&model.path).next().expect("numbered names never end");
         let manifest = Manifest { name, ..model.manifest };
         Ok(Some(ModelCopy { manifest, weights: model.weights, origin: model.origin }))
@@ -369,7 +372,7 @@ fn warm_up(client: &mut Client, files: &ModelFiles) -> Result<(), ClientError> {
         polls += 1;
         if polls == SILENT_POLLS {
             let name = &files.name;
-            terminal::notice(&format!("a node is warming up {name}, which can take a minute"));
+            terminal::notice(&format!("still loading {name}"));
         }
         std::thread::sleep(POLL_PERIOD);
     }

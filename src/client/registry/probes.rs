@@ -1,9 +1,10 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 
+use dlc_import::ImportError;
 use dlc_model::linear::LinearHead;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::{self, OutputRequest};
-use dlc_protocol::client::{PublishedModel, Refusal};
+use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
 
@@ -12,8 +13,12 @@ use super::{IMAGENET, IfTaken, RegistryError, saved_probes};
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
-/// Finds the backbone for a new probe `name`: the model that `backbone` names, or `imagenet`. A
-/// probe stands for its own backbone.
+/// With ten examples per class, its probe is right on 93 % of the flowers, and the probe of
+/// [`IMAGENET`] on 78 %.
+const DEFAULT_BACKBONE: &str = "facebook/dinov2-small";
+
+/// Finds the backbone for a new probe `name`: the model that `backbone` names, or DINOv2. A probe
+/// stands for its own backbone.
 ///
 /// # Errors
 /// A model that is not a probe has this name, or the backbone is not available.
@@ -22,11 +27,9 @@ pub fn find_backbone(
     name: &ModelName,
     backbone: Option<&str>,
 ) -> Result<PublishedModel, ClientError> {
-    let found = match find_embedding_model(client, backbone.unwrap_or(IMAGENET)) {
-        Err(ClientError::Refused(Refusal::UnknownModel { .. })) if backbone.is_none() => {
-            return Err(
-                ProbeError::NoDefaultBackbone { name: name.clone(), backbone: IMAGENET }.into()
-            );
+    let found = match find_embedding_model(client, backbone.unwrap_or(DEFAULT_BACKBONE)) {
+        Err(ClientError::Import(ImportError::Download(cause))) if backbone.is_none() => {
+            return Err(ProbeError::NoDefaultBackbone(cause.to_string()).into());
         }
         found => found?,
     };
@@ -111,17 +114,12 @@ fn reference(published: &PublishedModel) -> &str {
 /// Why a probe cannot be trained.
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
-    /// The default backbone of probes is not available.
+    /// The default backbone cannot be downloaded, for this reason.
     #[error(
-        "cannot train {name}: this node does not have the model {backbone}: run `make models`, or \
-         choose another backbone with --model"
+        "{0}. To train without Hugging Face, add `--model {IMAGENET}`, which is less accurate than \
+         this default backbone"
     )]
-    NoDefaultBackbone {
-        /// The new probe.
-        name: ModelName,
-        /// The missing model.
-        backbone: &'static str,
-    },
+    NoDefaultBackbone(String),
     /// A new probe would replace a model that is not a probe.
     #[error(
         "cannot train {0}: the name belongs to a model that `train` did not create: choose \
@@ -133,7 +131,7 @@ enum ProbeError {
 impl OperationError for ProbeError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::NoDefaultBackbone { .. } => ErrorKind::NotFound,
+            Self::NoDefaultBackbone(..) => ErrorKind::Unavailable,
             Self::NameTaken(..) => ErrorKind::Conflict,
         }
     }

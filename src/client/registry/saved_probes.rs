@@ -87,10 +87,14 @@ pub(crate) fn publish(
     let Some(file) = file(name).filter(|file| file.exists()) else {
         return Ok(None);
     };
-    let manifest = Manifest::read(&file).map_err(RegistryError::Manifest)?;
+    let mut manifest = Manifest::read(&file).map_err(RegistryError::Manifest)?;
     let Some(weights) = find_weights(client, &manifest)? else {
         return Err(SavedProbeError::BackboneChanged(name.clone()).into());
     };
+    if manifest.weights_digest() != Some(weights.blob.digest) {
+        manifest.digest = Some(weights.blob.digest.to_string());
+        save(&manifest);
+    }
     let origin = ModelOrigin::LinearProbe { trained_on: None };
     let weights = ModelContent::Stored(weights);
     super::publish(client, &manifest, weights, origin, IfTaken::Replace).map(Some)
@@ -127,7 +131,10 @@ fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedB
             probe.name
         ));
     })?;
-    Ok(Some(found.weights).filter(matches))
+    // Another release converts the same checkpoint to another file, with the same outputs.
+    let source = super::read_manifest(client, &found)?.source;
+    let is_same_checkpoint = !source.aspects.is_empty() && source.aspects == probe.source.aspects;
+    Ok((is_same_checkpoint || matches(&found.weights)).then_some(found.weights))
 }
 
 /// Why a probe cannot be saved, published again or deleted.

@@ -19,6 +19,8 @@ use super::error::ExportError;
 /// The directory in dlc's cache that has one subdirectory per kind of entry.
 const ROOT: &str = "export";
 const INVENTORY: &str = ".complete";
+/// Has the digest of the files in the inventory.
+const DIGEST: &str = ".digest";
 const LOCK_POLL_PERIOD: Duration = Duration::from_millis(100);
 const KEY_DIGITS: usize = 12;
 const NAME_CHARS_MAX: usize = 40;
@@ -30,6 +32,12 @@ pub(super) fn file(kind: &str, name: &str) -> Result<PathBuf, ExportError> {
     let directory = root.join(kind);
     fs::create_dir_all(&directory).map_err(ExportError::io(&directory))?;
     Ok(directory.join(name))
+}
+
+/// Records that the model with this `digest` is used. Returns whether that may be its first use.
+pub(crate) fn record_use(digest: Digest) -> bool {
+    let Ok(marker) = file("uses", &digest.to_string()) else { return true };
+    !File::create_new(marker).is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists)
 }
 
 /// A directory in the cache.
@@ -58,17 +66,34 @@ impl Entry {
         serde_json::from_slice::<Vec<_>>(&inventory).is_ok_and(|files| files.iter().all(is_intact))
     }
 
-    /// Calls `build` with the empty directory, unless the entry is complete. If another process is
-    /// building it, this waits for that one.
+    /// Reads all files of a complete entry, because damaged weights would still give rows.
+    fn is_unchanged(&self) -> bool {
+        // Release 0.2 has recorded no digest, and its Python environment is worth keeping.
+        let Ok(recorded) = fs::read_to_string(self.0.join(DIGEST)) else { return true };
+        let inventory = fs::read(self.0.join(INVENTORY)).unwrap_or_default();
+        let files: Vec<_> = serde_json::from_slice(&inventory).unwrap_or_default();
+        self.hash(&files).is_ok_and(|digest| digest == recorded)
+    }
+
+    fn hash(&self, files: &[(String, u64)]) -> io::Result<String> {
+        let mut hasher = blake3::Hasher::new();
+        for (name, _) in files {
+            hasher.update_reader(File::open(self.0.join(name))?)?;
+        }
+        Ok(hasher.finalize().to_string())
+    }
+
+    /// Calls `build` with the empty directory, unless the entry is complete and unchanged. If another
+    /// process is building the entry, this waits for that process.
     pub(super) fn ensure(
         &self,
         build: impl FnOnce(&Path) -> Result<(), ExportError>,
     ) -> Result<(), ExportError> {
-        if self.is_complete() {
+        if self.is_complete() && self.is_unchanged() {
             return Ok(());
         }
         let _lock = self.lock()?;
-        if self.is_complete() {
+        if self.is_complete() && self.is_unchanged() {
             return Ok(());
         }
         self.remove();
@@ -85,6 +110,7 @@ impl Entry {
         let _ = fs::remove_dir_all(&self.0);
     }
 
+    /// Lists only the files at the top, because a Python environment has tens of thousands.
     fn write_inventory(&self) -> io::Result<()> {
         let mut files = Vec::new();
         for file in fs::read_dir(&self.0)? {
@@ -95,6 +121,7 @@ impl Entry {
                 files.push((file.file_name().to_string_lossy().into_owned(), metadata.len()));
             }
         }
+        fs::write(self.0.join(DIGEST), self.hash(&files)?)?;
         atomic_file::write(self.0.join(INVENTORY), &serde_json::to_vec(&files)?)
             .map_err(io::Error::other)
     }

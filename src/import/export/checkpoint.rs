@@ -3,6 +3,7 @@
 
 mod identity;
 mod library;
+pub(super) mod tensors;
 mod towers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,14 +13,16 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use dlc_model::onnx::FILE_BYTES_MAX;
-use dlc_util::progress;
+use dlc_util::terminal;
 
-use self::library::{Library, read_json};
+use self::library::Library;
+pub(super) use self::library::read_json;
+use self::tensors::Tensors;
 use self::towers::Tower;
 use super::cache::Entry;
 use super::error::{ExportError, invalid};
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
-use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_FILE};
+use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use crate::hub::Repository;
 
 const TOKENIZER_FILES: [&str; 9] = [
@@ -33,11 +36,15 @@ const TOKENIZER_FILES: [&str; 9] = [
     "vocab.txt",
     "merges.txt",
 ];
+/// No shipped graph has nearly as many tensors.
+const LISTED_TENSORS_MAX: usize = 10_000;
 /// The exporter finds an adapter in this subdirectory, where transformers does not apply it by itself.
 const ADAPTER_DIRECTORY: &str = "adapter";
 
 /// The files of a checkpoint that determine its export. The exporter sees no others.
 pub(super) struct Checkpoint {
+    /// The directory that the user has named, or that has the download.
+    pub(super) directory: ModelDirectory,
     /// The canonical path for each name.
     files: BTreeMap<String, PathBuf>,
     /// The other models whose configuration it needs.
@@ -77,7 +84,29 @@ impl Checkpoint {
             files.retain(|name, _| !is_adapter(name));
         }
         add_files(&mut files, &directory, library)?;
-        Ok(Checkpoint { digest: digest(&files)?, files, towers })
+        Ok(Checkpoint { digest: digest(&files)?, directory, files, towers })
+    }
+
+    /// Returns the size of all files together.
+    pub(super) fn bytes(&self) -> u64 {
+        self.files.values().flat_map(fs::metadata).map(|metadata| metadata.len()).sum()
+    }
+
+    /// Lists all weights. Returns `None` if only Python can tell them, because the checkpoint has an
+    /// adapter, a pickle, two tensors of one name, or very many tensors.
+    pub(super) fn list_tensors(&self) -> Result<Option<Tensors>, ExportError> {
+        if self.files.keys().any(|name| is_adapter(name) || name.ends_with(".bin")) {
+            return Ok(None);
+        }
+        let mut all = Tensors::new();
+        for (file, path) in self.files.iter().filter(|(name, _)| name.ends_with(".safetensors")) {
+            for (name, tensor) in tensors::list(path).map_err(|cause| invalid(file, cause))? {
+                if all.insert(name, tensor).is_some() || all.len() > LISTED_TENSORS_MAX {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some(all))
     }
 
     /// Creates `directory` with a link to each file.
@@ -177,7 +206,7 @@ pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError>
     let directory = tempfile::tempdir().map_err(ExportError::io(std::env::temp_dir()))?;
     fetch(repository, library.configuration_files(), directory.path(), CONFIG_BYTES_MAX)?;
     match library.check_configuration(&open_directory(directory.path())?) {
-        Err(_) if repository.has(MODEL_FILE)? => Ok(false),
+        Err(_) if repository.find_onnx_file()?.is_some() => Ok(false),
         checked => checked.map(|()| true),
     }
 }
@@ -233,7 +262,7 @@ pub(super) fn download(repository: Repository) -> Result<Entry, ExportError> {
     let entry =
         Entry::new("checkpoints", repository.name(), &[&repository.to_string(), "verified"])?;
     entry.ensure(|directory| {
-        progress::notice(&format!("downloading {repository}"));
+        terminal::detail(&format!("downloading {repository}"));
         let has = |name: &str| Ok(repository.has(name)?);
         let library = Library::detect(has)?.ok_or(ExportError::NoModel)?;
         fetch(repository, library.configuration_files(), directory, CONFIG_BYTES_MAX)?;

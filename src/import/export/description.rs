@@ -25,6 +25,9 @@ const DESCRIPTION_FILE: &str = "description.json";
 const SAMPLE_BYTES_MAX: u64 = 512 << 20;
 const SAMPLES_MAX: usize = 32;
 
+/// By the name of an output, its values for each test image.
+pub(super) type ObservedOutputs = BTreeMap<String, Vec<Vec<f32>>>;
+
 /// What the exporter has measured, and what the user or the model's library has declared.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -34,20 +37,23 @@ pub(super) struct Description {
     std: Vec<f32>,
     /// The preprocessing in words.
     summary: String,
+    /// The part of the summary that the user sees at the model's first use. Release 0.2 wrote none.
+    brief: Option<String>,
     #[serde(default)]
     form: InputForm,
     /// The only batch size with which the graph may run, if there is one.
     batch_size: Option<u64>,
-    task: OutputKind,
+    pub(super) task: OutputKind,
     #[serde(default)]
-    labels: Vec<String>,
+    pub(super) labels: Vec<String>,
     /// Their shapes are those that were observed. The graph decides a missing activation.
-    outputs: Vec<Output>,
+    pub(super) outputs: Vec<Output>,
     #[serde(default)]
     detector: DetectorSettings,
     /// How zero-shot labels are scored, if the model has a text tower.
     text_activation: Option<Activation>,
-    /// Not empty. All come from one pipeline, so they have the same kinds of results.
+    /// All samples come from one pipeline, so they have the same kinds of results. Only a shipped
+    /// graph has none.
     pub(super) samples: Vec<Sample>,
 }
 
@@ -110,23 +116,42 @@ impl Description {
         Ok((description, text))
     }
 
-    /// Adapts the ONNX file at `path` for the runners. `revision` is that of its checkpoint.
-    pub(super) fn prepare(
+    /// Returns the preprocessing in the words that the user sees at the model's first use.
+    pub(super) fn brief(&self) -> &str {
+        self.brief.as_ref().unwrap_or(&self.summary)
+    }
+
+    /// Reads the values of the outputs whose activation is not known.
+    pub(super) fn read_outputs(
         &self,
         directory: &ModelDirectory,
+    ) -> Result<ObservedOutputs, ExportError> {
+        let mut observed = ObservedOutputs::new();
+        for output in self.outputs.iter().filter(|output| needs_activation(output)) {
+            let files = self.samples.iter().filter_map(|sample| sample.outputs.get(&output.name));
+            let vectors = files.map(|file| read_floats(directory, file));
+            observed.insert(output.name.clone(), vectors.collect::<Result<_, _>>()?);
+        }
+        Ok(observed)
+    }
+
+    /// Adapts an ONNX `file` for the runners. `revision` is that of its checkpoint.
+    pub(super) fn prepare(
+        &self,
+        file: Vec<u8>,
+        observed: &ObservedOutputs,
         path: &Path,
         revision: &str,
     ) -> Result<PreparedModel, ExportError> {
-        let file = directory.read_model(path).map_err(PrepareError::from)?;
-        let mut graph = onnx::describe(&file).map_err(PrepareError::from)?;
+        let mut graph = onnx::describe(&file)?;
         self.correct(&mut graph);
         let mut manifest =
             Manifest::of_onnx(self.input.clone(), self.mean.clone(), self.std.clone());
         manifest.task = self.task;
         manifest.labels = self.labels.clone();
         manifest.outputs = self.outputs.clone();
-        for output in &mut manifest.outputs {
-            output.activation = self.activation(output, &graph, directory)?;
+        for output in manifest.outputs.iter_mut().filter(|output| needs_activation(output)) {
+            output.activation = Some(self.choose_activation(output, &graph, observed));
         }
         self.add_detector(&mut manifest, &graph)?;
         if manifest.labels.is_empty() && self.task.is_classifier() {
@@ -144,10 +169,19 @@ impl Description {
         let revision = revision.into();
         manifest.text_encoder =
             self.text_activation.map(|activation| TextEncoder { activation, revision });
-        manifest.validate(DESCRIPTION_FILE).map_err(PrepareError::from)?;
-        let file = onnx::adapt(&file, &graph).map_err(PrepareError::from)?.unwrap_or(file);
+        // A shipped graph has a valid description, apart from what its checkpoint has added.
+        let source = if self.samples.is_empty() { "config.json" } else { DESCRIPTION_FILE };
+        manifest.validate(source).map_err(PrepareError::from)?;
+        let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
         let note = format!("{} (measured). Its default task is {}", self.summary, self.task);
-        Ok(PreparedModel { path: path.into(), file, manifest, note, is_chosen: false })
+        Ok(PreparedModel {
+            path: path.into(),
+            file,
+            manifest,
+            note,
+            is_guess: false,
+            is_chosen: false,
+        })
     }
 
     /// Replaces what `graph` has inferred from declared shapes by what was observed.
@@ -164,35 +198,22 @@ impl Description {
         }
     }
 
-    /// Values are probabilities if both the graph and the test images say so, or if they always sum
-    /// to 1. Small logits alone can lie between 0 and 1 by chance.
-    fn activation(
+    fn choose_activation(
         &self,
         output: &Output,
         graph: &GraphInfo,
-        directory: &ModelDirectory,
-    ) -> Result<Option<Activation>, ExportError> {
-        let is_scores =
-            !output.is_integer && output.may_be_vector() && output.role != Some(Role::Map);
-        if output.activation.is_some() || !is_scores {
-            return Ok(output.activation);
-        }
-        let files = self.samples.iter().filter_map(|sample| sample.outputs.get(&output.name));
-        let vectors =
-            files.map(|file| read_floats(directory, file)).collect::<Result<Vec<_>, _>>()?;
-        let declared = graph.outputs.iter().find(|declared| declared.name == output.name);
-        let is_squashed = declared.is_some_and(|declared| {
-            matches!(declared.ending, Ending::Probabilities | Ending::Squashed)
-        });
-        let is_in_range = vectors.iter().flatten().all(|value| (0.0..=1.0).contains(value));
-        let are_distributions = vectors.iter().all(|vector| is_distribution(vector));
-        Ok(Some(if is_squashed && is_in_range || are_distributions {
+        observed: &ObservedOutputs,
+    ) -> Activation {
+        if observed
+            .get(&output.name)
+            .is_some_and(|vectors| are_probabilities(output, graph, vectors))
+        {
             Activation::None
         } else if self.task == OutputKind::MultiLabel || output.length() == Some(1) {
             Activation::Sigmoid
         } else {
             Activation::Softmax
-        }))
+        }
     }
 
     /// A model with raw outputs gets its layout too, if that is clear, for `--task detection`.
@@ -220,4 +241,22 @@ impl Description {
         }
         Ok(())
     }
+}
+
+/// Returns whether `output` may have scores, and its library has not named their activation.
+fn needs_activation(output: &Output) -> bool {
+    let may_be_scores =
+        !output.is_integer && output.may_be_vector() && output.role != Some(Role::Map);
+    may_be_scores && output.activation.is_none()
+}
+
+/// Values are probabilities if both the graph and the test images say so, or if they always sum
+/// to 1. Small logits alone can lie between 0 and 1 by chance.
+fn are_probabilities(output: &Output, graph: &GraphInfo, vectors: &[Vec<f32>]) -> bool {
+    let declared = graph.outputs.iter().find(|declared| declared.name == output.name);
+    let is_squashed = declared.is_some_and(|declared| {
+        matches!(declared.ending, Ending::Probabilities | Ending::Squashed)
+    });
+    let is_in_range = vectors.iter().flatten().all(|value| (0.0..=1.0).contains(value));
+    is_squashed && is_in_range || vectors.iter().all(|vector| is_distribution(vector))
 }

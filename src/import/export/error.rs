@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use dlc_model::backend::BackendError;
+use dlc_model::onnx::OnnxError;
 use dlc_util::signals::Interrupted;
 
 use super::compare::Mismatch;
@@ -151,6 +152,12 @@ pub enum ExportError {
         /// What differs.
         mismatch: Mismatch,
     },
+}
+
+impl From<OnnxError> for ExportError {
+    fn from(error: OnnxError) -> ExportError {
+        PrepareError::from(error).into()
+    }
 }
 
 impl ExportError {

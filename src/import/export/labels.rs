@@ -6,7 +6,7 @@ use std::path::Path;
 
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_protocol::model::ModelOrigin;
-use dlc_util::progress;
+use dlc_util::progress::StepClock;
 use serde::Deserialize;
 
 use super::cache::Entry;
@@ -70,11 +70,11 @@ fn embed(
         },
         _ => return Err(ExportError::Changed),
     };
-    progress::notice(&format!("{display_name}: embedding the new labels in Python"));
+    let mut clock = StepClock::new(format!("embedding the new labels with {display_name}"), 1);
     let work = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
     let work = work.path();
     fs::write(work.join(INPUT_FILE), request).map_err(ExportError::io(work))?;
-    python::run(python::Task::EmbedLabels, &display_name, &checkpoint, work)?;
+    python::run(python::Task::EmbedLabels, &display_name, &checkpoint, work, &mut clock)?;
     checkpoint.check_unchanged()?;
     fs::rename(work.join(OUTPUT_FILE), out.join(OUTPUT_FILE)).map_err(ExportError::io(work))
 }

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use dlc_protocol::types::Digest;
 use dlc_sandbox::{NOT_STARTED_STATUS, OWN_PROGRAM};
+use dlc_util::fetch;
 use dlc_util::process::TiedChild;
+use dlc_util::progress::StepClock;
 use dlc_util::signals::Interruptible;
-use dlc_util::{fetch, progress};
 
 use super::checkpoint::Checkpoint;
 use super::confinement::{self, Installation, Interpreter};
@@ -91,18 +92,21 @@ pub(super) fn run(
     display_name: &str,
     checkpoint: &Checkpoint,
     work: &Path,
+    clock: &mut StepClock,
 ) -> Result<(), ExportError> {
     let source = &work.join(CHECKPOINT_DIRECTORY);
     checkpoint.link_into(source).map_err(ExportError::io(source))?;
     unpack(&work.join(PACKAGE)).map_err(ExportError::io(work))?;
     confinement::warn_if_incomplete();
-    let exporter = Exporter { display_name, checkpoint, work, log: log_path(display_name)? };
-    exporter.run(&exporter.choose_interpreter()?, task)
+    let mut exporter = Exporter { clock, checkpoint, work, log: log_path(display_name)? };
+    let interpreter = exporter.choose_interpreter()?;
+    exporter.clock.begin("loading the model in Python");
+    exporter.run(&interpreter, task)
 }
 
 /// The exporter in its work directory.
 struct Exporter<'a> {
-    display_name: &'a str,
+    clock: &'a mut StepClock,
     checkpoint: &'a Checkpoint,
     work: &'a Path,
     log: PathBuf,
@@ -111,7 +115,7 @@ struct Exporter<'a> {
 impl Exporter<'_> {
     /// Returns `DLC_PYTHON`, or else the wheel's Python or one on the `PATH` that has the packages,
     /// or else the Python of the pinned environment.
-    fn choose_interpreter(&self) -> Result<Interpreter, ExportError> {
+    fn choose_interpreter(&mut self) -> Result<Interpreter, ExportError> {
         if let Some(program) = std::env::var_os("DLC_PYTHON").filter(|program| !program.is_empty())
         {
             // The exporter runs in another directory.
@@ -137,7 +141,7 @@ impl Exporter<'_> {
     }
 
     /// Asks `python` where it is installed. It sees nothing of the checkpoint yet.
-    fn inspect(&self, mut python: Command) -> Result<Interpreter, ExportError> {
+    fn inspect(&mut self, mut python: Command) -> Result<Interpreter, ExportError> {
         if dlc_sandbox::is_off() {
             return Ok(Interpreter::Unconfined(python));
         }
@@ -154,7 +158,7 @@ impl Exporter<'_> {
         Ok(Interpreter::Confined(Installation::read(directory)?))
     }
 
-    fn run(&self, interpreter: &Interpreter, task: Task) -> Result<(), ExportError> {
+    fn run(&mut self, interpreter: &Interpreter, task: Task) -> Result<(), ExportError> {
         let mut python = interpreter.command(self.checkpoint, self.work)?;
         python.args(["-m", PACKAGE, task.name()]);
         python.arg(self.work.join(CHECKPOINT_DIRECTORY)).arg(self.work);
@@ -164,7 +168,7 @@ impl Exporter<'_> {
     }
 
     /// Runs `command`, and shows its steps. Its log stays only if it fails without a refusal.
-    fn execute(&self, mut command: Command, directory: &Path) -> Result<(), ExportError> {
+    fn execute(&mut self, mut command: Command, directory: &Path) -> Result<(), ExportError> {
         let log = &self.log;
         let path = directory.join("messages");
         command.stdout(File::create(&path).map_err(ExportError::io(&path))?);
@@ -173,7 +177,7 @@ impl Exporter<'_> {
         let mut shown = 0;
         let status = wait(&mut command, directory, || {
             for step in read_lines(&messages, "step: ").into_iter().skip(shown) {
-                progress::notice(&format!("{}: {step}", self.display_name));
+                self.clock.begin(&step);
                 shown += 1;
             }
         })?;

@@ -49,10 +49,14 @@ pub enum HubError {
     },
     /// The repository has neither an ONNX export nor a checkpoint.
     #[error(
-        "the repository has no file onnx/model.onnx, and no config.json with model.safetensors: \
-         check the name and the revision, which must be those of a transformers, timm or ONNX model"
+        "the repository has no config.json with model.safetensors, and no file onnx/model.onnx, \
+         onnx/vision_model.onnx or model.onnx: check the name and the revision, or name an ONNX file \
+         as in OWNER/NAME:PATH.onnx"
     )]
     NoModel,
+    /// The repository lacks the ONNX file that the user has named.
+    #[error("the repository has no such file: check the path after the colon")]
+    NoFile,
     /// The model is in no cache, and must not be downloaded.
     #[error("HF_HUB_OFFLINE is set: unset it to get what is not in the cache")]
     Offline,

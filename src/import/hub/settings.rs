@@ -22,7 +22,7 @@ pub(super) fn endpoint() -> String {
     variable("HF_ENDPOINT").as_deref().unwrap_or(ENDPOINT).trim_end_matches('/').into()
 }
 
-pub(super) fn is_offline() -> bool {
+pub(crate) fn is_offline() -> bool {
     let value = variable("HF_HUB_OFFLINE").unwrap_or_default().to_lowercase();
     ["1", "on", "yes", "true"].contains(&value.as_str())
 }

@@ -49,6 +49,8 @@ const COLOR_KEYS: [&str; 8] = [
     "do_flip_channel_order",
 ];
 
+/// The source of settings that are only usual for such a model begins with these words.
+const GUESS: &str = "a guess";
 /// Applies if no source has a setting of a group.
 static NO_SETTINGS: Sourced<Value> =
     Sourced { value: Value::Null, source: "a guess, as for ImageNet" };
@@ -93,6 +95,8 @@ pub(crate) struct Preprocessing {
     pub(crate) std: Vec<f32>,
     /// Tells the user the steps, and where each comes from or that it is a guess.
     pub(crate) description: String,
+    /// Whether no file has named the size or the colors.
+    pub(crate) is_guess: bool,
 }
 
 impl Preprocessing {
@@ -143,7 +147,9 @@ impl Preprocessing {
             colors.describe(),
             color_settings.source,
         );
-        Ok(Preprocessing { input, mean: colors.mean, std: colors.std, description })
+        let is_guess =
+            size_settings.source.starts_with(GUESS) || color_settings.source.starts_with(GUESS);
+        Ok(Preprocessing { input, mean: colors.mean, std: colors.std, description, is_guess })
     }
 }
 

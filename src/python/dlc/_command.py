@@ -142,6 +142,8 @@ class _Display:
                 unit=unit,
                 unit_scale=unit == "B",
                 leave=False,
+                # The steps of an export have only a clock.
+                bar_format="[{elapsed}] {desc}" if reading["total"] is None else None,
             )
         self._bar.set_description(reading["action"], refresh=False)
         self._bar.total = reading["total"]

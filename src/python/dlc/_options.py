@@ -55,6 +55,10 @@ class Options(RowOptions, total=False):
     limit: int
     batch_size: int
     weight: int
+    # Without a cluster: "auto", "cpu", "cuda", "cuda:N" or "webgpu".
+    device: str
+    # Also print the model's settings and the bottleneck.
+    verbose: bool
 
 
 def check_names(options: Mapping[str, Any], kind: type) -> None:
@@ -83,8 +87,6 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
         flag = "--" + name.replace("_", "-")
         if value is True:
             arguments.append(flag)
-        elif name == "batch_size":
-            arguments.append(str(value))
         elif name == "each_box":
             arguments.append(f"{flag}={model_argument(value)}")
         elif name == "labels":

@@ -17,6 +17,7 @@ user's own interpreter.
 | `convert` | writes the graph of a module |
 | `branches` | finds code whose trace would depend on the example image |
 | `zero_shot` | embeds labels with the text tower of a CLIP-like model |
+| `shipping` | writes the graphs without weights that `dlc` ships |
 
 The other half, which downloads, verifies and caches, is in src/import/export.rs.
 """

@@ -33,6 +33,9 @@ class Graph(torch.nn.Module):
         self.function = function
         # Libraries leave their checks of values out of a trace. Other code does not.
         self.is_users_code = is_users_code
+        # Whether the export may merge and transpose the weights. A shipped graph leaves that to
+        # ONNX Runtime, because it gets its weights later.
+        self.folds_weights = True
         self.eval()
 
     def forward(self, *inputs):
@@ -155,6 +158,7 @@ def with_dynamo(graph, inputs, dynamic_axes, output_names, out):
         dynamic_shapes=(tuple(shapes),),
         input_names=list(dynamic_axes),
         output_names=output_names,
+        optimize=graph.folds_weights,
         verbose=False,
     )
     strip_metadata(program.model)
@@ -177,6 +181,7 @@ def with_torchscript(graph, inputs, dynamic_axes, output_names, out):
             inputs,
             path,
             dynamo=False,
+            do_constant_folding=graph.folds_weights,
             dynamic_axes=names,
             input_names=list(dynamic_axes),
             output_names=output_names,

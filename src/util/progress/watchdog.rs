@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, WeakProgressBar};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{Reading, Unit};
+use super::{Reading, Unit, with_clock};
 use crate::{parent, terminal};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -65,6 +65,10 @@ impl LoggedBar {
     fn due_line(&mut self, now: Instant) -> Option<String> {
         let bar = self.bar.upgrade().filter(|bar| now >= self.next_line && !bar.is_finished())?;
         self.next_line = now + LINE_PERIOD;
+        // The bar of a `StepClock` counts nothing.
+        if bar.length().is_none() {
+            return Some(with_clock(&bar.message(), bar.elapsed()));
+        }
         let reading = Reading::from(&bar);
         let done = reading.position;
         // The smoothed rate would still promise an end.

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom};
+use std::io::{self, BufReader, Read as _};
 use std::path::Path;
 
 use dlc_protocol::model::ModelIdentity;
 use serde_json::{Value, json};
 
-use super::{Checkpoint, TOKENIZER_FILES, hash, is_adapter};
+use super::{Checkpoint, TOKENIZER_FILES, hash, is_adapter, tensors};
 use crate::export::ExportError;
 use crate::file_names::{CONFIG_FILES, OPEN_CLIP_CONFIG};
 use crate::identity::digest_of;
 
-/// The limit of a safetensors header, which also suffices for a tokenizer.
+/// A larger file is hashed as it is. The limit suffices for a tokenizer.
 const JSON_BYTES_MAX: u64 = 100_000_000;
 /// Settings that do not count, like those that begin with an underscore.
 const IGNORED_SETTINGS: [&str; 11] = [
@@ -60,7 +60,7 @@ impl Checkpoint {
 /// to refuse a malformed file.
 fn hash_items(name: &str, path: &Path) -> io::Result<Vec<(String, String)>> {
     if name.ends_with(".safetensors")
-        && let Ok(tensors) = hash_tensors(&File::open(path)?)
+        && let Ok(tensors) = hash_tensors(path)
     {
         return Ok(tensors);
     }
@@ -79,24 +79,11 @@ fn hash_items(name: &str, path: &Path) -> io::Result<Vec<(String, String)>> {
     Ok(vec![(name.into(), digest)])
 }
 
-/// A safetensors file is the length of a JSON header, that header, and the data of the tensors.
-fn hash_tensors(mut file: &File) -> io::Result<Vec<(String, String)>> {
-    let mut length = [0; 8];
-    file.read_exact(&mut length)?;
-    let header = BufReader::new(file.take(u64::from_le_bytes(length).min(JSON_BYTES_MAX)));
-    let mut header: BTreeMap<String, Value> = serde_json::from_reader(header)?;
-    header.remove("__metadata__");
-    let data_start = file.stream_position()?;
+fn hash_tensors(path: &Path) -> io::Result<Vec<(String, String)>> {
     let mut digests = Vec::new();
-    let mut bytes_left = file.metadata()?.len();
-    for (name, tensor) in header {
-        let [start, end]: [u64; 2] = serde_json::from_value(tensor["data_offsets"].clone())?;
-        let length = end.saturating_sub(start);
-        // Overlapping tensors would have the file hashed once for each.
-        bytes_left = bytes_left.checked_sub(length).ok_or(io::ErrorKind::InvalidData)?;
-        file.seek(SeekFrom::Start(data_start.saturating_add(start)))?;
-        let data = hash(file.take(length))?;
-        digests.push((name, digest_of(&(&tensor["dtype"], &tensor["shape"], data))));
+    for (name, tensor) in tensors::list(path)? {
+        let data = hash(tensor.open()?)?;
+        digests.push((name, digest_of(&(&tensor.dtype, &tensor.shape, data))));
     }
     Ok(digests)
 }

@@ -143,7 +143,7 @@ fn is_supported_class(class: &str, is_encoder_decoder: bool) -> bool {
 }
 
 /// Returns `Null` if the file does not exist.
-pub(super) fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value, ExportError> {
+pub(crate) fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value, ExportError> {
     if !directory.has(name) {
         return Ok(Value::Null);
     }

@@ -70,8 +70,13 @@ class Preprocessing:
         self.size = self.largest_size(search.sizes)
         self.modes = Modes(self.values, self.steps, search.fill, side)
         self.summary += ", " + summary.describe_modes(self.modes)
-        if self.overshoots(side):
+        overshoots = self.overshoots(side)
+        if overshoots:
             self.summary += ", and sharp edges clipped at black and white, which Python exceeds"
+        # The user must learn of any difference from Python, which only the full summary names.
+        self.brief = self.summary
+        if not overshoots and not self.modes.unmatched:
+            self.brief = summary.describe_briefly(self.steps, self.fill if self.pads else None)
 
     def check(self, difference, probe):
         repeats = (self.values.levels(probe.image()) for _ in range(RANDOMNESS_CALLS))
@@ -153,4 +158,5 @@ class Preprocessing:
             "modes": self.modes.treatments,
             "steps": to_manifest(self.steps, self.fill),
         }
-        return {"input": settings, "mean": mean, "std": std, "summary": self.summary}
+        words = {"summary": self.summary, "brief": self.brief}
+        return {"input": settings, "mean": mean, "std": std, **words}

@@ -1,5 +1,7 @@
 """Describes measured settings in words."""
 
+import re
+
 SIDES = {"shorter": "the shorter side", "longer": "the longer side", "each": "each side"}
 POSITIONS = [{0.0: "top", 1.0: "bottom"}, {0.0: "left", 1.0: "right"}]
 
@@ -50,6 +52,17 @@ def describe(steps, fill, values):
     colors = "gray" if values.gray else "BGR" if values.is_bgr else "RGB"
     extremes = f"{numbers(values.black)} to {numbers(values.black + values.span)}"
     return f"images {', '.join(parts) or 'at their own size'}, {colors} from {extremes}"
+
+
+def describe_briefly(steps, fill):
+    """Returns the sentence for a model's first use, which has only the sizes."""
+    parts = []
+    for scaling, window in steps:
+        if scaling:
+            parts.append(re.sub(r"cover (\d+)x\1 (?=\()", r"\1 pixels ", describe_scaling(scaling)))
+        if window:
+            parts.append(re.sub(r" (\d+)x\1 \(centered\)", r" \1", describe_window(window, fill)))
+    return f"images are {', and '.join(parts) or 'used at their own size'}"
 
 
 def describe_modes(modes):

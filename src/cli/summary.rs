@@ -1,0 +1,91 @@
+//! The line with which a completed job ends: its rows, its time, its rate and its size.
+
+use std::fmt;
+
+use dlc_protocol::client::JobSummary;
+use dlc_util::terminal::counted;
+use dlc_util::units::{format_bytes, format_number, format_seconds};
+use indicatif::HumanCount;
+
+use crate::table_output::WrittenTable;
+
+const MILLION: f64 = 1e6;
+
+/// How long a job has taken for the images that it has computed.
+#[derive(Clone, Copy)]
+pub(crate) struct Pace {
+    pub(crate) images: u64,
+    pub(crate) seconds: f64,
+}
+
+impl fmt::Display for Pace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "in {}", format_seconds(self.seconds))?;
+        if self.images == 0 || self.seconds == 0.0 {
+            return Ok(());
+        }
+        write!(f, " ({} images/s)", format_number(self.images as f64 / self.seconds))
+    }
+}
+
+/// Describes a table that the command has written itself, to the file `path` or to a stream.
+pub(crate) fn of_file(path: Option<&str>, bytes: u64, pace: Pace) -> String {
+    let rows = counted(pace.images, "row");
+    let size = format_bytes(bytes);
+    match path {
+        Some(path) => format!("wrote {rows} to {path} {pace}, {size}"),
+        None => format!("computed {rows} {pace}, {size}"),
+    }
+}
+
+/// Says what a job that took this many `seconds` has left in its destination `out`.
+pub(crate) fn of_parts(
+    JobSummary { info, stats, .. }: &JobSummary,
+    out: &str,
+    seconds: f64,
+) -> String {
+    let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
+    let run = progress.run();
+    let computed = run.map_or(stats.count, |run| run.computed);
+    let mut counts = vec![format!("{} computed", HumanCount(computed))];
+    for (count, state) in [
+        (Some(progress.unchanged), "unchanged"),
+        (run.map(|run| run.stale.total()), "stale"),
+        (progress.vanished(), "kept by --append"),
+    ] {
+        if let Some(count @ 1..) = count {
+            counts.push(format!("{} {state}", HumanCount(count)));
+        }
+    }
+    let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
+    let comma = if counts.len() > 1 { "," } else { "" };
+    let pace = Pace { images: computed, seconds };
+    let mut text = format!("{out} has {rows}: {}{comma} {pace}", counts.join(", "));
+    // A job of release 0.2 has recorded no size.
+    if let Some(table) = progress.table.as_ref().filter(|table| table.bytes > 0) {
+        text += &format!(", {}", format_bytes(table.bytes));
+    }
+    text
+}
+
+/// Extrapolates a trial to a million images. The start of the job and the footer of its table are
+/// left out, because they dominate a trial, and do not grow with the job.
+pub(crate) fn estimate_million(ended: &JobSummary, written: &WrittenTable) -> Option<String> {
+    // Error rows say nothing about the time of the model.
+    if ended.stats.errors == ended.stats.count {
+        return None;
+    }
+    let nodes = &ended.stages.nodes;
+    let rate: f64 =
+        nodes.values().map(|work| work.images as f64 / work.times.total().as_secs_f64()).sum();
+    if !rate.is_normal() {
+        return None;
+    }
+    let row_bytes = written.bytes.saturating_sub(written.footer_bytes) as f64 / written.rows as f64;
+    let place = if nodes.len() > 1 { format!(" on {} nodes", nodes.len()) } else { String::new() };
+    Some(format!(
+        "a million such images would take about {}{place}, and their rows about {}",
+        format_seconds(MILLION / rate),
+        format_bytes((MILLION * row_bytes) as u64)
+    ))
+}

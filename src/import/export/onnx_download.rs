@@ -1,0 +1,108 @@
+//! Downloads an ONNX file that a repository already has, with its weights and its settings.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use dlc_model::onnx::{self, FILE_BYTES_MAX};
+use dlc_util::progress;
+use dlc_util::units::format_bytes;
+use tempfile::TempDir;
+
+use super::cache::Entry;
+use super::error::ExportError;
+use crate::directory::{CONFIG_BYTES_MAX, is_named_like_weights};
+use crate::exporters::LABEL_FILES;
+use crate::file_names::CONFIG_FILES;
+use crate::hub::{Repository, is_offline, is_plain_path};
+
+/// The name of the ONNX file in its download.
+const GRAPH_FILE: &str = "model.onnx";
+/// Each file of external data costs a request.
+const WEIGHTS_FILES_MAX: usize = 64;
+
+/// An ONNX file on this machine, beside the files that belong to it.
+pub(crate) struct Download {
+    pub(crate) path: PathBuf,
+    /// Holds the files if they cannot be cached.
+    _temporary: Option<TempDir>,
+}
+
+/// Returns `None` if there is no cache, or if `repository` names no commit, and so may change.
+fn cache_entry(repository: Repository) -> Option<Entry> {
+    repository.pinned_commit()?;
+    Entry::new("onnx", repository.name(), &[&repository.to_string()]).ok()
+}
+
+pub(super) fn is_cached(repository: Repository) -> bool {
+    cache_entry(repository).is_some_and(|entry| entry.is_complete())
+}
+
+/// Returns the ONNX file of `repository`, and downloads it unless it is in the cache.
+pub(crate) fn get(repository: Repository) -> Result<Download, ExportError> {
+    // Without the hub, a file that is not on this machine looks like a file that does not exist. Such
+    // an incomplete copy must not be kept.
+    if let Some(entry) = cache_entry(repository)
+        && (entry.is_complete() || !is_offline())
+    {
+        entry.ensure(|directory| download(repository, directory))?;
+        return Ok(Download { path: entry.path().join(GRAPH_FILE), _temporary: None });
+    }
+    let directory = TempDir::new().map_err(ExportError::io(std::env::temp_dir()))?;
+    download(repository, directory.path())?;
+    Ok(Download { path: directory.path().join(GRAPH_FILE), _temporary: Some(directory) })
+}
+
+fn download(repository: Repository, directory: &Path) -> Result<(), ExportError> {
+    let name = repository.find_onnx_file()?.ok_or_else(|| repository.missing_model())?;
+    let path = directory.join(GRAPH_FILE);
+    if !repository.fetch(name, &path, FILE_BYTES_MAX)? {
+        return Err(repository.missing_model().into());
+    }
+    let parent = &name[..name.rfind('/').map_or(0, |slash| slash + 1)];
+    // As in a local copy, the parent of a directory `onnx` belongs to the same model. The parent of any
+    // other directory may have the settings of another model.
+    let outer =
+        parent.strip_suffix("onnx/").filter(|outer| outer.is_empty() || outer.ends_with('/'));
+    for companion in CONFIG_FILES.into_iter().chain(LABEL_FILES) {
+        let target = directory.join(companion);
+        for place in std::iter::once(parent).chain(outer) {
+            if repository.fetch(&format!("{place}{companion}"), &target, CONFIG_BYTES_MAX)? {
+                break;
+            }
+        }
+    }
+
+    let graph = fs::read(&path).map_err(ExportError::io(&path))?;
+    let mut bytes = graph.len() as u64;
+    for weights in list_weights_files(&graph) {
+        let target = directory.join(&weights);
+        fs::create_dir_all(target.with_file_name("")).map_err(ExportError::io(&target))?;
+        if repository.fetch(&format!("{parent}{weights}"), &target, FILE_BYTES_MAX - bytes)? {
+            bytes += target.metadata().map_err(ExportError::io(&target))?.len();
+        }
+    }
+    progress::notice(&format!(
+        "downloaded {}:{name} ({}), which is not verified, because dlc has not exported it",
+        repository.id(),
+        format_bytes(bytes)
+    ));
+    Ok(())
+}
+
+/// Lists the files of external data that `graph` names, and that a model may read.
+fn list_weights_files(graph: &[u8]) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    // The import reports a malformed graph, and any file that is left out here.
+    let _ = onnx::inline_external_data::<onnx::OnnxError>(graph, &mut |external| {
+        let name = external.file.trim_start_matches("./");
+        if is_plain_path(name)
+            && is_named_like_weights(name.as_ref())
+            && names.len() < WEIGHTS_FILES_MAX
+        {
+            names.insert(name.into());
+        }
+        Ok(Vec::new())
+    });
+    names
+}

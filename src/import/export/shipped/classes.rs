@@ -1,0 +1,139 @@
+//! Reads the labels and the task of a checkpoint, which may differ from those of its shipped graph.
+//!
+//! The results must equal the exporter's, which come from `labels_of` and `classifier_settings` in
+//! `dlc_export`. Each function returns `None` for anything unusual, which leaves it to the exporter.
+
+use std::fmt;
+
+use dlc_model::manifest::{Activation, Role};
+use dlc_protocol::model::OutputKind;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::export::description::Description;
+
+/// The output that has the scores, in classifiers and in detectors.
+const SCORES_OUTPUT: &str = "logits";
+/// transformers saves no labels for a model that has this many classes without names.
+const DEFAULT_CLASSES: u64 = 2;
+/// With one of these numbers of classes, timm gives a model the labels of a larger ImageNet.
+const LARGER_IMAGENETS: [u64; 5] = [11_221, 11_821, 21_841, 21_842, 21_843];
+
+/// The library whose code a graph was exported from.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Library {
+    Transformers,
+    Timm,
+}
+
+impl fmt::Display for Library {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Library::Transformers => "transformers",
+            Library::Timm => "timm",
+        })
+    }
+}
+
+/// Gives `description` the labels and the task that `config` has for a head with this many `scores`.
+pub(super) fn adopt(
+    description: &mut Description,
+    library: Library,
+    config: &Value,
+    scores: u64,
+) -> Option<()> {
+    let is_detector = description.task == OutputKind::Detection;
+    // The last score of DETR stands for "no object".
+    let classes = if is_detector { scores - 1 } else { scores };
+    description.labels = match library {
+        Library::Transformers => read_transformers_labels(config, classes)?,
+        Library::Timm => read_timm_labels(config, classes, &description.labels)?,
+    };
+    let output = description.outputs.iter_mut().find(|output| output.name == SCORES_OUTPUT)?;
+    *output.shape.as_mut()?.last_mut()? = scores as i64;
+    if is_detector {
+        return Some(());
+    }
+    assert_eq!(
+        output.role,
+        Some(Role::Scores),
+        "a graph with a head is a classifier or a detector"
+    );
+    description.task = choose_task(&config["problem_type"], classes)?;
+    output.activation = match description.task {
+        OutputKind::Classification => Some(Activation::Softmax),
+        OutputKind::MultiLabel => Some(Activation::Sigmoid),
+        _ => None,
+    };
+    Some(())
+}
+
+fn choose_task(problem_type: &Value, classes: u64) -> Option<OutputKind> {
+    if problem_type.is_null() {
+        // By default, a single output is a regression.
+        return Some(if classes == 1 { OutputKind::Raw } else { OutputKind::Classification });
+    }
+    match problem_type.as_str()? {
+        "regression" => Some(OutputKind::Raw),
+        "multi_label_classification" => Some(OutputKind::MultiLabel),
+        "single_label_classification" if classes > 1 => Some(OutputKind::Classification),
+        _ => None,
+    }
+}
+
+fn read_transformers_labels(config: &Value, classes: u64) -> Option<Vec<String>> {
+    let declared = &config["num_labels"];
+    if !declared.is_null() && *declared != classes {
+        return None;
+    }
+    if !config["id2label"].is_null() {
+        return read_names(&config["id2label"], classes);
+    }
+    if declared.is_null() && classes != DEFAULT_CLASSES {
+        return None;
+    }
+    Some((0..classes).map(|index| format!("LABEL_{index}")).collect())
+}
+
+fn read_timm_labels(config: &Value, classes: u64, imagenet: &[String]) -> Option<Vec<String>> {
+    // A setting at the top replaces the same setting of the pretrained model.
+    let pretrained = &config["pretrained_cfg"];
+    let declared = config.get("num_classes").unwrap_or(&pretrained["num_classes"]);
+    let built = config["model_args"].get("num_classes").unwrap_or(declared);
+    // With other numbers, timm would replace the head by a random head.
+    if *declared != classes || *built != classes {
+        return None;
+    }
+    let names = config.get("label_names").unwrap_or(&pretrained["label_names"]);
+    if !names.is_null() {
+        return read_names(names, classes);
+    }
+    if classes == imagenet.len() as u64 {
+        return Some(imagenet.into());
+    }
+    if LARGER_IMAGENETS.contains(&classes) {
+        return None;
+    }
+    Some((0..classes).map(|index| index.to_string()).collect())
+}
+
+/// Reads exactly one name per class, from a list or from an object whose keys are the indices.
+fn read_names(names: &Value, classes: u64) -> Option<Vec<String>> {
+    let count = match names {
+        Value::Array(list) => list.len(),
+        _ => names.as_object()?.len(),
+    };
+    if count as u64 != classes {
+        return None;
+    }
+    let mut labels = Vec::new();
+    for index in 0..count {
+        let name = names.get(index).or(names.get(index.to_string()))?;
+        labels.push(match name {
+            Value::String(text) => text.clone(),
+            _ => name.as_i64()?.to_string(),
+        });
+    }
+    Some(labels)
+}

@@ -1,0 +1,59 @@
+//! Compares the settings of a checkpoint with the settings of a shipped graph.
+//!
+//! This module knows no library. `dlc_export/shipping/settings.py` has asked the library which
+//! settings are defaults, and which spellings mean the same.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The settings by which transformers and timm choose the code of a model.
+const FAMILY_SETTINGS: [&str; 3] = ["model_type", "architectures", "architecture"];
+
+/// The rule of each known setting in a JSON object.
+pub(super) type Rules = BTreeMap<String, Rule>;
+
+/// What a checkpoint may have for one setting.
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Rule {
+    /// The setting does not determine the graph.
+    Free,
+    /// The setting must mean what it has meant in the export.
+    Fixed {
+        /// Whether the library's default has that meaning.
+        is_optional: bool,
+        /// The spellings that have that meaning.
+        values: Vec<Value>,
+        /// If the setting is a configuration of its own, the rules of its settings.
+        settings: Option<Rules>,
+    },
+}
+
+/// Returns whether `config` names the same kind of model, whatever its other settings are.
+pub(super) fn is_same_family(rules: &Rules, config: &Value) -> bool {
+    FAMILY_SETTINGS.iter().all(|name| compare_setting(rules, name, config.get(name)).is_ok())
+}
+
+/// Fails with the name of the first setting of `object` that is different, missing or unknown.
+pub(super) fn compare(rules: &Rules, object: &Value) -> Result<(), String> {
+    let present = object.as_object().into_iter().flat_map(|settings| settings.keys());
+    for name in rules.keys().chain(present) {
+        compare_setting(rules, name, object.get(name))?;
+    }
+    Ok(())
+}
+
+fn compare_setting(rules: &Rules, name: &str, value: Option<&Value>) -> Result<(), String> {
+    let is_allowed = match (rules.get(name), value) {
+        (None, _) => value.is_none(),
+        (Some(Rule::Free), _) => true,
+        (Some(Rule::Fixed { is_optional, .. }), None) => *is_optional,
+        (Some(Rule::Fixed { settings: Some(nested), .. }), Some(value)) if value.is_object() => {
+            return compare(nested, value).map_err(|inner| format!("{name}.{inner}"));
+        }
+        (Some(Rule::Fixed { values, .. }), Some(value)) => values.contains(value),
+    };
+    if is_allowed { Ok(()) } else { Err(name.into()) }
+}

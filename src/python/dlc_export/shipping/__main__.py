@@ -1,0 +1,134 @@
+"""`python -m dlc_export.shipping LIST ARCHIVE DLC`, where DLC is the program that verifies.
+
+For each model, the archive has NAME.json and then NAME.onnx. If the variable ONLY has a regular
+expression, the models whose lines do not match it keep their files.
+"""
+
+import gzip
+import io
+import json
+import os
+import re
+import subprocess
+import sys
+import tarfile
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import huggingface_hub
+import onnx
+import torch
+import transformers
+from huggingface_hub.errors import EntryNotFoundError
+
+from .. import convert, from_timm, from_transformers
+from . import settings, weights
+
+# The number of classes of an added head. No other size of a model is likely to equal it.
+ADDED_CLASSES = 37
+
+
+class ListedModel(NamedTuple):
+    """A line of the list."""
+
+    repository: str
+    commit: str
+    # The class of transformers that adds a head to the model, or an empty string.
+    head: str = ""
+
+    @property
+    def name(self):
+        return f"{self.repository} {self.head}".strip().replace("/", "--").replace(" ", "--")
+
+
+def download(model, directory):
+    """Puts the checkpoint into the new `directory`."""
+    directory.mkdir()
+    for name in ["config.json", "preprocessor_config.json", weights.FILE]:
+        # timm has no file for its preprocessing.
+        with suppress(EntryNotFoundError):
+            cached = huggingface_hub.hf_hub_download(model.repository, name, revision=model.commit)
+            (directory / name).symlink_to(cached)
+    if model.head:
+        torch.manual_seed(0)
+        head_class = getattr(transformers, model.head)
+        classifier = head_class.from_pretrained(directory, num_labels=ADDED_CLASSES)
+        # Saving must not write through the links into the cache.
+        (directory / "config.json").unlink()
+        (directory / weights.FILE).unlink()
+        classifier.save_pretrained(directory)
+
+
+def export(model, work, program):
+    """Returns the description of the verified graph, and the graph."""
+    checkpoint = work / "checkpoint"
+    download(model, checkpoint)
+    weights.make_distinct(checkpoint)
+    is_timm = "architecture" in json.loads((checkpoint / "config.json").read_text())
+    graph, pipeline = (from_timm if is_timm else from_transformers).load(checkpoint)
+    graph.folds_weights = False
+    # This is the layout of a saved `dlc.Model`, which the program verifies on its first use.
+    out = work / model.name / "dlc-export"
+    out.mkdir(parents=True)
+    convert.write(graph, pipeline, out, lambda step: print(f"{model.name}: {step}", flush=True))
+    description = json.loads((out / "description.json").read_text())
+    shapes = {output["name"]: output["shape"] for output in description["outputs"]}
+    tensors = weights.describe(checkpoint, shapes["logits"][-1] if "logits" in shapes else None)
+    bare = weights.detach(out / "model.onnx", graph.state_dict(), checkpoint, tensors)
+
+    onnx.save(weights.attach(bare, checkpoint), out / "model.onnx")
+    verification = [program, "--node", "private", "models", "show", out.parent]
+    subprocess.run(verification, check=True, stdout=subprocess.DEVNULL)
+
+    # The labels of transformers are in each checkpoint, but timm has those of ImageNet in its code.
+    description.update(samples=[], labels=description["labels"] if is_timm else [])
+    entry = {
+        "repository": model.repository,
+        "commit": model.commit,
+        "library": "timm" if is_timm else "transformers",
+        **(settings.of_timm if is_timm else settings.of_transformers)(checkpoint, graph.model),
+        "tensors": tensors,
+        "description": description,
+    }
+    return json.dumps(entry, sort_keys=True).encode(), bare.SerializeToString()
+
+
+def read_archive(path):
+    if not path.exists():
+        return {}
+    with tarfile.open(path) as archive:
+        return {member.name: archive.extractfile(member).read() for member in archive}
+
+
+def write_archive(path, files):
+    """The archive has no times and no owners, so equal graphs give equal bytes."""
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        for name, data in sorted(files.items()):
+            member = tarfile.TarInfo(name)
+            member.size = len(data)
+            archive.addfile(member, io.BytesIO(data))
+    path.write_bytes(gzip.compress(content.getvalue(), mtime=0))
+
+
+def main():
+    list_path, archive_path, program = map(Path, sys.argv[1:])
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    lines = [line for line in list_path.read_text().splitlines() if line and line[0] != "#"]
+    models = {line: ListedModel(*re.split("[@ ]", line)) for line in lines}
+    names = {model.name for model in models.values()}
+    earlier = read_archive(archive_path)
+    files = {name: data for name, data in earlier.items() if Path(name).stem in names}
+    for line, model in models.items():
+        if re.search(os.environ.get("ONLY", ""), line):
+            with tempfile.TemporaryDirectory() as work:
+                entry, graph = export(model, Path(work), program)
+            files.update({f"{model.name}.json": entry, f"{model.name}.onnx": graph})
+        write_archive(archive_path, files)
+
+
+if __name__ == "__main__":
+    main()

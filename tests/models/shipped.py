@@ -1,0 +1,181 @@
+"""Compares the graphs that `dlc` ships with their libraries, and with the exporter's graphs."""
+
+import json
+import os
+import shutil
+import statistics
+import time
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import onnxruntime
+import safetensors.torch
+import timm
+import torch
+import transformers
+
+import comparison
+from comparison import Refused, Wrong, require
+
+LIST = Path(__file__).resolve().parents[2] / "models/graphs.txt"
+LABELS = ["cat", "dog", "bird"]
+TIMED_ROUNDS = 15
+
+
+def without_python():
+    return mock.patch.dict(os.environ, DLC_PYTHON="false")
+
+
+def choose_check(repository, head):
+    if repository.startswith("timm/"):
+        return comparison.check_timm
+    if head.endswith("ObjectDetection"):
+        return comparison.check_detector
+    return comparison.check_classifier if "For" in head else comparison.check_embedding
+
+
+def find_class(repository):
+    if repository.startswith("timm/"):
+        return ""
+    return (transformers.AutoConfig.from_pretrained(repository).architectures or ["AutoModel"])[0]
+
+
+def check_original(repository, photographs):
+    with without_python():
+        return choose_check(repository, find_class(repository))(repository, photographs)
+
+
+@torch.no_grad()
+def perturb(model):
+    """Changes every weight, as training does, so that a graph must keep none of the original's."""
+    for tensor in model.state_dict().values():
+        if tensor.is_floating_point():
+            tensor.mul_(1 + 0.02 * torch.randn_like(tensor))
+
+
+def save_fine_tuned(repository, head, labels=LABELS, **settings):
+    """Returns the directory of a copy with other weights, classes and settings for training."""
+    torch.manual_seed(0)
+    directory = Path("fine-tuned").absolute()
+    shutil.rmtree(directory, ignore_errors=True)
+    if repository.startswith("timm/"):
+        model = timm.create_model(f"hf-hub:{repository}", pretrained=True, num_classes=len(labels))
+        perturb(model)
+        config = {"label_names": labels, **settings}
+        timm.models.save_for_hf(model, directory, model_config=config, safe_serialization=True)
+        return directory
+    config = transformers.AutoConfig.from_pretrained(repository, **settings)
+    config.id2label = dict(enumerate(labels))
+    config.label2id = {label: index for index, label in enumerate(labels)}
+    for part in [config, getattr(config, "vision_config", config)]:
+        part.update({name: 0.3 for name in part.to_dict() if "drop" in name})
+    model_class = getattr(transformers, head)
+    model = model_class.from_pretrained(repository, config=config, ignore_mismatched_sizes=True)
+    perturb(model)
+    model.save_pretrained(directory)
+    transformers.AutoImageProcessor.from_pretrained(repository).save_pretrained(directory)
+    return directory
+
+
+def edit(path, **settings):
+    path.write_text(json.dumps({**json.loads(path.read_text()), **settings}))
+
+
+def check_both_routes(directory, photographs):
+    """Each route continues the table of the other route. Returns the two ONNX files."""
+    shutil.rmtree("cache/dlc/export/exports", ignore_errors=True)
+    exported = directory.with_name("exported")
+    for path in [exported, "table", "growing"]:
+        shutil.rmtree(path, ignore_errors=True)
+    shutil.copytree(directory, exported)
+    # No shipped graph knows this setting, and the identity of a model leaves it out.
+    edit(exported / "config.json", _unknown=True)
+    require_exporter(exported, photographs)
+    os.mkdir("growing")
+    for count, model in enumerate([directory, exported, directory]):
+        shutil.copy(sorted(photographs.iterdir())[count], "growing")
+        python = {"DLC_PYTHON": "false"} if model == directory else {}
+        output = comparison.dlc("--json", "infer", model, "growing", "-o", "table/", **python)
+        require(json.loads(output)["unchanged"] == count, "the table was not continued")
+    exports = Path("cache/dlc/export/exports")
+    return [next(exports.glob(f"*/{model.name}.onnx")) for model in [directory, exported]]
+
+
+def compare_graphs(files):
+    """Compares the outputs for noise, and reports the ratio of the CPU times of both graphs."""
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    sessions = [onnxruntime.InferenceSession(file, options) for file in files]
+    [pixels] = sessions[0].get_inputs()
+    shape = [size if isinstance(size, int) else 400 for size in pixels.shape[1:]]
+    feed = {pixels.name: np.random.default_rng(0).normal(size=[1, *shape]).astype("float32")}
+    for shipped, exported in zip(*(session.run(None, feed) for session in sessions)):
+        error = np.linalg.norm(shipped - exported) / np.linalg.norm(exported)
+        require(error < 1e-3, f"the two graphs differ by {error:.2g}")
+    ratios = []
+    for _ in range(TIMED_ROUNDS):
+        times = []
+        for session in sessions:
+            start = time.thread_time()
+            session.run(None, feed)
+            times.append(time.thread_time() - start)
+        ratios.append(times[0] / times[1])
+    return f"{statistics.median(ratios):.3f} times the export's time"
+
+
+def check_fine_tuned(repository, head, photographs):
+    head = head or find_class(repository)
+    directory = save_fine_tuned(repository, head)
+    with without_python():
+        agreement = choose_check(repository, head)(str(directory), photographs)
+    return f"{agreement}, {compare_graphs(check_both_routes(directory, photographs))}"
+
+
+def check_task(labels, problem_type, photographs):
+    """The identity of a table includes its task, its labels and their activation."""
+    directory = save_fine_tuned("timm/resnet18.a1_in1k", "", labels, problem_type=problem_type)
+    return compare_graphs(check_both_routes(directory, photographs))
+
+
+def require_exporter(directory, photographs):
+    try:
+        comparison.infer(directory, photographs, DLC_PYTHON="false")
+    except Refused as refusal:
+        require("the exporter failed" in str(refusal), str(refusal))
+    else:
+        raise Wrong(f"{directory} has got a shipped graph")
+
+
+def add_tensor(path):
+    tensors = {name: tensor.clone() for name, tensor in safetensors.torch.load_file(path).items()}
+    safetensors.torch.save_file({**tensors, "extra": torch.zeros(1)}, path)
+
+
+def check_changes(photographs):
+    for name, change in [
+        ("config.json", partial(edit, hidden_act="relu")),
+        ("preprocessor_config.json", partial(edit, resample=2)),
+        ("model.safetensors", add_tensor),
+    ]:
+        directory = save_fine_tuned("facebook/dinov2-small", "Dinov2Model")
+        change(directory / name)
+        require_exporter(directory, photographs)
+    return "each change leads to the exporter"
+
+
+def list_cases():
+    cases = {
+        "changes": check_changes,
+        "multi-label": partial(check_task, LABELS, "multi_label_classification"),
+        "regression": partial(check_task, ["score"], None),
+    }
+    for line in LIST.read_text().splitlines():
+        if line and not line.startswith("#"):
+            repository = line.partition("@")[0]
+            head = line.partition(" ")[2]
+            cases[f"original {repository}"] = partial(check_original, repository)
+            name = f"fine-tuned {repository} {head}".strip()
+            cases[name] = partial(check_fine_tuned, repository, head)
+    return cases

@@ -21,8 +21,8 @@ BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-takeover
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
-.PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples models \
-	test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
+.PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples models graphs \
+	test full-test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -76,19 +76,26 @@ data-flowers: ## like `data`, for the flowers only; fails if they cannot be down
 models: ## downloads ResNet-50 (100 MB) from the Hugging Face hub if possible, and verifies models/
 	@models/fetch.sh
 
+graphs: build ## exports and verifies the graphs that `dlc` ships, which models/graphs.txt lists; ONLY=REGEX
+	@PYTHONPATH=src/python tests/models/python.sh -m dlc_export.shipping models/graphs.txt models/graphs.tar.gz $(DLC_BIN)/dlc
+
 # The tests on real processes often wait, so many run at once, and those of Python beside them.
 test extended-test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((4 * $$(nproc))))
-test: test-inputs ## runs a test of each guarantee and feature; with ALL_TESTS=1 a skipped test fails
+extended-test cluster-test: FULL := 1
+test: test-inputs ## runs the fast tests, with a test of each guarantee; with ALL_TESTS=1 a skipped test fails
 	@$(WITH_MINIO) tests/run.sh $(CARGO) test $(FLAGS) --no-fail-fast --tests -- --skip extended_
 
-extended-test: test-inputs ## runs what `test` leaves out: comparisons with torch, rarer faults, a minute of chaos, and more seeds of the simulator
+full-test: ## runs `test` together with the slow tests in tests/slow.txt, as CI does
+	@$(MAKE) --no-print-directory test FULL=1
+
+extended-test: test-inputs ## runs what `full-test` leaves out: comparisons with torch, rarer faults, a minute of chaos, and more seeds of the simulator
 	$(WITH_MINIO) LIBCUDA=$$(tests/support/libcuda.sh) $(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
 	$(CARGO) test $(FLAGS) --doc
 	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
 
-# Packing the archive uses one core, so the tests are compiled meanwhile.
+# Only slow tests need the archive. Packing it uses one core, so the tests are compiled meanwhile.
 test-inputs: build data models
-	@set -o pipefail; bin/scripts/dist.sh $(BIN) >&2 | $(CARGO) test $(FLAGS) --no-run --tests
+	@set -o pipefail; $(if $(FULL),bin/scripts/dist.sh $(BIN) >&2 |) $(CARGO) test $(FLAGS) --no-run --tests
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 
@@ -104,7 +111,7 @@ rerun-test: build ## changes datasets at random between runs of `infer --out DIR
 reader-test: build ## writes random datasets with pyarrow, Polars, csv and tarfile, and checks what `infer` reads; MINUTES=30
 	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/readers
 
-model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub architectures wrong-crop reproducible from-torch checkpoints workloads exporters maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
+model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped architectures wrong-crop reproducible from-torch checkpoints workloads exporters maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
 	@tests/models/run.sh $(PARTS)
 
 engine-test: build ## runs dlc.Predictor in the real Ray, Daft and Spark, and their examples; ARGS=

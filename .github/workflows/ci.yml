@@ -17,8 +17,8 @@ jobs:
       matrix:
         include:
           - { target: lint, runner: ubuntu-22.04 }
-          - { target: test, runner: ubuntu-22.04 }
-          - { target: test, runner: ubuntu-22.04-arm }
+          - { target: full-test, runner: ubuntu-22.04 }
+          - { target: full-test, runner: ubuntu-22.04-arm }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:

@@ -9,6 +9,8 @@ import pyarrow.parquet as pq
 from PIL import Image
 from tiny_models import write_model
 
+from dlc._programs import DLC
+
 
 def png(number):
     content = io.BytesIO()
@@ -26,7 +28,8 @@ def write_number_model(path="model/number.onnx", factor=1, length=3):
 
 
 def infer_command(dataset, *options, model="model/number.onnx", node="private", out="table/"):
-    start = ["dlc", "--json", "--node", node, "infer", model, dataset]
+    # The command `dlc` would first start a Python, which costs as much as one of these jobs.
+    start = [DLC, "--json", "--node", node, "infer", model, dataset]
     return [*start, "--task", "embedding", "--out", out, *options]
 
 

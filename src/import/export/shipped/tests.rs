@@ -67,6 +67,13 @@ fn the_archive_is_small_and_has_each_listed_model() {
 }
 
 #[test]
+fn no_graph_needs_another_file() {
+    for graph in unpack().unwrap() {
+        assert_eq!(onnx::check_self_contained(&graph.onnx), Ok(()), "{}", graph.repository);
+    }
+}
+
+#[test]
 fn a_checkpoint_has_its_own_classes_and_task() {
     let mut candidate = Candidate::new();
     for (problem_type, task) in [

@@ -78,6 +78,7 @@ def export(model, work, program):
     tensors = weights.describe(checkpoint, shapes["logits"][-1] if "logits" in shapes else None)
     bare = weights.detach(out / "model.onnx", graph.state_dict(), checkpoint, tensors)
 
+    (out / "model.onnx.data").unlink(missing_ok=True)
     onnx.save(weights.attach(bare, checkpoint), out / "model.onnx")
     verification = [program, "--node", "private", "models", "show", out.parent]
     subprocess.run(verification, check=True, stdout=subprocess.DEVNULL)

@@ -70,7 +70,8 @@ def detach(path, parameters, checkpoint, tensors):
     with safe_open(checkpoint / FILE, "numpy") as file:
         for name in tensors:
             names[fingerprint(file.get_tensor(name))].append(name)
-    model = ir.load(path)
+    # The export of a large model has even its constants in a second file.
+    model = ir.external_data.load_to_model(ir.load(path))
     graph = model.graph
     for value in list(graph.initializers.values()):
         if value.name not in parameters:

@@ -56,7 +56,7 @@ pub struct InferArguments {
     /// cat*.jpg. If the cluster cannot read your images, dlc uploads them first. The limit is 1 GB.
     #[arg(value_parser = arguments::dataset)]
     dataset: String,
-    /// The same as --batch-size
+    /// The most images per batch, as with --batch-size
     #[arg(value_parser = positive::<u32>)]
     batch: Option<u32>,
 

@@ -203,7 +203,7 @@ pub enum ImportError {
          model in Python and use `dlc.Model.from_torch`, or export it with `torch.onnx.export`"
     )]
     NotOnnx(PathBuf),
-    /// The name is that of a pickle with a whole model, as Ultralytics saves it.
+    /// The user has named a `.pt` file, such as the pickled model that Ultralytics saves.
     #[error(
         "{0} is a PyTorch file: run `yolo export model={0} format=onnx` and name {onnx}, or use \
          `dlc.Model.from_torch` or `torch.onnx.export` if it is not a YOLO model",

@@ -135,7 +135,7 @@ impl Description {
         Ok(observed)
     }
 
-    /// Adapts an ONNX `file` for the runners. `revision` is that of its checkpoint.
+    /// Adapts an ONNX `file` for the runners. `revision` is the checkpoint's commit or digest.
     pub(super) fn prepare(
         &self,
         file: Vec<u8>,

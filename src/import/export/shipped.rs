@@ -153,7 +153,8 @@ impl ShippedGraph {
         Ok(scores)
     }
 
-    /// Returns the model with these `tensors` as its weights. `revision` is that of its checkpoint.
+    /// Returns the model with these `tensors` as its weights. `revision` is the checkpoint's commit
+    /// or digest.
     pub(super) fn bind(
         &self,
         tensors: &Tensors,

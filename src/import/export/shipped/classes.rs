@@ -1,4 +1,4 @@
-//! Reads the labels and the task of a checkpoint, which may differ from those of its shipped graph.
+//! Reads the labels and the task of a checkpoint. Fine-tuning may change both.
 //!
 //! The results must equal the exporter's, which come from `labels_of` and `classifier_settings` in
 //! `dlc_export`. Each function returns `None` for anything unusual, which leaves it to the exporter.

@@ -83,7 +83,7 @@ def export(model, work, program):
     verification = [program, "--node", "private", "models", "show", out.parent]
     subprocess.run(verification, check=True, stdout=subprocess.DEVNULL)
 
-    # The labels of transformers are in each checkpoint, but timm has those of ImageNet in its code.
+    # A checkpoint of transformers has its labels, but timm keeps the ImageNet labels in its code.
     description.update(samples=[], labels=description["labels"] if is_timm else [])
     entry = {
         "repository": model.repository,

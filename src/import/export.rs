@@ -134,6 +134,9 @@ pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryM
         } else {
             detail(&format!("{name} {}", verified.verdict));
         }
+        if verified.differs_from_python {
+            progress::notice(&verified.preprocessing);
+        }
         let mut module = verified.model;
         module.manifest.source = identity::of_onnx(&module.file)?;
         module.path = path.join(format!("{name}.onnx"));
@@ -191,6 +194,9 @@ impl Export {
         let path = self.file().with_extension("txt");
         let measured = fs::read_to_string(&path).map_err(ExportError::io(path))?;
         prepared.note = format!("{measured}; {}", prepared.note);
+        if let Ok(warning) = fs::read_to_string(self.file().with_extension("warning")) {
+            progress::notice(&warning);
+        }
         Ok(prepared)
     }
 
@@ -217,9 +223,11 @@ impl Export {
         let PreparedModel { file, mut manifest, note, .. } = verified.model;
         manifest.source = identity;
         let note = format!("it {}; {note}", verified.verdict);
-        for (extension, bytes) in
-            [("onnx", file), ("toml", manifest.to_bytes()), ("txt", note.into())]
-        {
+        let mut files = vec![("onnx", file), ("toml", manifest.to_bytes()), ("txt", note.into())];
+        if verified.differs_from_python {
+            files.push(("warning", verified.preprocessing.into()));
+        }
+        for (extension, bytes) in files {
             let path = self.file().with_extension(extension);
             fs::write(&path, &bytes).map_err(ExportError::io(path))?;
         }
@@ -235,6 +243,7 @@ impl Export {
             model: graph.bind(&tensors, &self.file(), &self.revision)?,
             verdict: graph.describe_verification(self.commit.as_ref()),
             preprocessing: graph.description.brief().into(),
+            differs_from_python: graph.description.differs_from_python(),
             is_new: true,
         }))
     }
@@ -260,15 +269,19 @@ struct VerifiedModel {
     verdict: String,
     /// Says briefly how images are resized.
     preprocessing: String,
+    /// Whether `preprocessing` names a difference from Python, and so is a warning for every use.
+    differs_from_python: bool,
     /// Whether no earlier command has come to this verdict.
     is_new: bool,
 }
 
 impl VerifiedModel {
-    /// Prints the two lines of a model's first use.
+    /// Prints the lines that only a model's first use has.
     fn announce(&self, subject: &str) {
         progress::notice(&format!("{subject} {}", self.verdict));
-        progress::notice(&self.preprocessing);
+        if !self.differs_from_python {
+            progress::notice(&self.preprocessing);
+        }
     }
 }
 
@@ -282,16 +295,23 @@ fn prepare_verified(revision: &str, path: &Path) -> Result<VerifiedModel, Export
     let PreparedModel { file, manifest, .. } = &mut model;
     manifest.digest = Some(Digest::of(file).to_string());
     let preprocessing = description.brief().into();
+    let differs_from_python = description.differs_from_python();
 
     // The verdict is in the user's cache, because one in the model's directory could be forged.
     let version = format!("{} {DECODER_VERSION}", python::exporter_version());
     let subject = Digest::of(&[text, manifest.to_bytes(), version.into()].concat());
     let cached = cache::file("verdicts", &subject.to_string()).ok();
     if let Some(Ok(verdict)) = cached.as_ref().map(fs::read_to_string) {
-        return Ok(VerifiedModel { model, verdict, preprocessing, is_new: false });
+        return Ok(VerifiedModel {
+            model,
+            verdict,
+            preprocessing,
+            differs_from_python,
+            is_new: false,
+        });
     }
     let verdict = verify::verify(manifest, file, &description.samples, &directory)?.to_string();
     // Without this file, the next use only verifies the model again.
     let _ = cached.map(|path| atomic_file::write(path, verdict.as_bytes()));
-    Ok(VerifiedModel { model, verdict, preprocessing, is_new: true })
+    Ok(VerifiedModel { model, verdict, preprocessing, differs_from_python, is_new: true })
 }

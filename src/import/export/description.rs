@@ -121,6 +121,12 @@ impl Description {
         self.brief.as_ref().unwrap_or(&self.summary)
     }
 
+    /// Returns whether some images may get another tensor than in Python. The exporter then leaves
+    /// the summary unabridged, because only the summary names those images.
+    pub(super) fn differs_from_python(&self) -> bool {
+        self.brief() == self.summary
+    }
+
     /// Reads the values of the outputs whose activation is not known.
     pub(super) fn read_outputs(
         &self,

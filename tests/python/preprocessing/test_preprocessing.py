@@ -4,6 +4,7 @@ import io
 import json
 import re
 import subprocess
+import subprocess
 from pathlib import Path
 
 import cv2
@@ -86,6 +87,18 @@ def test_a_gray_image_with_other_padding_is_named():
         return np.float32(Image.fromarray(padded).convert("RGB")).transpose(2, 0, 1)
 
     assert "gray" in Preprocessing(function).modes.unmatched
+
+
+def test_a_difference_from_python_is_named_at_every_use():
+    def function(image):
+        # For a palette image, the array has the indices.
+        return shrink(Image.fromarray(np.asarray(image)))
+
+    model = dlc.Model.from_onnx("colors.onnx", function)
+    for _ in range(2):
+        command = ["dlc", "infer", model, "photos", "--out", "rows.jsonl"]
+        ended = subprocess.run(command, capture_output=True, text=True, check=True)
+        assert ended.stderr.count("palette images converted to RGB first, unlike in Python") == 1
 
 
 def with_draft(image):

@@ -250,9 +250,13 @@ def test_the_debug_log_says_why_an_input_is_computed_again(monkeypatch):
 
 
 def test_python_prints_the_summary_of_the_command_line(capsys):
-    measurements = r" in .+ s \(.+ images/s\), .+B"
+    def count_summaries(start):
+        # In a slow run, the progress bar is erased after the summary.
+        pattern = start + r" in .+ s \(.+ images/s\), .+B"
+        lines = capsys.readouterr().err.splitlines()
+        return sum(bool(re.fullmatch(pattern, line)) for line in lines)
+
     dlc.infer("colors.onnx", "photos", device="cpu", batch_size=5)
-    assert re.fullmatch("computed 12 rows" + measurements, capsys.readouterr().err.splitlines()[-1])
+    assert count_summaries("computed 12 rows") == 1
     dlc.infer("colors.onnx", "photos", out="table")
-    summary = capsys.readouterr().err.splitlines()[-1]
-    assert re.fullmatch("table/ has 12 rows: 12 computed" + measurements, summary)
+    assert count_summaries("table/ has 12 rows: 12 computed") == 1

@@ -1,11 +1,15 @@
 //! The commands that control and inspect inference jobs.
 
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ask};
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobStatus, JobSummary, ReadRequest, Reply};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
+use dlc_util::terminal::{counted, notice};
 use serde_json::{Value, json};
 
 use crate::{CommandError, CommandOutput, command_output, tables};
@@ -30,6 +34,10 @@ const STATS_COLUMNS: [(&str, &str); 10] = [
     ("assigned_nodes", "assigned_nodes"),
 ];
 
+/// How long `pause` and `cancel` wait until the rows so far are stored.
+const STORING_TIME_MAX: Duration = Duration::from_secs(10);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
 /// Pauses, resumes or cancels a job, or changes its weight.
 pub(crate) fn control(
     client: &mut Client,
@@ -38,6 +46,9 @@ pub(crate) fn control(
 ) -> Result<CommandOutput, CommandError> {
     let change = JobCommand::Control { job, control };
     let status = ask!(client.change(change), Reply::Status)?;
+    if let JobControl::Pause | JobControl::Cancel = control {
+        await_stored_rows(client, |other| other == job);
+    }
     let text = match control {
         JobControl::Weight(weight) => format!("job {job} has weight {weight}"),
         _ => format!("job {job} is {}", tables::cell(&status)),
@@ -48,8 +59,44 @@ pub(crate) fn control(
 /// `cancel all`.
 pub(crate) fn cancel_all(client: &mut Client) -> Result<CommandOutput, CommandError> {
     client.change(JobCommand::CancelAll)?;
+    await_stored_rows(client, |_| true);
     let text = "every queued or running job is CANCELLED";
     command_output(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
+}
+
+/// Waits until the paused and cancelled jobs that `is_awaited` selects have stored their rows, so
+/// that the user can then switch the nodes off.
+fn await_stored_rows(client: &mut Client, is_awaited: impl Fn(JobId) -> bool) {
+    let deadline = Instant::now() + STORING_TIME_MAX;
+    let mut counts = BTreeMap::new();
+    // The command has taken effect, so a request that fails here is no failure of the command.
+    while let Ok(Reply::Jobs(jobs)) = client.request(ReadRequest::Jobs) {
+        let mut is_storing = false;
+        for JobSummary { info, stats, has_unstored_rows, .. } in jobs {
+            let job = info.job;
+            if !is_awaited(job) || !matches!(info.status, JobStatus::Paused | JobStatus::Cancelled)
+            {
+                continue;
+            }
+            is_storing |= has_unstored_rows;
+            if let Some(earlier) = counts.insert(job, stats.count)
+                && earlier > stats.count
+            {
+                let lost = counted(earlier - stats.count, "row");
+                notice(&format!("warning: job {job} has lost {lost} that it had not stored yet"));
+            }
+        }
+        if !is_storing {
+            return;
+        }
+        if Instant::now() >= deadline {
+            break;
+        }
+        std::thread::sleep(POLL_PERIOD);
+    }
+    notice(
+        "warning: the last rows are not stored yet: check `status`, and that a node can write the output",
+    );
 }
 
 /// `job_info`: lists all jobs, with an accuracy column if any has ground truth labels.

@@ -292,7 +292,8 @@ impl Drop for TemporaryNode {
     fn drop(&mut self) {
         self.relay_warnings();
         self.cleanup = Some(Interruptible::begin());
-        // Its data is about to be removed, so an orderly shutdown would gain nothing.
+        // Its command has had the rows of any table stored, and its other data is about to be
+        // removed.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -65,10 +65,9 @@ pub(crate) fn follow(
             if node == NodeKind::Temporary && info.problem.is_some() && is_disk_full() {
                 return Err(CommandError::from(RowsNotStored));
             }
-            // Large rows count only once they are sealed, which would make the bar jump.
             let bar = bar.get_or_insert_with(|| {
                 let bar = progress::files(stats.total, action(info));
-                progress::resume_at(&bar, stats.served);
+                progress::resume_at(&bar, stats.count);
                 bar
             });
             let listing = if info.is_listing { "listing, " } else { "" };
@@ -79,7 +78,7 @@ pub(crate) fn follow(
             };
             bar.set_message(format!("{listing}{unchanged}{}", action(info)));
             bar.set_length(stats.total);
-            bar.set_position(stats.served);
+            bar.set_position(stats.count);
             if !has_named_column && let Some(text) = describe_column(info) {
                 bar.suspend(|| notice(&text));
                 has_named_column = true;
@@ -172,7 +171,13 @@ pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
     let JobStats { job, count: rows, total: inputs, .. } = ended.stats;
     match (ended.info.status, ended.info.problem.clone()) {
         (JobStatus::Failed, Some(reason)) => Err(JobError::Failed { job, reason }.into()),
-        (JobStatus::Cancelled, _) => Err(JobError::Cancelled { job, rows, inputs }.into()),
+        (JobStatus::Cancelled, _) => {
+            let out = match &ended.info.parts {
+                Some((parts, _)) => format!("its run in {}", parts.root),
+                None => FileName::for_job_results(job).to_string(),
+            };
+            Err(JobError::Cancelled { job, out, rows, inputs }.into())
+        }
         _ => Ok(()),
     }
 }
@@ -275,10 +280,10 @@ enum JobError {
     Failed { job: JobId, reason: String },
     /// The job of `wait` was cancelled.
     #[error(
-        "job {job} was cancelled: {} has {} of {} rows",
-        FileName::for_job_results(*.job), HumanCount(*.rows), HumanCount(*.inputs)
+        "job {job} was cancelled: {out} has {} of {} rows",
+        HumanCount(*.rows), HumanCount(*.inputs)
     )]
-    Cancelled { job: JobId, rows: u64, inputs: u64 },
+    Cancelled { job: JobId, out: String, rows: u64, inputs: u64 },
     /// The job of `wait` has completed, but some of its rows are errors.
     #[error(
         "job {job} has completed, with errors in {} of its {} rows: `results {job} FILE` writes \

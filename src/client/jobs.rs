@@ -1,7 +1,10 @@
 //! Submits inference jobs, waits for them, and reads their results.
 
+mod error;
+mod merge;
 mod parts;
 mod results;
+mod rows;
 pub mod stages;
 mod thumbnails;
 
@@ -18,10 +21,10 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId};
 use dlc_util::terminal::notice;
 
+pub use self::error::ResultsError;
 pub use self::parts::{find_model, find_writers};
-pub use self::results::{
-    IfIncomplete, JobResults, ResultsError, Rows, await_summary, results, rows_so_far,
-};
+pub use self::results::{IfIncomplete, JobResults, await_summary, results, rows_so_far};
+pub use self::rows::Rows;
 pub use self::thumbnails::{has_expired, local_thumbnail, thumbnail};
 use crate::datasets::TemporaryDataset;
 use crate::failover::Failover;

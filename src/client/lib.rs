@@ -111,6 +111,13 @@ impl Client {
         Client { handle, ..Client::new(addr, keyring) }
     }
 
+    /// Connects to another member, if necessary through this client's node. Returns `None` if the
+    /// member cannot be reached. `timeout` applies to each reply.
+    pub(crate) fn of_member(&self, addr: SocketAddr, timeout: Duration) -> Option<Client> {
+        let channel = self.dialer.connect_for(Purpose::Client, addr, timeout).ok()?;
+        Some(Client { channel: Some(channel), ..Client::new(addr, self.keyring().clone()) })
+    }
+
     /// Returns the node's address.
     pub fn addr(&self) -> SocketAddr {
         self.addr

@@ -21,13 +21,14 @@
 //! | `peer-N` | sends this node's messages to one member | `net::peers` |
 //! | `fetch-N` | fetches replicas from other nodes | `storage::fetch` |
 //! | `bandwidth` | detects whether this machine is behind a slow link | `net::bandwidth` |
-//! | `job-files` | stores the pages and results of jobs, and reads pages | `storage::job_files` |
+//! | `job-files` | stores the pages, logged rows and summaries of jobs, and reads pages | `parts::job_files` |
 //! | `dns` | re-resolves the configured host names | `net::dns` |
 //! | `keys` | reloads the cluster key file, for key rotation | `keys` |
 //! | `scrub` | checks the local replicas after the start, then periodically | `storage::scrub` |
 //! | `load` | loads and unloads models | `worker::load` |
 //! | `fetch` | in the wheel, one for each library or model that is being downloaded | `dlc_util::fetch` |
-//! | `writer` | one for each job whose Parquet parts this node writes | `parts` |
+//! | `part` | one for each part that this node is encoding and storing | `parts::part_threads` |
+//! | `writer` | one for each job whose table's lease this node holds | `parts::writer_threads` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
 //! | `share` | up to 1 per core for a directory and 8 for a bucket, but at least 16 and 64: make all accesses to it, and may hang | `dlc_source::IoThreads` |
 //! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_source::Downloader` |
@@ -86,7 +87,7 @@
 //! | `share`, `compute-N` | `preprocess` | files read in place | 2 per `share` thread | `preprocess` starts no further read |
 //! | `preprocess` | `infer` | tasks | 1 | never full |
 //! | `preprocess` | `infer` | the decoded images of a task (`dlc_predictor::Feed`) | 48 MiB or more | `preprocess` starts no further read |
-//! | `log`, `disk`, `fetch-N`, `job-files`, `writer`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
+//! | `log`, `disk`, `fetch-N`, `job-files`, `part`, `writer`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
 //! | any | main | the exit reason | 1 | dropped: the first reason wins |
 //!
 //! # Deadlock freedom
@@ -98,7 +99,8 @@
 //!
 //! # Shutdown
 //!
-//! A node that is the only voter first hands over its vote (`dlc_node::shutdown`). It then tells the
+//! A node first has the rows that it holds stored (`dlc_node::held_rows`).
+//! A node that is the only voter also hands over its vote (`dlc_node::shutdown`). It then tells the
 //! members that it stops. Connections end next, while `node` still answers their requests. Then
 //! `node` and `ping` exit, which closes the channels that the remaining threads block on.
 

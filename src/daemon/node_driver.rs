@@ -24,10 +24,10 @@ use crate::channels::send_queued;
 use crate::driver_request::DriverRequest;
 use crate::history::Topic;
 use crate::net::peers::{Peer, PeerHandle};
-use crate::parts::WriterThreads;
+use crate::parts::job_files::JobFileCommand;
+use crate::parts::{PartThreads, WriterThreads};
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
-use crate::storage::job_files::JobFileCommand;
 use crate::storage::writers::DiskCommand;
 use crate::supervisor::{ExitReason, ThreadError};
 use crate::worker::load::LoadCommand;
@@ -100,6 +100,7 @@ pub(crate) struct OutputChannels {
     pub(crate) fetch_new: Sender<Vec<LocatedBlob>>,
     pub(crate) job_files: Sender<JobFileCommand>,
     pub(crate) sources: Sender<SourceCommand>,
+    pub(crate) parts: PartThreads,
     pub(crate) writers: WriterThreads,
     pub(crate) load: Sender<LoadCommand>,
     pub(crate) preprocess: Sender<AssignedTask>,
@@ -341,7 +342,7 @@ impl NodeDriver {
                     self.report_failure(NodeEvent::Fetched(failed.collect()));
                 }
             }
-            Output::Push(upload) => self.job_files.push_back(JobFileCommand::Push(upload)),
+            Output::Push(upload) => self.job_files.push_back(JobFileCommand::Push(upload.into())),
             Output::ReadPage { job, first, file } => {
                 self.job_files.push_back(JobFileCommand::ReadPage { job, first, file })
             }
@@ -372,6 +373,10 @@ impl NodeDriver {
             }
             Output::List(request) => self.source_commands.push_back(SourceCommand::List(request)),
             Output::Write(orders) => self.failures.extend(self.outputs.writers.send(*orders)),
+            Output::WritePart { order, rows } => {
+                self.failures.extend(self.outputs.parts.start(*order, rows))
+            }
+            Output::LimitPart(id) => self.outputs.parts.limit(id),
             Output::StopWriter(job) => self.outputs.writers.stop(job),
             Output::Load { files, needed } => {
                 self.load_commands.push_back(LoadCommand::Load { files: Box::new(files), needed });

@@ -15,8 +15,8 @@ use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, NodeId, Rng, ServerId, StorageId, Time};
 use dlc_raft::LogWrite;
 use dlc_source::{Shares, Writable};
+use dlc_transport::BoundSockets;
 use dlc_transport::secure::{DatagramSessions, Keyring};
-use dlc_transport::{BoundSockets, Dialer};
 
 use crate::config::{Grants, HostPort, NodeArguments, ResolvedHosts};
 use crate::disk::{BlobStore, DataDirectory, DiskError, Journal, Users};
@@ -28,12 +28,12 @@ use crate::net::{address, connections, dial, dns};
 use crate::node_driver;
 use crate::node_driver::{InputChannels, InputSenders, NodeDriver, OutputChannels};
 use crate::node_service::NodeService;
-use crate::parts::WriterThreads;
+use crate::parts::job_files::{JobFileCommand, JobFileThread};
+use crate::parts::{PartThreads, WriterThreads};
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::process::{Daemon, StartError};
 use crate::shared::Shared;
 use crate::storage::incoming::ActiveUploads;
-use crate::storage::job_files::{JobFileCommand, JobFileThread};
 use crate::storage::reader::ReplicaReader;
 use crate::storage::scrub::Scrubber;
 use crate::storage::writers::DiskCommand;
@@ -238,6 +238,11 @@ impl Wiring<'_> {
             fetch_new: self.start_fetchers(fetch::POOL_THREADS, 100)?,
             load: self.start_load(loader, models.clone(), downloads)?,
             sources: self.start_sources(sources.clone())?,
+            parts: PartThreads::new(
+                self.writable.clone(),
+                self.scrubber(),
+                self.to_node.results.clone(),
+            ),
             writers: WriterThreads::new(
                 self.writable.clone(),
                 self.scrubber(),
@@ -251,12 +256,7 @@ impl Wiring<'_> {
 
     fn start_job_files(&self) -> Result<Sender<JobFileCommand>, SystemError> {
         let (sender, commands) = bounded(1);
-        let thread = JobFileThread {
-            labels: None,
-            dialer: Dialer::for_member(self.shared.keyring.clone()),
-            reader: ReplicaReader::new(&self.scrubber()),
-            results: self.to_node.results.clone(),
-        };
+        let thread = JobFileThread::new(&self.scrubber(), self.to_node.results.clone());
         self.shared.supervisor.spawn("job-files", move || thread.run(commands))?;
         Ok(sender)
     }

@@ -352,6 +352,7 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
 
 fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
     Assignment {
+        hold: None,
         id: AssignmentId { term: Term(1), counter: 1 },
         token: 1,
         job: JobId(0),

@@ -11,6 +11,7 @@ use dlc_protocol::client::{LOST_REPLICAS_MAX, LostReplicas, StoredVersion};
 use dlc_protocol::types::{BlobId, DiskState, Health, ServerId, Time};
 
 use crate::Node;
+use crate::held_rows::Drain;
 use crate::io::Output;
 
 /// A disk counts as failing while it has lost this many replicas within [`LOSS_WINDOW`].
@@ -37,7 +38,9 @@ impl Node {
         } else {
             self.disk
         };
-        Health { is_leaving: self.leaving.is_some(), disk, is_slow: self.is_slow }
+        // The coordinator gives up the rows of a leaving node, so those are stored first.
+        let is_leaving = self.leaving.is_some() && self.drain == Drain::Ended;
+        Health { is_leaving, disk, is_slow: self.is_slow }
     }
 
     /// Records that a local replica was found corrupt or missing.

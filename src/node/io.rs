@@ -8,21 +8,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::accuracy::Accuracy;
-use dlc_protocol::client::{Placement, Reply, Request};
+use dlc_protocol::client::{Reply, Request};
 use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
-use dlc_protocol::job::OutputSpec;
+use dlc_protocol::held::{PartFormat, PartOrder, PartReport};
 use dlc_protocol::listing::{Access, ListRequest, ListedFile, ListedPage, Source};
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::results::{ResultSummary, Row};
 use dlc_protocol::scheduler::{Assignment, DeviceName, LoadFailure, TaskResult};
-use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
+use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, NodeId, ServerId, Term, View, WallTime,
 };
 use dlc_raft::{LogWrite, PersistentState};
-use dlc_scheduler::job_file::JobFile;
-use dlc_sink::{WriterOrders, WriterReport};
+use dlc_scheduler::job_file::{JobFile, JobFileContent};
+use dlc_sink::part::encode_part;
+use dlc_sink::{Cause, Encoder, WriterOrders, WriterReport};
 
 /// Matches a client request to its [`Output::Reply`]. The driver chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -122,9 +125,11 @@ pub enum NodeEvent {
     Pushed {
         /// The file, with the nodes that have stored it.
         file: UploadedFile,
-        /// How the rows of a segment compare with the ground truth.
+        /// How the rows of a part compare with the ground truth.
         accuracy: Accuracy,
     },
+    /// Completes an [`Output::WritePart`].
+    PartWritten(Box<PartReport>),
     /// Completes an [`Output::ReadPage`].
     PageRead {
         /// The job whose inputs the page lists.
@@ -187,10 +192,27 @@ pub struct JobFileUpload {
     pub file: Arc<JobFile>,
     /// Its blob id and its targets.
     pub placement: Placement,
-    /// How to read the job's rows.
-    pub output: OutputSpec,
-    /// The file that completes a summary: the job's parameters, or else its model's manifest.
-    pub description: Option<LocatedBlob>,
+    /// How the job's rows are encoded.
+    pub format: PartFormat,
+    /// See [`PartOrder::labels`].
+    pub labels: Option<LocatedBlob>,
+}
+
+impl JobFileUpload {
+    /// Returns the bytes of the file. A summary gets the `labels` of the job's model.
+    ///
+    /// # Errors
+    /// The rows of a part do not fit its columns.
+    pub fn encode(&self, encoder: &dyn Encoder, labels: Vec<String>) -> Result<Vec<u8>, Cause> {
+        Ok(match &self.file.content {
+            JobFileContent::Page { files, .. } => files.to_stored(),
+            JobFileContent::Part(rows) => encode_part(encoder, &self.format, rows)?,
+            JobFileContent::Notes(rows) => rows.to_stored(),
+            JobFileContent::Summary(summary) => {
+                ResultSummary { labels, ..(**summary).clone() }.to_stored()
+            }
+        })
+    }
 }
 
 /// An action for the driver to perform.
@@ -225,6 +247,16 @@ pub enum Output {
     },
     /// Upload a job's file, as a client would. Completes with [`NodeEvent::Pushed`].
     Push(JobFileUpload),
+    /// Encode rows as a part, and store it where its order says. Completes with
+    /// [`NodeEvent::PartWritten`], unless the destination hangs.
+    WritePart {
+        /// The coordinator's order.
+        order: Box<PartOrder>,
+        /// The rows that it names, in input order.
+        rows: Vec<Row>,
+    },
+    /// Limit the time for encoding this part, because its job was cancelled. There is no reply.
+    LimitPart(BlobId),
     /// Read and decode a page of a job's inputs. Completes with [`NodeEvent::PageRead`].
     ReadPage {
         /// The job whose inputs the page lists.

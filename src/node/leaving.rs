@@ -1,4 +1,5 @@
-//! Decommissioning (`leave`): the node hands off its replicas and its vote, and then leaves.
+//! Decommissioning (`leave`): the node stores its rows, hands off its replicas and its vote, and
+//! then leaves.
 //!
 //! The coordinator re-replicates the files and changes the voters. This module waits until that is
 //! done or has stalled, and then tells membership to leave.
@@ -9,6 +10,7 @@ use dlc_protocol::client::Reply;
 use dlc_protocol::types::{DiskState, REPLICAS, Time};
 
 use crate::Node;
+use crate::held_rows::Drain;
 use crate::io::{Output, RequestToken};
 
 /// The node leaves anyway after this long without progress. The coordinator reassigns a stalled
@@ -75,6 +77,7 @@ impl Node {
             self.ctx.reply(client, left);
             return self.ctx.outputs.push_back(Output::Exit);
         }
+        self.begin_drain();
         let now = self.ctx.now;
         // A client asks again after each progress reply, which must not restart the deadline.
         let leaving = self.leaving.get_or_insert(Leaving {
@@ -119,7 +122,10 @@ impl Node {
         let is_needed = is_voter && self.ctx.view.storage_nodes().count() > 1;
         let can_leave = leaving.needed.under_replicated == 0 && !is_needed;
         // A node must be able to leave a broken cluster too. Its reply says what is left at risk.
-        if can_leave || leaving.deadline <= now {
+        if self.drain != Drain::Ended {
+            // The handoff begins only after the drain, which has a timeout of its own.
+            leaving.deadline = now + STALL_TIMEOUT;
+        } else if can_leave || leaving.deadline <= now {
             leaving.is_announced = true;
             self.ctx.outputs.push_back(Output::Leave);
         }

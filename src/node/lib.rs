@@ -14,6 +14,7 @@
 //! | `gateway` | forwards requests to the coordinator, with retries and timeouts |
 //! | `coordinator` | everything that only the leader does |
 //! | `replicas` | executes the coordinator's replication commands |
+//! | `held_rows` | has the rows of this node's tasks written as parts |
 //! | `writers` | drives this node's writers of Parquet parts |
 //! | `salvage` | salvages the files of a log that `rebuild` has replaced |
 //! | `joining`, `leaving`, `shutdown` | joining, decommissioning and graceful shutdown |
@@ -32,6 +33,7 @@ pub(crate) mod context;
 mod coordinator;
 mod gateway;
 mod health;
+mod held_rows;
 pub mod io;
 mod joining;
 mod leaving;
@@ -66,6 +68,7 @@ use dlc_sdfs::local_replicas::LocalReplicas;
 use self::context::Context;
 use self::gateway::Gateway;
 use self::health::Loss;
+use self::held_rows::Drain;
 use self::io::{NodeEvent, Output, RequestToken, StartupState};
 use self::joining::Joining;
 use self::leaving::Leaving;
@@ -80,6 +83,9 @@ pub struct Node {
     coordinator: Option<Coordinator>,
     joining: Joining,
     leaving: Option<Leaving>,
+    drain: Drain,
+    /// The clients that have asked this node to stop, until its drain has ended.
+    stop_waiters: Vec<RequestToken>,
     /// The clients that wait for this node's `rebuild`.
     rebuild_waiters: Vec<RequestToken>,
     worker: Worker,
@@ -152,6 +158,8 @@ impl Node {
             coordinator: None,
             joining: Joining::default(),
             leaving: None,
+            drain: Drain::NotBegun,
+            stop_waiters: Vec::new(),
             rebuild_waiters: Vec::new(),
             worker,
             writers: Writers::default(),
@@ -219,6 +227,7 @@ impl Node {
             NodeEvent::Pushed { file, accuracy } => self.with_coordinator(|coordinator, ctx| {
                 coordinator.handle_pushed(ctx, file, accuracy)
             }),
+            NodeEvent::PartWritten(report) => self.handle_part_written(report),
             NodeEvent::Removed(blobs) => self.replicas.handle_removed(&blobs),
             NodeEvent::Corrupt(_) if failpoints::is_active(Failpoint::CorruptionIgnored) => {}
             NodeEvent::Corrupt(blob) => {
@@ -283,6 +292,7 @@ impl Node {
             self.writers.poll_timeout(),
             self.gateway.poll_timeout(raft.leader().is_some()),
             self.joining.poll_timeout(),
+            self.drain_deadline(),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
             self.ctx.stopping.map(|client| client.deadline),
             self.has_replicas_to_report().then_some(self.report_at),
@@ -366,6 +376,8 @@ impl Node {
         if let Some(deposed) = deposed {
             deposed.step_down(&mut self.ctx);
         }
+        self.advance_held_rows();
+        self.begin_handover();
         self.announce_health();
         self.forward_requests();
         self.report_replicas();
@@ -465,6 +477,10 @@ impl Node {
             SchedulerMessage::Downloads(report) => self.with_coordinator(|coordinator, ctx| {
                 coordinator.handle_downloads(ctx, &from.node, report)
             }),
+            SchedulerMessage::WritePart(order) => self.handle_part_order(from, order),
+            SchedulerMessage::PartReport(report) => self
+                .with_coordinator(|coordinator, ctx| coordinator.handle_part_report(ctx, *report)),
+            SchedulerMessage::Drained => self.handle_drained(),
             SchedulerMessage::Lookup(request) => self.writers.handle_lookup(from, request),
             SchedulerMessage::LookupReply(reply) => {
                 self.with_coordinator(|coordinator, _| coordinator.handle_lookup_reply(reply))

@@ -36,6 +36,9 @@ impl Node {
             Request::Node(NodeRequest::LocateStale { name, max_versions: newest }) => {
                 self.ctx.locate(&name, newest)
             }
+            Request::Node(NodeRequest::HeldRows { job, before, count }) => {
+                self.held_rows(job, before, count)
+            }
             Request::Node(NodeRequest::LogState) => Reply::LogState(self.log_state()),
             Request::Node(NodeRequest::ForceNewCluster) => return self.rebuild(token),
             Request::Node(NodeRequest::TryModel(files)) => {

@@ -1,5 +1,7 @@
 //! Graceful shutdown.
 //!
+//! The node first [drains](crate::held_rows), so that the rows that it has computed are stored.
+//!
 //! A cluster of two nodes has a single voter, without which the other node could do nothing. A sole
 //! voter therefore hands over its vote before it stops; the coordinator makes that change. Replicas
 //! are not handed off, because the node is expected to return.
@@ -10,6 +12,7 @@ use dlc_protocol::client::Reply;
 
 use crate::Node;
 use crate::context::WaitingClient;
+use crate::held_rows::Drain;
 use crate::io::RequestToken;
 
 /// The node stops after this time even if it is still the sole voter.
@@ -17,12 +20,22 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Node {
     pub(super) fn prepare_stop(&mut self, client: RequestToken) {
+        self.begin_drain();
+        self.stop_waiters.push(client);
+    }
+
+    /// Begins to hand over the vote, once the node's last part no longer needs the coordinator.
+    pub(super) fn begin_handover(&mut self) {
+        if self.drain != Drain::Ended {
+            return;
+        }
         let ctx = &mut self.ctx;
-        if ctx.stopping.is_none() && ctx.raft.voters() == [ctx.me.clone()] {
-            ctx.stopping =
-                Some(WaitingClient { token: client, deadline: ctx.now + HANDOVER_TIMEOUT });
-        } else {
-            ctx.reply(client, Reply::Done);
+        for token in self.stop_waiters.drain(..) {
+            if ctx.stopping.is_none() && ctx.raft.voters() == [ctx.me.clone()] {
+                ctx.stopping = Some(WaitingClient { token, deadline: ctx.now + HANDOVER_TIMEOUT });
+            } else {
+                ctx.reply(token, Reply::Done);
+            }
         }
     }
 

@@ -185,7 +185,7 @@ impl ReplicatedState {
     }
 
     fn apply_catalog(&mut self, change: &CatalogCommand) -> Result<ApplyOutcome, Refusal> {
-        // Deleting `JOB.csv` also deletes the job's pages and segments, which it still needs.
+        // Deleting `JOB.csv` also deletes the job's pages and parts, which it still needs.
         if let CatalogCommand::Delete(names) = change
             && let Some(job) = self.unfinished_owner(names)
         {
@@ -281,14 +281,17 @@ impl ReplicatedState {
                     page.file.into_iter().for_each(|file| self.put_job_file(file));
                 }
             }
-            JobCommand::Seal(segment) => {
-                // Readers find segments in the catalog, so a segment that the job refuses must stay
+            JobCommand::CommitPart(part) => {
+                // Readers find parts in the catalog, so a part that the job refuses must stay
                 // out of it (guarantee P7). Its replicas are collected as garbage.
-                if self.jobs.seal(&segment) {
-                    self.put_job_file(segment.file);
+                if self.jobs.commit_part(&part) && part.kind.is_in_sdfs() {
+                    self.put_job_file(part.file);
                 }
             }
             JobCommand::DropRows { job, file } => self.drop_rows(job, file),
+            JobCommand::DropHeldRows { job, node, inputs } => {
+                self.jobs.drop_held_rows(job, &node, &inputs)
+            }
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
             JobCommand::TasksFinished(tasks) => {
                 for task in &tasks {
@@ -375,32 +378,34 @@ impl ReplicatedState {
     }
 
     fn drop_rows(&mut self, job: JobId, file: BlobId) {
-        let segment = self.jobs.job(job).and_then(|job| job.segments.get(&file));
-        let name = segment.map(|segment| segment.file.blob.name.clone());
-        // The segment leaves the catalog too. If its holders returned, readers would otherwise get
+        let part = self.jobs.job(job).and_then(|job| job.parts.get(&file));
+        let name = part.map(|part| part.file.blob.name.clone());
+        // The part leaves the catalog too. If its holders returned, readers would otherwise get
         // its rows twice (guarantee P7).
         if self.jobs.drop_rows(job, file) {
             self.catalog.apply(&CatalogCommand::Delete(name.into_iter().collect()));
         }
     }
 
-    /// Deletes the segments that are written. Opening may leave out some SDFS files of the job.
+    /// Deletes from SDFS the parts that are in the table.
+    /// Opening may leave out some SDFS files of the job.
     fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
-        let segments = |jobs: &Jobs| -> BTreeSet<FileName> {
-            let segments = jobs.job(job).into_iter().flat_map(|job| job.segments.values());
-            segments.map(|segment| segment.file.blob.name.clone()).collect()
+        let parts = |jobs: &Jobs| -> BTreeSet<FileName> {
+            let parts = jobs.job(job).into_iter().flat_map(|job| job.parts.values());
+            let stored = parts.filter(|part| part.kind.is_in_sdfs());
+            stored.map(|part| part.file.blob.name.clone()).collect()
         };
         let pinned = |jobs: &Jobs| match event {
             WriterEvent::Opened(_) => Vec::from_iter(jobs.pinned_blobs(job)),
             _ => Vec::new(),
         };
-        let segments_before = segments(&self.jobs);
+        let parts_before = parts(&self.jobs);
         let pinned_before = pinned(&self.jobs);
         self.jobs.apply_writer_event(job, generation, event);
         // Pinning comes first, because a deleted file vanishes with its last pin.
         self.catalog.pin(&pinned(&self.jobs));
         self.catalog.unpin(&pinned_before);
-        let written = &segments_before - &segments(&self.jobs);
+        let written = &parts_before - &parts(&self.jobs);
         self.catalog.apply(&CatalogCommand::Delete(written.into_iter().collect()));
     }
 
@@ -597,7 +602,7 @@ mod tests {
         end(&mut state, job);
         state.apply_catalog(&put(&format!("{file}/rows-0"), blob(1, 60), &[])).unwrap();
         assert_eq!(state.apply_catalog(&delete), Ok(ApplyOutcome::Deleted(1)));
-        assert!(state.catalog.record(&blob(1, 60)).is_none(), "its segments go with it");
+        assert!(state.catalog.record(&blob(1, 60)).is_none(), "its parts go with it");
         // `rebuild` has found the file of another coordinator too.
         state.apply_catalog(&result(51)).unwrap();
         let gone = Err(Refusal::NotFound(file));

@@ -6,20 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::parts::{
-    InputState, LookupReply, LookupRequest, Opened, SourceColumns, WriterActivity, WriterStatus,
+    InputState, LookupReply, LookupRequest, Opened, ReplacedRows, SourceColumns, WriterActivity,
+    WriterStatus,
 };
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::SchedulerMessage;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::selection::Format;
 use dlc_protocol::types::{JobId, ServerId, Time};
-use dlc_scheduler::jobs::{Job, StoredInputs};
-use dlc_sink::{Completion, EarlierRows, Goal, WriterOrders, WriterReport};
+use dlc_scheduler::jobs::{Job, StoredInputs, Writing};
+use dlc_sink::{Completion, EarlierRows, Goal, PendingPart, WriterOrders, WriterReport};
 use rangemap::RangeSet;
 
 use crate::context::Context;
 use crate::io::Output;
 
-/// The orders are made again this often, because the replicas of their segments move.
+/// The orders are made again this often, because the replicas of their parts move.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// A writer without a report for this long is stuck in an access.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
@@ -118,9 +120,13 @@ impl Writers {
             }
             Some(opened)
         });
-        if status.opened.take_if(|opened| opened.claimed.len() > CLAIMED_RANGES_MAX).is_some() {
+        if status
+            .opened
+            .take_if(|opened| opened.claimed.len() + opened.replaced.len() > CLAIMED_RANGES_MAX)
+            .is_some()
+        {
             status.activity = WriterActivity::Refused(format!(
-                "the uploaded dataset lacks too many of the files in {}: choose another directory \
+                "the uploaded dataset lacks or changes too many of the files in {}: choose another directory \
                  for --out",
                 record.orders.parts.root
             ));
@@ -198,14 +204,12 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
         return None;
     }
     let listing = job.inputs.listing();
-    let goal = if job.cancelled {
+    let goal = if job.cancelled && !job.has_unsealed_rows() {
+        // A cancelled job first stores the rows that it has computed.
         Goal::Abandon
-    } else if !job.is_final() {
+    } else if !job.has_written_all_rows() {
+        // A row can be lost and computed again, until the log knows that it is in the table.
         Goal::Collect
-    } else if !job.segments.is_empty() {
-        // A segment can still be lost, and its rows computed again. So the table is closed only
-        // when the log knows that all segments are written.
-        Goal::Flush
     } else {
         Goal::Complete(Completion {
             rows: job.row_count,
@@ -214,7 +218,6 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
             skipped: listing.map_or(0, |listing| listing.skipped.total()),
         })
     };
-    let records = job.segments.keys().filter_map(|blob| ctx.state.catalog.record(blob));
     Some(WriterOrders {
         job: job.id,
         generation: writing.generation,
@@ -227,9 +230,40 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
             kept: job.spec.output.kept.clone(),
         },
         first_epoch: writing.first_epoch,
-        segments: records.map(|record| ctx.locate_blob(record)).collect(),
+        pending: pending_parts(ctx, job, writing),
+        node_count: ctx.view.members.len(),
         goal,
     })
+}
+
+/// Returns the committed parts of `job` that are not in its table yet, oldest first.
+fn pending_parts(ctx: &Context, job: &Job, writing: &Writing) -> Vec<PendingPart> {
+    // Such a job has segments instead. It fails, and the next run computes their rows.
+    if job.spec.is_from_v2 {
+        return Vec::new();
+    }
+    let mut pending = Vec::new();
+    for (id, part) in &job.parts {
+        let file = match ctx.state.catalog.record(id) {
+            Some(record) => ctx.locate_blob(record),
+            None => LocatedBlob { blob: part.file.blob.clone(), holders: Vec::new() },
+        };
+        pending.push(PendingPart { file, kind: part.kind, sequence: writing.sequences[id] });
+    }
+    pending.sort_by_key(|part| part.sequence);
+    pending
+}
+
+/// Records that the new row of `input` replaces the earlier row with this `serial`.
+fn add_replaced(replaced: &mut Vec<ReplacedRows>, input: u32, serial: u64) {
+    if let Some(last) = replaced.last_mut()
+        && last.inputs.end == input
+        && last.first_serial + last.inputs.len() as u64 == serial
+    {
+        last.inputs.end += 1;
+        return;
+    }
+    replaced.push(ReplacedRows { inputs: input..input + 1, first_serial: serial });
 }
 
 /// Records in `opened` what the table has for the SDFS files of `job`.
@@ -237,12 +271,20 @@ fn judge_files(job: JobId, list: &StoredInputs, earlier: &EarlierRows, opened: &
     let mut unchanged = vec![0; list.files.len().div_ceil(8)];
     let mut retained = unchanged.clone();
     let mut claimed = RangeSet::new();
+    // The job leaves out the unchanged files, and numbers the others anew.
+    let mut input = 0;
     for index in 0..list.files.len() {
         let verdict = earlier.lookup_file(list.identity(index), list.key(index));
         unchanged[index / 8] |= u8::from(verdict.state == InputState::Unchanged) << (index % 8);
         retained[index / 8] |= u8::from(verdict.state == InputState::Retained) << (index % 8);
         if let Some(reason) = verdict.state.reason_to_repeat() {
             log::debug!("job {job} computes {} again: {reason}", list.key(index));
+        }
+        if verdict.state != InputState::Unchanged {
+            if !verdict.claimed.is_empty() {
+                add_replaced(&mut opened.replaced, input, verdict.claimed.start);
+            }
+            input += 1;
         }
         if !verdict.claimed.is_empty() {
             claimed.insert(verdict.claimed);

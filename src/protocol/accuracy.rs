@@ -69,13 +69,13 @@ impl ClassSample {
 mod tests {
     use super::*;
 
-    /// Each class has a segment of its own, as the directories of a large dataset do.
+    /// Each class has a part of its own, as the directories of a large dataset do.
     fn ratio(known: usize, unknown: usize) -> Option<f64> {
         let mut total = Accuracy::default();
         for class in 0..known + unknown {
-            let mut segment = Accuracy { correct: 1, labelled: 4, ..Accuracy::default() };
-            segment.classes.add(&class.to_string(), class < known);
-            total.merge(&segment);
+            let mut part = Accuracy { correct: 1, labelled: 4, ..Accuracy::default() };
+            part.classes.add(&class.to_string(), class < known);
+            total.merge(&part);
         }
         assert!(total.classes.0.len() <= CLASSES_MAX);
         total.ratio()

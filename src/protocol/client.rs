@@ -20,13 +20,13 @@ use crate::log::Change;
 use crate::model::{HubCommit, Model, ModelFiles};
 use crate::omissions::{Omissions, Tally};
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
-use crate::results::{FileLocation, Row, SharedLocation};
-use crate::sdfs::{LocatedBlob, LocatedVersion};
+use crate::results::{FileLocation, Row, RowSpan, SharedLocation};
+use crate::sdfs::{LocatedBlob, LocatedVersion, Placement};
 use crate::stages::JobStages;
 use crate::task_times::TaskTimes;
 use crate::types::{
-    Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
-    ModelFile, ModelName, NodeId, RequestId, ServerId, Term, Version,
+    Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, MemberState, ModelFile,
+    ModelName, NodeId, RequestId, ServerId, Term, Version,
 };
 
 /// The number of bytes of a part that one request reads.
@@ -159,9 +159,19 @@ pub enum NodeRequest {
         /// The number of earlier losses to leave out: a previous [`LostReplicas::total`].
         skip: u64,
     },
-    /// Prepares a graceful shutdown. The reply is `Done` once the cluster no longer needs this
-    /// node's vote, or after 3 s.
+    /// Prepares a graceful shutdown. The reply is `Done` once the node's rows are stored and the
+    /// cluster no longer needs its vote, or after at most 18 s.
     PrepareStop,
+    /// Returns the last rows of a job that this node [holds](crate::held), as many as fit into a
+    /// reply.
+    HeldRows {
+        /// The job whose rows are wanted.
+        job: JobId,
+        /// Only the inputs before this index count.
+        before: u32,
+        /// At most this many rows are wanted.
+        count: u32,
+    },
 }
 
 /// A step of an upload that is not recorded in the log.
@@ -227,22 +237,24 @@ pub enum ReadRequest {
     Devices,
     /// Lists the nodes whose sandbox is off.
     UnconfinedNodes,
-    /// Returns the logged rows of a job that are not in a segment yet, one page at a time.
+    /// Returns the logged rows of a job that are not in a part yet, one page at a time.
     UnsealedRows {
         /// The job whose rows are wanted.
         job: JobId,
         /// The index of the first input to consider.
         from: u32,
     },
-    /// Lists the segments of a job in order, [`LOCATED_MAX`] at a time.
-    Segments {
-        /// The job whose segments are wanted.
+    /// Lists the parts of a job in order, [`LOCATED_MAX`] at a time.
+    StoredParts {
+        /// The job whose parts are wanted.
         job: JobId,
         /// The last name of the previous reply.
         after: Option<FileName>,
     },
-    /// Lists those segments of a job that have no live replica.
-    LostSegments(JobId),
+    /// Lists the members that hold rows of a job.
+    RowHolders(JobId),
+    /// Lists those parts of a job that have no live replica.
+    LostParts(JobId),
     /// Describes one job. Refused if the job is stuck because no node can load its model.
     Progress(JobId),
     /// Refused if a job over this dataset would be refused for lack of inputs or of a share.
@@ -275,7 +287,7 @@ pub const LOST_REPLICAS_MAX: usize = 1_000;
 
 /// The number of shard directories that the blobs on a node's disk are spread over.
 pub const BLOB_SHARDS: u16 = 256;
-/// Maximum number of files in the reply to `LocateMatching`, `LocateDataset` or `Segments`.
+/// Maximum number of files in the reply to `LocateMatching`, `LocateDataset` or `StoredParts`.
 pub const LOCATED_MAX: usize = 1_000;
 /// Maximum number of files in one `PutBegin`, `Put` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
@@ -317,18 +329,6 @@ pub enum Role {
     Member,
     /// Only computes: it never votes, and holds no replicas.
     Worker,
-}
-
-/// The placement of one file of an upload.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placement {
-    /// The id to upload the file under.
-    pub blob: BlobId,
-    /// The nodes to write to, in order of preference. Those after the first `replicas` are spares,
-    /// used only if another one fails.
-    pub targets: Vec<Member>,
-    /// The target number of replicas. The SDFS planner decides how many suffice for a commit.
-    pub replicas: u8,
 }
 
 /// The replication status of SDFS, as `under` and `status` show it.
@@ -524,7 +524,7 @@ pub struct JobInfo {
 }
 
 impl JobInfo {
-    /// Returns what a job with parts has done to its table, once it has completed.
+    /// Returns what a job with a table has done to its table, once it has completed.
     pub fn run(&self) -> Option<&RunSummary> {
         self.parts.as_ref()?.1.run()
     }
@@ -577,6 +577,9 @@ pub struct JobSummary {
     pub task_times: TaskTimes,
     /// Where their time has gone.
     pub stages: JobStages,
+    /// Whether the job has rows, or tasks that compute rows, which would be lost with a single
+    /// node.
+    pub has_unstored_rows: bool,
     /// What the job has left out. Only the reply to [`ReadRequest::Progress`] has it.
     pub omissions: Omissions,
     /// Where its files are. Only that reply has it.
@@ -729,10 +732,12 @@ pub enum Reply {
     Devices(Vec<ModelDevice>),
     /// To `UnconfinedNodes`.
     UnconfinedNodes(Vec<NodeId>),
-    /// To `UnsealedRows`: in input order, and empty after the last one.
+    /// To `UnsealedRows` and `HeldRows`: in input order, and empty after the last one.
     Rows(Vec<Row>),
-    /// To `Segments`: empty after the last one.
-    Segments(Vec<FileName>),
+    /// To `StoredParts`: empty after the last one.
+    StoredParts(Vec<FileName>),
+    /// To `RowHolders`.
+    RowHolders(Vec<(SocketAddr, RowSpan)>),
     /// The request failed.
     Refused(Refusal),
 }

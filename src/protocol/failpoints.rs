@@ -70,10 +70,10 @@ pub enum Failpoint {
     DraftVisible,
     /// A temporary dataset outlives a client that has died before it submitted its job.
     UploadNeverExpires,
-    /// The log's record of a segment omits its last row, which a later segment then repeats
+    /// The log's record of a part omits its last row, which a later part then repeats
     /// (violates P7).
-    OverlappingSegments,
-    /// A page or a segment is committed before its replicas exist (violates P3).
+    OverlappingParts,
+    /// A page or a part is committed before its replicas exist (violates P3).
     SealBeforeReplication,
     /// A worker does not compare a shared file with its listed size and time (violates P7).
     ChangedFileIgnored,
@@ -83,6 +83,11 @@ pub enum Failpoint {
     OutageBlamedOnInputs,
     /// A writer publishes a part without checking that it still has the lease (violates P20).
     DeposedWriterPublishes,
+    /// A writer renames a worker's part without checking that it still has the lease (violates
+    /// P20).
+    RenameAfterLeaseLost,
+    /// A part is committed a second time (violates P7).
+    PartCommittedTwice,
     /// A job writes its manifest while some of its rows are not in parts (violates P20).
     ManifestBeforeParts,
     /// A run keeps the rows that it has replaced (violates P20).

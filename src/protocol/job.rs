@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::kept::KeptColumn;
 use crate::model::{FileRef, ModelKey, OutputKind};
 use crate::parts::PartsSpec;
+use crate::stored::from_v2;
 use crate::types::{Digest, FileName};
+use crate::v2;
 
 /// The parameters of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -37,6 +39,9 @@ pub struct JobSpec {
     pub idempotency_key: Option<IdempotencyKey>,
     /// Only this many inputs are taken, in the order of the files and of the records in each.
     pub limit: Option<NonZero<u64>>,
+    /// Whether the job was submitted to release 0.2. See [`v2`].
+    #[serde(deserialize_with = "from_v2::<v2::OldJob, _, _>")]
+    pub is_from_v2: bool,
 }
 
 /// Identifies a submission that its sender may repeat.
@@ -65,9 +70,9 @@ pub enum SourceSpec {
 /// Where the rows of a job go.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkSpec {
-    /// Into segments in SDFS: see [`results`](crate::results).
+    /// Into parts in SDFS: see [`results`](crate::results).
     Sdfs,
-    /// Into Parquet parts, by way of such segments: see [`parts`](crate::parts).
+    /// Into the parts of a table in a destination: see [`parts`](crate::parts).
     Parts(Box<PartsSpec>),
 }
 
@@ -147,6 +152,7 @@ impl JobSpec {
             weight: 1,
             idempotency_key: None,
             limit: None,
+            is_from_v2: false,
         }
     }
 
@@ -171,8 +177,8 @@ impl JobSpec {
         if let SinkSpec::Parts(parts) = &self.sink { Some(parts) } else { None }
     }
 
-    /// Returns whether each row goes into the log, which gives it to the standbys at once. Such rows
-    /// are sealed only with their whole page, which would be too late for parts.
+    /// Returns whether each row goes into the log, which gives it to the standbys at once. The rows
+    /// of any other job are [held](crate::held) by their workers.
     pub fn logs_rows(&self) -> bool {
         self.sink == SinkSpec::Sdfs && self.output.has_small_rows()
     }

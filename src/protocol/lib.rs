@@ -46,6 +46,7 @@ pub mod downloads;
 pub mod failpoints;
 mod format;
 mod frame;
+pub mod held;
 pub mod job;
 pub mod kept;
 pub mod listing;
@@ -70,7 +71,7 @@ pub mod stored;
 pub mod task_times;
 mod text;
 pub mod types;
-mod v2;
+pub mod v2;
 
 pub use self::counter::Counter;
 pub use self::frame::{

@@ -202,7 +202,7 @@ pub struct ListedFile {
     pub locator: Result<Locator, String>,
     /// Its values of [`Selection::kept`], if there are any.
     pub kept: Option<RowBytes>,
-    /// Set if the job writes parts.
+    /// Set if the job writes a table.
     pub identity: Option<Identity>,
     /// See [`Outcome::Retained`].
     pub is_retained: bool,
@@ -225,7 +225,7 @@ impl ListedFile {
         }
     }
 
-    /// Returns what the lookup of its earlier row needs, if the job writes parts.
+    /// Returns what the lookup of its earlier row needs, if the job writes a table.
     pub fn named_identity(&self) -> Option<NamedIdentity> {
         let name = match &self.locator {
             // A URL has no other name, and may be long.
@@ -236,7 +236,7 @@ impl ListedFile {
         Some(NamedIdentity { identity: self.identity?, name: name.into() })
     }
 
-    /// Returns its outcome in a job that writes parts, if that needs no task.
+    /// Returns its outcome in a job that writes a table, if that needs no task.
     pub fn settled_outcome(&self) -> Option<Outcome> {
         match (&self.locator, self.identity?.kind) {
             _ if self.is_retained => Some(Outcome::Retained),
@@ -328,7 +328,7 @@ pub struct ListedPage {
     pub files: Vec<ListedFile>,
     /// What else the node has found.
     pub findings: Findings,
-    /// The identities of [`Findings::shards`], if the job writes parts.
+    /// The identities of [`Findings::shards`], if the job writes a table.
     pub shard_identities: Vec<NamedIdentity>,
     /// Whether the node holds the images of `files` in memory.
     pub is_held: bool,

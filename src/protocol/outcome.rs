@@ -33,7 +33,7 @@ pub enum Outcome {
     Error(String),
     /// The worker could not read the input, for this reason. The input, the node or the whole
     /// source may be at fault. The coordinator finds out which, and records an `Error` if it is the
-    /// input. In a job with parts, the writer decides that: the input may have an earlier result.
+    /// input. In a job with a table, the writer decides that: the input may have an earlier result.
     Unavailable(String),
     /// The worker was not ready for the input, or is still reading it. The coordinator assigns it
     /// again later, and holds nothing against it.

@@ -1,15 +1,19 @@
 //! Jobs whose rows the cluster writes as Parquet *parts*, into a directory or a prefix in a bucket.
 //!
 //! ```text
-//!              segments          orders            parts
-//! coordinator ─────────► SDFS ─────────► a writer ───────► the destination
-//!      ▲                                    │
-//!      └──────── its status, and which inputs have a row already
+//! workers ── stage their parts ──► the destination ◄── renames them ── the writer
+//!    │                                                                  ▲     │
+//!    └── report their names ──► coordinator ── commits them to the log ─┘     │
+//!                                    ▲                                        │
+//!                                    └── its status, and which inputs have a row already
 //! ```
 //!
-//! One node at a time is the *writer* of a job. It merges the job's segments into parts, after which
-//! they are deleted. A *run* is one job in the history of a destination. Each row has an
-//! [`Identity`], by which a later run recognizes its input. The crate `dlc-sink` has the writer.
+//! Each worker writes the rows that it [holds](crate::held). One node at a time is the *writer* of
+//! a job. It holds the lease of the destination, and only it changes what readers see. A worker
+//! that cannot write to the destination stores its part in SDFS, and the writer copies the part.
+//!
+//! A *run* is one job in the history of a destination. Each row has an [`Identity`], by which a
+//! later run recognizes its input. The crate `dlc-sink` has the writer.
 
 mod identity;
 mod names;
@@ -109,6 +113,21 @@ pub struct Opened {
     /// changing which files of a directory are inputs.
     #[serde(deserialize_with = "since_v3")]
     pub earlier_format: Option<Format>,
+    /// The number that the table has for the root of the job's dataset. See [`Identity::variant`].
+    #[serde(deserialize_with = "since_v3")]
+    pub root_index: u64,
+    /// For a job over SDFS files, the earlier rows that its new rows replace, in input order.
+    #[serde(deserialize_with = "since_v3")]
+    pub replaced: Vec<ReplacedRows>,
+}
+
+/// Consecutive inputs whose earlier rows have consecutive serials.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplacedRows {
+    /// The indexes that the inputs have once the unchanged files are left out.
+    pub inputs: Range<u32>,
+    /// The serial of the first input's row.
+    pub first_serial: u64,
 }
 
 /// What the listing of a run has resolved. Later runs keep it, so that all parts have one schema.
@@ -234,10 +253,12 @@ pub enum WriterEvent {
     Assigned(NodeId),
     /// The destination is accepted, and the job starts.
     Opened(Opened),
-    /// The rows of these segments are in parts.
+    /// These parts are in the table, so their rows are final.
     Written(Vec<BlobId>),
     /// Nothing more is written. `None` if a job that was cancelled or has failed leaves no table.
     Closed(Option<PartsSummary>),
+    /// These staged parts are gone, so their rows must be computed again.
+    Lost(Vec<BlobId>),
 }
 
 /// The state of a writer, which its node reports with its own.
@@ -247,8 +268,12 @@ pub struct WriterStatus {
     pub generation: u32,
     /// Set from when it has accepted the destination, until the log has that.
     pub opened: Option<Opened>,
-    /// The segments of its orders whose rows are in parts.
+    /// The parts of its orders that are in the table.
     pub written: Vec<BlobId>,
+    /// The staged parts of its orders that are gone.
+    pub lost: Vec<BlobId>,
+    /// The epoch of its lease, while workers may stage parts for it.
+    pub staging_epoch: Option<u32>,
     /// What it is doing.
     pub activity: WriterActivity,
 }
@@ -317,6 +342,9 @@ pub struct Verdict {
     pub state: InputState,
     /// The serials of the rows that it keeps or replaces. A row that nothing claims has vanished.
     pub claimed: Range<u64>,
+    /// Set if the input is in a shard that the table knows under another name. The row must have
+    /// this identity and this name.
+    pub known_as: Option<Box<NamedIdentity>>,
 }
 
 /// How an input compares with its earlier row. It is computed unless its variant says otherwise.

@@ -1,58 +1,88 @@
 //! How the results of a job are stored in SDFS.
 //!
-//! The rows are in immutable *segments*. Each covers some of the inputs of one page, and is named
-//! after that page and its first input. The file `JOB.csv` holds the [`ResultSummary`], and is
-//! written last. A client streams the table from the segments, one page at a time.
+//! The rows are in immutable Parquet files called *parts*. A part has rows in input order, but the
+//! parts of several workers interleave. The file `JOB.csv` holds the [`ResultSummary`], and is
+//! written last.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::accuracy::Accuracy;
 use crate::job::JobSpec;
+use crate::omissions::Tally;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, PartsSummary};
+use crate::sdfs::UploadedFile;
 use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat};
+use crate::stored::{Stored, StoredFormat, since_v3};
 use crate::types::{FileName, JobId};
+use crate::v2;
 
 /// Returns the name of the page of inputs that begins with input `first`.
 pub fn page_name(job: JobId, first: u32) -> FileName {
     FileName::for_job_part(job, &format!("inputs-{first:010}"))
 }
 
-/// Returns the name of a segment with `rows`, whose page begins with input `page`. Segments sort by
-/// page.
-pub fn segment_name(job: JobId, page: u32, rows: &[Row]) -> FileName {
-    let first = rows.first().map_or(page, |row| row.index);
-    FileName::for_job_part(job, &format!("rows-{page:010}-{first:010}-{}", rows.len()))
-}
-
-/// Returns the prefix of the names of all segments of `job`.
-pub fn segments_prefix(job: JobId) -> FileName {
+/// Returns the prefix of the names of all parts that are the results of `job`.
+pub fn stored_parts_prefix(job: JobId) -> FileName {
     FileName::for_job_part(job, "rows-")
 }
 
-/// What the name of a segment says. Segments of one page may interleave.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SegmentStart {
-    /// The first input of its page.
-    pub page: u32,
-    /// Its own first input.
+/// Where the rows of a part lie among the inputs of its job. The name of the part says this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RowSpan {
+    /// The input of the first row.
     pub first: u32,
-    /// The number of its rows.
+    /// No row has a later input.
+    pub last: u32,
+    /// The number of rows.
     pub rows: u32,
 }
 
-impl SegmentStart {
-    /// Parses the result of [`segment_name`].
-    pub fn of(name: &FileName) -> Option<SegmentStart> {
-        let mut numbers = name.as_str().split('-').skip(1).map(|number| number.parse().ok());
-        Some(SegmentStart {
-            page: numbers.next()??,
-            first: numbers.next()??,
-            rows: numbers.next()??,
-        })
+impl RowSpan {
+    /// Describes the rows of `inputs`, which are in order.
+    ///
+    /// # Panics
+    /// If there are no inputs.
+    pub fn of(inputs: &[Range<u32>]) -> RowSpan {
+        let rows = inputs.iter().map(|range| range.end - range.start).sum();
+        RowSpan { first: inputs[0].start, last: inputs[inputs.len() - 1].end - 1, rows }
     }
+
+    /// Returns the name of the part that has these rows of the results of `job`.
+    pub fn part_name(self, job: JobId) -> FileName {
+        let RowSpan { first, last, rows } = self;
+        FileName::for_job_part(job, &format!("rows-{first:010}-{last:010}-{rows}.parquet"))
+    }
+
+    /// Returns the name of a file that is in SDFS only until the writer of `job` has read it.
+    pub fn pending_name(self, job: JobId) -> FileName {
+        FileName::for_job_part(job, &format!("pending-{:010}", self.first))
+    }
+
+    /// Parses a name that begins with [`stored_parts_prefix`].
+    pub fn parse(name: &FileName) -> Option<RowSpan> {
+        let stem = name.as_str().strip_suffix(".parquet");
+        let fields = stem.unwrap_or(name.as_str()).split('-').skip(1);
+        let numbers: Vec<u32> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
+        let numbers = numbers.try_into().ok()?;
+        let [first, last, rows] = if stem.is_some() { numbers } else { v2::segment_span(numbers) };
+        Some(RowSpan { first, last, rows })
+    }
+}
+
+/// Counts the error rows among `rows` by their causes.
+pub fn count_errors(rows: &[Row]) -> Tally {
+    let mut errors = Tally::default();
+    // A retained row has no values yet, but is no error: the writer gives it its earlier result.
+    for row in rows.iter().filter(|row| row.outcome != Outcome::Retained) {
+        if let Err(cause) = row.outcome.row() {
+            errors.add(cause, &row.file);
+        }
+    }
+    errors
 }
 
 /// A result row.
@@ -68,7 +98,7 @@ pub struct Row {
     pub kept: Option<RowBytes>,
     /// The encoded values, or the error.
     pub outcome: Outcome,
-    /// Set if its job writes parts.
+    /// Set if its job writes a table.
     pub identity: Option<Identity>,
 }
 
@@ -81,7 +111,50 @@ impl Row {
 }
 
 impl Stored for Vec<Row> {
-    const FORMAT: StoredFormat = StoredFormat { name: "segment of rows", tag: *b"row" };
+    const FORMAT: StoredFormat = StoredFormat { name: "list of rows", tag: *b"row" };
+}
+
+/// The log's record of a part. It is ignored whole if it overlaps an earlier part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedPart {
+    /// The job whose rows are sealed.
+    pub job: JobId,
+    /// The file with the rows. A staged part has no replicas, and its digest covers its head.
+    pub file: UploadedFile,
+    /// The indexes of the inputs that have a row in the part.
+    pub inputs: Vec<Range<u32>>,
+    /// The error rows.
+    pub errors: Tally,
+    /// How the rows compare with the ground truth.
+    pub accuracy: Accuracy,
+    /// Where the file is, and what it has.
+    #[serde(deserialize_with = "since_v3")]
+    pub kind: PartKind,
+}
+
+/// Where the file of a [`LoggedPart`] is, and what it has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PartKind {
+    /// A Parquet file in SDFS. If the job has a destination, its writer copies the file there.
+    #[default]
+    Stored,
+    /// A Parquet file in the destination, which the job's writer renames.
+    Staged {
+        /// The lease under which the worker has staged the file.
+        epoch: u32,
+        /// The size of the file's head, which has its index, and the digest of the rest.
+        head_bytes: u64,
+    },
+    /// An SDFS file with [`Row`]s for which no model has run. The job's writer
+    /// decides whether each keeps an earlier result, or is an error row.
+    Notes,
+}
+
+impl PartKind {
+    /// Returns whether the catalog lists the file.
+    pub fn is_in_sdfs(self) -> bool {
+        !matches!(self, PartKind::Staged { .. })
+    }
 }
 
 /// Where the files of a job's rows were.
@@ -116,7 +189,7 @@ pub struct ResultSummary {
     pub labelled_files: u64,
     /// Where its files were.
     pub location: FileLocation,
-    /// The number of rows in all segments or parts.
+    /// The number of rows in all parts.
     pub rows: u64,
     /// The table that the job has left, if it has written parts.
     pub table: Option<PartsSummary>,

@@ -1,29 +1,32 @@
 //! Inference jobs: the log commands that change them, and the messages between the leader and the
 //! workers. Every node is a worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::accuracy::Accuracy;
 use crate::downloads::{DownloadOrder, DownloadReport};
+use crate::held::{HoldOrder, PartOrder, PartReport};
 use crate::job::{Decoding, JobSpec, OutputSpec};
 use crate::listing::{Access, Cursor, CursorId, Findings, ListRequest, ListedPage, SharedFile};
 use crate::model::{Model, ModelKey};
 use crate::omissions::Tally;
 use crate::outcome::{Outcome, RESULT_BYTES_MAX};
 use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
+use crate::results::LoggedPart;
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::stages::StageTimes;
+use crate::stored::since_v3;
 use crate::types::{Blob, BlobId, JobId, Member, ModelName, NodeId, Term, WallTime};
 
 /// What the log records of a row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
-    /// The row itself, or its error, if the job [logs its rows](JobSpec::logs_rows).
+    /// The row itself, or its error, if the job [logs its rows](JobSpec::logs_rows). Any other job
+    /// logs only the failures that may leave an earlier result in its table.
     Small(Outcome),
     /// Such a row that begins like an earlier one of its job.
     Compressed {
@@ -32,9 +35,13 @@ pub enum LoggedRow {
         /// Its last bytes.
         suffix: [u8; 4],
     },
-    /// A large row waits for its segment on the coordinator. It counts towards the job's latency and
-    /// rate, but its input is not done: a successor computes it again.
+    /// Only [release 0.2](crate::v2) has logged this. The row counts only for the job's latency and
+    /// rate.
     Buffered,
+    /// The node of the task [holds](crate::held) the row.
+    Held,
+    /// The node of the task holds an error row.
+    HeldError,
 }
 
 impl LoggedRow {
@@ -42,7 +49,8 @@ impl LoggedRow {
     pub fn is_error(&self) -> bool {
         match self {
             LoggedRow::Small(outcome) => outcome.is_error(),
-            LoggedRow::Compressed { .. } | LoggedRow::Buffered => false,
+            LoggedRow::HeldError => true,
+            LoggedRow::Compressed { .. } | LoggedRow::Buffered | LoggedRow::Held => false,
         }
     }
 }
@@ -64,6 +72,9 @@ pub struct FinishedTask {
     pub rows: Vec<(u32, LoggedRow)>,
     /// Some inputs that it has read, to become the job's newest controls. Usually there are none.
     pub controls: Vec<ControlInput>,
+    /// The size of the rows that the node holds from this task, in bytes.
+    #[serde(deserialize_with = "since_v3")]
+    pub held_bytes: u64,
 }
 
 /// An input that a job has read. A task that retries failed inputs reads it again, to show whether
@@ -96,21 +107,6 @@ pub struct LoggedPage {
     pub findings: Findings,
 }
 
-/// The log's record of a segment of rows. It is ignored whole if it overlaps an earlier one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoggedSegment {
-    /// The job whose rows are sealed.
-    pub job: JobId,
-    /// The encoded [`Row`](crate::results::Row)s, in input order.
-    pub file: UploadedFile,
-    /// The indexes of their inputs.
-    pub inputs: Vec<Range<u32>>,
-    /// The error rows.
-    pub errors: Tally,
-    /// How they compare with the ground truth.
-    pub accuracy: Accuracy,
-}
-
 /// A change to the jobs or the published models. Every member applies it in log order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JobCommand {
@@ -132,14 +128,14 @@ pub enum JobCommand {
     },
     /// Stores the next page of a job's inputs. Only the coordinator proposes it.
     AddPage(Box<LoggedPage>),
-    /// Stores a segment of a job's rows. Only the coordinator proposes it.
-    Seal(LoggedSegment),
+    /// Stores a part of a job's rows. Only the coordinator proposes it.
+    CommitPart(LoggedPart),
     /// Removes the rows that are lost with a file of a job, so that their inputs have none. Only the
     /// coordinator proposes it.
     DropRows {
         /// The job that has lost the file.
         job: JobId,
-        /// A segment, or a page whose rows are not sealed.
+        /// A part, or a page whose rows are not sealed.
         file: BlobId,
     },
     /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it.
@@ -177,6 +173,16 @@ pub enum JobCommand {
         generation: u32,
         /// What has happened.
         event: WriterEvent,
+    },
+    /// Removes rows that a worker will never write, so that their inputs have none. Only the
+    /// coordinator proposes it.
+    DropHeldRows {
+        /// The job that has lost the rows.
+        job: JobId,
+        /// The worker. Rows that it no longer holds are not affected.
+        node: NodeId,
+        /// The inputs of the rows.
+        inputs: Vec<Range<u32>>,
     },
 }
 
@@ -249,6 +255,8 @@ pub struct TaskResult {
     /// The outcomes, each with the index of its input in the job. An input without one is returned
     /// for another attempt, because its runner has died, or the task took too long or too many bytes.
     pub rows: Vec<(u32, Outcome)>,
+    /// If the worker [holds](crate::held) the rows, their size in bytes. `rows` then has no values.
+    pub held_bytes: u64,
     /// The inputs with more tiles or boxes than fit into one task. The worker continues where it has
     /// stopped if they are in its next task of this job.
     pub suspended: Vec<u32>,
@@ -270,6 +278,7 @@ impl TaskResult {
         TaskResult {
             id,
             rows,
+            held_bytes: 0,
             suspended: Vec::new(),
             regions_left: 0,
             waited,
@@ -308,6 +317,8 @@ pub struct Assignment {
     pub parameters: Option<LocatedBlob>,
     /// The inputs; at most as many as the job's batch size, and a [`ControlInput`].
     pub inputs: Vec<AssignedInput>,
+    /// Set unless the job [logs its rows](JobSpec::logs_rows).
+    pub hold: Option<Box<HoldOrder>>,
     /// The prefetch hints that the worker has not received yet.
     pub hints: Vec<PrefetchHint>,
     /// The members that hold the inputs of the task and of the hints.
@@ -356,6 +367,11 @@ pub struct WorkerStatus {
     pub writable: Vec<String>,
     /// The state of its writers.
     pub writers: BTreeMap<JobId, WriterStatus>,
+    /// The jobs of which this process holds rows, or has held some.
+    pub held_jobs: BTreeSet<JobId>,
+    /// Whether the node is about to stop or to leave. It wants no further task, and waits for
+    /// [`SchedulerMessage::Drained`].
+    pub is_draining: bool,
 }
 
 /// Describes what a model runs on, after the words "runs on".
@@ -407,4 +423,10 @@ pub enum SchedulerMessage {
     Download(DownloadOrder),
     /// To the leader.
     Downloads(DownloadReport),
+    /// To a worker. Retransmitted until a report has the result.
+    WritePart(Box<PartOrder>),
+    /// To the leader.
+    PartReport(Box<PartReport>),
+    /// To a draining worker: its rows are stored, so it may go.
+    Drained,
 }

@@ -117,3 +117,15 @@ pub enum SdfsMessage {
     /// To the leader and to leaving members: the sender has pulled this many more bytes.
     PullProgress(u64),
 }
+
+/// The placement of one file of an upload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// The id to upload the file under.
+    pub blob: BlobId,
+    /// The nodes to write to, in order of preference. Those after the first `replicas` are spares,
+    /// used only if another one fails.
+    pub targets: Vec<Member>,
+    /// The target number of replicas. The SDFS planner decides how many suffice for a commit.
+    pub replicas: u8,
+}

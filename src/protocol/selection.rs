@@ -29,7 +29,7 @@ pub struct Selection {
     pub kept: Vec<KeptColumn>,
     /// The one selected file, if it is a list that the nodes cannot see. They never open the root then.
     pub uploaded: Option<FileRef>,
-    /// Set if the job writes parts. Each input then gets an [`Identity`](crate::parts::Identity).
+    /// Set if the job writes a table. Each input then gets an [`Identity`](crate::parts::Identity).
     pub run: Option<Run>,
     /// The format of the shards that the listing has found, if the glob does not name a format.
     pub detected: Option<Format>,

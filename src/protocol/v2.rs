@@ -1,9 +1,39 @@
-//! The stored types of release 0.2 that have changed since. See [`from_v2`](crate::stored::from_v2).
+//! What this release must know to read the log entries and the results of release 0.2.
+//!
+//! In release 0.2, the coordinator buffered large rows, and stored the rows of every job in SDFS
+//! files called *segments*. Its log entries keep their effect, and the segments of its finished
+//! jobs stay readable. Its unfinished jobs fail. See also [`from_v2`](crate::stored::from_v2).
 
 use serde::Deserialize;
 
 use crate::model::ModelIdentity;
+use crate::stored::{FormatError, Stored};
 use crate::types::Digest;
+
+/// Why an unfinished job of release 0.2 fails.
+pub const UNFINISHED_JOB: &str = "release 0.2 has begun it, and this release cannot continue it: \
+    submit it again. With the same `--out DIR/`, the rows in the table are not computed again";
+
+/// Takes no bytes, and sets [`JobSpec::is_from_v2`](crate::job::JobSpec::is_from_v2).
+#[derive(Deserialize)]
+pub(crate) struct OldJob;
+
+impl From<OldJob> for bool {
+    fn from(_: OldJob) -> bool {
+        true
+    }
+}
+
+/// Returns the first input of the segment with these numbers in its name, a bound for its last
+/// input, and its number of rows. A segment has rows of one page of at most 10,000 inputs.
+pub(crate) fn segment_span([page, first, rows]: [u32; 3]) -> [u32; 3] {
+    [first, page.saturating_add(9_999), rows]
+}
+
+/// Returns the list of rows in `file` if that is a segment, and `None` if it is a Parquet part.
+pub fn decode_segment<Rows: Stored>(file: &[u8]) -> Option<Result<Rows, FormatError>> {
+    if file.starts_with(b"PAR1") { None } else { Some(Rows::from_stored(file)) }
+}
 
 /// [`PartsSpec::model`](crate::parts::PartsSpec::model), and the digest by which a table of release
 /// 0.1 knew that model.

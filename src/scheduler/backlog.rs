@@ -64,9 +64,10 @@ enum InputState {
     Suspended(NodeId),
     /// Part of this many tasks that are on time.
     Running(u32),
-    /// Its row is accepted but not yet applied: it is buffered for a segment, or
-    /// on its way through the log.
+    /// Its row is accepted, and on its way through the log.
     Computed,
+    /// Its row was dropped, and it waits until its page is open again.
+    Lost,
 }
 use InputState::*;
 
@@ -172,6 +173,16 @@ impl Backlog {
         u64::from(self.total) - row_count - self.count_of(&Computed) as u64
     }
 
+    /// Returns the number of rows that are accepted, and not applied yet.
+    pub(super) fn computed_count(&self) -> usize {
+        self.count_of(&Computed)
+    }
+
+    /// Returns whether the row of `input` is accepted, and not applied yet.
+    pub(super) fn is_computed(&self, input: u32) -> bool {
+        self.states.get(&input) == Some(&Computed)
+    }
+
     /// Estimates the number of inputs that have not been assigned yet.
     pub(super) fn waiting(&self) -> usize {
         let unseen = (self.total - self.window_end) as usize;
@@ -190,16 +201,45 @@ impl Backlog {
                 // Some rows come from an earlier leader.
                 finished = self.states.keys().copied().filter(has_row).collect();
             }
-            for input in finished {
-                self.set(input, None);
-                self.failures.remove(&input);
-                self.urls.remove(&input);
-                self.partial.remove(&input);
-            }
+            finished.into_iter().for_each(|input| self.forget(input));
         }
         self.total = job.total as u32;
         self.open_end = self.open_end.max(open_end);
         self.fill_window(job);
+    }
+
+    /// Stops tracking `input`, which has its row.
+    fn forget(&mut self, input: u32) {
+        self.set(input, None);
+        self.failures.remove(&input);
+        self.urls.remove(&input);
+        self.partial.remove(&input);
+    }
+
+    /// Catches up with a log that has dropped rows of `job`. Their pages may be closed.
+    pub(super) fn handle_dropped(&mut self, job: &Job) {
+        // The count of rows no longer shows whether the log has also added some.
+        for input in Vec::from_iter(self.states.keys().copied().filter(|input| job.has_row(*input)))
+        {
+            self.forget(input);
+        }
+        // Beyond the window, a lost input looks like a fresh input, so both count as lost.
+        let mut input = job.next_without_row(0);
+        while input < self.open_end {
+            if !self.states.contains_key(&input) {
+                self.set(input, Some(Lost));
+            }
+            input = job.next_without_row(input + 1);
+        }
+        self.window_end = self.open_end;
+    }
+
+    /// Makes the lost inputs before `open_end` fresh, and returns them.
+    pub(super) fn reopen_lost(&mut self, open_end: u32) -> BTreeSet<u32> {
+        let reopened =
+            BTreeSet::from_iter(self.inputs(&Lost).take_while(|input| *input < open_end));
+        reopened.iter().for_each(|input| self.set(*input, Some(Fresh)));
+        reopened
     }
 
     /// Refills the window. Must follow every change that takes fresh inputs, so that the window is
@@ -556,7 +596,8 @@ impl Backlog {
     }
 
     pub(super) fn needs_row(&self, job: &Job, input: u32) -> bool {
-        let unfinished = !job.has_row(input) && self.states.get(&input) != Some(&Computed);
+        let unfinished =
+            !job.has_row(input) && !matches!(self.states.get(&input), Some(Computed | Lost));
         input < self.open_end && unfinished
     }
 

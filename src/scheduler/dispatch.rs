@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::FRAME_MAX;
+use dlc_protocol::held::HoldOrder;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, PrefetchHint};
 use dlc_protocol::stages::{Stage, StageTimes};
@@ -89,6 +90,7 @@ impl Scheduler {
         if inputs.len() > BATCH_MAX as usize && bytes() > LARGE_TASK_BYTES_MAX {
             inputs.truncate(BATCH_MAX as usize);
         }
+        inputs.truncate(self.count_fitting_heads(job, &inputs));
         // The job is charged now and not for its result. Otherwise it would keep the smallest pass
         // while the task runs, and get every other free node too.
         let active = self.jobs.get_mut(&id)?;
@@ -97,6 +99,36 @@ impl Scheduler {
         }
         active.fairness.record_dispatch(inputs.len() as u64);
         self.assign(now, jobs, node, id, inputs, holders)
+    }
+
+    /// Returns how many of `inputs` fit into one assignment, with the names and the kept values of
+    /// their rows. The first input always fits.
+    fn count_fitting_heads(&self, job: &Job, inputs: &[u32]) -> usize {
+        if job.spec.logs_rows() {
+            return inputs.len();
+        }
+        let pages = &self.files[&job.id].pages;
+        let mut bytes = 0;
+        for (count, input) in inputs.iter().enumerate() {
+            bytes += pages.head_bytes(job, *input);
+            if bytes > RESULT_BYTES_MAX {
+                return count.max(1);
+            }
+        }
+        inputs.len()
+    }
+
+    /// Returns what a worker needs to hold the rows of `inputs`, unless `job` logs its rows.
+    fn hold_order(&self, job: &Job, inputs: &[u32]) -> Option<HoldOrder> {
+        if job.spec.logs_rows() {
+            return None;
+        }
+        let pages = &self.files[&job.id].pages;
+        let backlog = &self.jobs[&job.id].backlog;
+        // A control has its row already, and its page may be closed.
+        let needed = inputs.iter().filter(|input| backlog.needs_row(job, **input));
+        let heads = needed.map(|input| pages.head(job, *input)).collect();
+        Some(HoldOrder { submitted: job.submitted, drop_count: job.drop_count, heads })
     }
 
     /// Prepares the backlog of `job` for a selection on behalf of `node`, and returns its task size.
@@ -152,8 +184,8 @@ impl Scheduler {
 
     /// Returns the free node that would run a task of `job` the fastest, with its time per query.
     fn fastest_free_node(&self, job: JobId) -> Option<(Duration, &NodeId)> {
-        let active = self.jobs.get(&job).filter(|active| !active.is_held())?;
-        let capable = self.free_nodes().filter(|(_, node)| node.can_run(active));
+        let active = self.jobs.get(&job).filter(|active| !active.is_throttled())?;
+        let capable = self.free_nodes().filter(|(name, node)| active.admits(name, node));
         capable.filter_map(|(name, _)| Some((active.query_time(name)?, name))).min()
     }
 
@@ -182,9 +214,9 @@ impl Scheduler {
         let working = Vec::from_iter(self.nodes.iter().filter(|(_, node)| is_working(node)));
         let mut entering = Vec::new();
         for (id, active) in &mut self.jobs {
-            let mut able = working
-                .iter()
-                .map(|(name, node)| node.can_run(active) && active.backlog.has_new_work_for(name));
+            let mut able = working.iter().map(|(name, node)| {
+                active.admits(name, node) && active.backlog.has_new_work_for(name)
+            });
             let runnable = active.has_work() && able.clone().any(|is_able| is_able);
             // A job that only some nodes can run may fall behind for good, so the fairness bound
             // cannot hold for it.
@@ -230,8 +262,8 @@ impl Scheduler {
             let better = best.is_none_or(|(_, best)| active.fairness.pass <= best.fairness.pass);
             let is_only_node = || self.is_only_capable_node(name, active);
             if better
-                && !active.is_held()
-                && node.can_run(active)
+                && !active.is_throttled()
+                && active.admits(name, node)
                 && active.backlog.has_work_for(name, is_only_node)
             {
                 best = Some((*id, active));
@@ -275,6 +307,7 @@ impl Scheduler {
             output: job_record.spec.output.clone(),
             parameters: None,
             inputs: self.assigned_inputs(&inputs, job_record),
+            hold: self.hold_order(job_record, &inputs).map(Box::new),
             hints: self.prefetch_hints(jobs, &node, holders),
             holders: Vec::new(),
             isolates_decoder,
@@ -375,6 +408,11 @@ impl WorkerRecord {
 }
 
 impl ActiveJob {
+    /// Returns whether the node can run the job, and has room for more of its rows.
+    fn admits(&self, name: &NodeId, node: &WorkerRecord) -> bool {
+        node.can_run(self) && !self.blocked_nodes.contains(name)
+    }
+
     /// Returns the task size for `node`, one of `nodes`: a batch, or what it processes in
     /// [`TASK_DURATION_MAX`] if that is less. Until a task of the job has been timed, and for a slow
     /// model, this is the number of images that the node processes in parallel.
@@ -410,8 +448,6 @@ impl ActiveJob {
 
     /// Returns how many inputs a task may have, given the size of their rows.
     fn inputs_within_bytes(&self) -> usize {
-        // Rows are opaque here, so only the earlier rows can tell how large the next will be.
-        let row_bytes = self.accepted_bytes.div_ceil(self.accepted_rows.max(1));
-        (RESULT_BYTES_MAX / row_bytes.max(1)).max(1)
+        (RESULT_BYTES_MAX / self.row_bytes().max(1)).max(1)
     }
 }

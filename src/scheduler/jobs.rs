@@ -9,12 +9,16 @@
 //! a job's memory does not grow with its inputs: it names pages, and holds ranges of inputs and the
 //! small rows that are not sealed yet.
 
+mod held_rows;
 mod inputs;
 mod job;
+mod rows;
 mod snapshot;
+mod v2;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,10 +27,12 @@ use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::job::{IdempotencyKey, JobSpec};
 use dlc_protocol::model::Model;
 use dlc_protocol::parts::WriterEvent;
-use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage, LoggedSegment};
-use dlc_protocol::types::{BlobId, JobId, ModelName, WallTime};
+use dlc_protocol::results::LoggedPart;
+use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage};
+use dlc_protocol::types::{BlobId, JobId, ModelName, NodeId, WallTime};
 use serde::{Deserialize, Serialize};
 
+pub use self::held_rows::HeldRows;
 pub use self::inputs::{Inputs, Listing, PageRecord, StoredInputs};
 pub(crate) use self::job::ASSIGNED_WINDOW;
 pub use self::job::Job;
@@ -166,16 +172,26 @@ impl Jobs {
         self.update(page.job, |job| job.add_page(page))
     }
 
-    /// Records a segment of rows. Returns `false` if the job does not accept it.
-    pub fn seal(&mut self, segment: &LoggedSegment) -> bool {
+    /// Records a part of rows. Returns `false` if the job does not accept it.
+    pub fn commit_part(&mut self, part: &LoggedPart) -> bool {
         let uptime = self.uptime;
-        self.update(segment.job, |job| job.seal(segment, uptime))
+        self.update(part.job, |job| job.commit_part(part, uptime))
     }
 
-    /// Drops the rows in the segment `file`, or the unsealed rows of the page `file`. Returns `false`
+    /// Drops the rows in the part `file`, or the unsealed rows of the page `file`. Returns `false`
     /// if `job` has no such file.
     pub fn drop_rows(&mut self, job: JobId, file: BlobId) -> bool {
         self.update(job, |job| job.drop_rows(file))
+    }
+
+    /// Drops the rows of `inputs` that `node` holds.
+    pub fn drop_held_rows(&mut self, job: JobId, node: &NodeId, inputs: &[Range<u32>]) {
+        self.update(job, |job| job.drop_held_rows(node, inputs));
+    }
+
+    /// Returns whether `job` has ended, even if it has left the history since.
+    pub(crate) fn has_ended(&self, job: JobId) -> bool {
+        job.0 < self.next_id && !self.unfinished.contains(&job)
     }
 
     /// Records what the writer of this `generation` has done, or replaces it.
@@ -238,8 +254,9 @@ impl Jobs {
         let record = self.jobs.get_mut(&job).ok_or(Refusal::UnknownJob(job))?;
         let is_repeated_cancel =
             record.status(false) == JobStatus::Cancelled && control == JobControl::Cancel;
-        // A job may wait for its destination even when it has all its rows.
-        let has_ended = record.cancelled || record.is_final() && !record.is_writing();
+        // A job may wait for its workers or its destination even when it has all its rows.
+        let is_storing = record.is_writing() || !record.held.is_empty();
+        let has_ended = record.cancelled || record.is_final() && !is_storing;
         if has_ended && !is_repeated_cancel {
             return Err(Refusal::JobEnded(job));
         }

@@ -9,6 +9,7 @@
 //!   the applied jobs, and emits assignments for workers and finished tasks for the Raft log. Its
 //!   state is volatile: a new leader rebuilds it from the reports and the log.
 //! - [`worker::Worker`] runs on every member. It accepts assignments and reports their results.
+//!   Its [`row_store`] holds the large rows, until [`part_orders`] has them written.
 //!
 //! Rows are opaque bytes here. This crate does no I/O. The caller resolves datasets, locates replicas and runs the models.
 //!
@@ -20,7 +21,7 @@
 //!   assignment consumes the token from the node's last report, and a worker accepts it only while
 //!   idle. A node whose task is late stays busy until that task ends.
 //! - **One row per input (guarantee P7).** An input without a row is waiting, in a task that is on
-//!   time, buffered for a segment, or proposed to the log. Only the first committed row of an
+//!   time, or proposed to the log. Only the first committed row of an
 //!   input counts.
 //! - **Fairness (guarantee P9).** The passes of competing jobs differ by at most the bound in
 //!   [`fairness`]. Two jobs compete if every node that works on a job with waiting inputs can take
@@ -42,9 +43,9 @@
 
 mod backlog;
 mod blame;
-mod buffer;
 mod dispatch;
 mod downloads;
+mod draining;
 pub(crate) mod fairness;
 mod holdings;
 pub mod job_file;
@@ -55,10 +56,12 @@ pub(crate) mod loaded_models;
 pub mod lookup;
 mod losses;
 mod pages;
+pub mod part_orders;
 mod prefixes;
 mod problem;
 mod results;
 mod retries;
+pub mod row_store;
 mod sealing;
 pub mod sources;
 mod suspects;
@@ -85,11 +88,11 @@ use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 
 use self::backlog::Backlog;
 use self::blame::Blame;
-use self::buffer::RowBuffer;
 use self::downloads::Downloads;
 use self::fairness::StrideState;
 use self::job_file::JobFile;
 use self::jobs::{ASSIGNED_WINDOW, BATCH_MAX, Job, Jobs};
+use self::part_orders::PartRequest;
 use self::retries::{Controls, Misses};
 use self::sealing::JobFiles;
 use self::suspects::Suspects;
@@ -124,6 +127,9 @@ const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
 /// immediately in further proposals.
 const PROPOSAL_ROWS_MAX: usize = 8_192;
 const PROPOSAL_BYTES_MAX: usize = 1 << 20;
+/// A job gets no new task while the log has yet to apply accepted rows of this size. The limits for
+/// each worker count only the rows that the log knows.
+const UNLOGGED_BYTES_MAX: usize = 256 << 20;
 
 /// Returns the live nodes that have a replica of a file.
 pub(crate) type Holders<'a> = &'a dyn Fn(BlobId) -> Vec<NodeId>;
@@ -151,6 +157,11 @@ pub enum SchedulerOutput {
     LoadPage(JobId, u32),
     /// Replicate the file, append its commands to the log, and call [`Scheduler::handle_stored`].
     Store(JobFile),
+    /// Have the worker write the part, append the part to the log, and call
+    /// [`Scheduler::handle_part`].
+    WritePart(PartRequest),
+    /// Tell this draining node that it may go.
+    Drained(NodeId),
 }
 
 #[derive(Clone, Debug)]
@@ -184,6 +195,8 @@ struct WorkerRecord {
     task: Option<Task>,
     /// The job of its last task, and when the result arrived.
     idle_since: Option<(JobId, Time)>,
+    /// The last row that was accepted from it, by its job and its input.
+    last_row: Option<(JobId, u32)>,
     misses: BTreeMap<JobId, Misses>,
     /// The jobs of which it has read an input.
     has_read: BTreeSet<JobId>,
@@ -197,13 +210,13 @@ impl WorkerRecord {
         status.is_some_and(|status| status.models.contains_key(model))
     }
 
-    /// Returns whether the node has loaded the job's model, and has its directory.
+    /// Returns whether the node has loaded the job's model, has its directory, and stays.
     fn is_ready_for(&self, job: &ActiveJob) -> bool {
         // A node that finds no witness still gets tasks, because witnesses can be deleted. If its
         // mount is wrong, its misses cut it off.
         let has_access =
             matches!(self.access(job.id), Some(Access::Ready | Access::Unconfirmed(_)));
-        self.has_loaded(&job.model) && (has_access || !job.is_listed)
+        self.has_loaded(&job.model) && (has_access || !job.is_listed) && !self.is_draining()
     }
 
     fn is_late(&self) -> bool {
@@ -253,7 +266,8 @@ struct ActiveJob {
     downloads: Downloads,
     /// Where and why an input was last not read.
     last_read_failure: Option<String>,
-    buffer: RowBuffer,
+    /// The nodes that get no task until they have written their rows. See [`part_orders`].
+    blocked_nodes: BTreeSet<NodeId>,
     row_count: u64,
     /// See [`Job::drop_count`].
     drop_count: u32,
@@ -293,7 +307,7 @@ impl ActiveJob {
             controls: Controls::default(),
             downloads: Downloads::default(),
             last_read_failure: None,
-            buffer: RowBuffer::default(),
+            blocked_nodes: BTreeSet::new(),
             drop_count: job.drop_count,
             row_count: job.row_count,
             slowest_query: None,
@@ -307,13 +321,19 @@ impl ActiveJob {
     }
 
     /// Returns whether the job gets no new tasks: it is paused, or its sink is behind (backpressure).
-    fn is_held(&self) -> bool {
-        self.paused || self.is_ahead_of_writer || self.buffer.is_full()
+    fn is_throttled(&self) -> bool {
+        let unlogged_bytes = self.backlog.computed_count() * self.row_bytes();
+        self.paused || self.is_ahead_of_writer || unlogged_bytes >= UNLOGGED_BYTES_MAX
+    }
+
+    /// Estimates the size of a row. Rows are opaque here, so only the earlier rows can tell.
+    fn row_bytes(&self) -> usize {
+        self.accepted_bytes.div_ceil(self.accepted_rows.max(1))
     }
 
     /// Returns whether the job has an input that any node may take, or that one holds.
     fn has_work(&self) -> bool {
-        !self.is_held() && self.backlog.has_work()
+        !self.is_throttled() && self.backlog.has_work()
     }
 
     /// Updates the stride state after a change of the backlog, and must follow every such change. Returns
@@ -711,17 +731,11 @@ impl Scheduler {
     fn refresh(&mut self, jobs: &Jobs) {
         self.files.retain(|id, _| jobs.job(*id).is_some_and(|job| job.completed.is_none()));
         self.files_stale = true;
-        // A cancelled job loses its backlog and its buffer here, so it gets no further task or row.
-        let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled);
+        // A cancelled job loses its backlog here, so it gets no further task or row.
+        let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled && !job.is_outdated());
         let unfinished: BTreeSet<JobId> = active_jobs().map(|job| job.id).collect();
         let count_before = self.jobs.len();
-        // A job that has dropped rows starts afresh, as it would under a new leader.
-        let is_current = |active: &ActiveJob| {
-            jobs.job(active.id).is_some_and(|job| job.drop_count == active.drop_count)
-        };
-        let has_ended =
-            |id: &JobId, active: &mut ActiveJob| !unfinished.contains(id) || !is_current(active);
-        for (id, ended) in self.jobs.extract_if(.., has_ended) {
+        for (id, ended) in self.jobs.extract_if(.., |id, _| !unfinished.contains(id)) {
             self.outputs.extend(ended.downloads.cancel(id, self.term));
         }
         if self.jobs.len() < count_before {
@@ -738,7 +752,7 @@ impl Scheduler {
     fn refresh_job(&mut self, job: &Job) {
         let pages = &mut self.files.entry(job.id).or_default().pages;
         pages.cluster_capacity = self.nodes.values().map(WorkerRecord::task_size_max).sum();
-        pages.drop_sealed(job);
+        pages.drop_closed(job);
         let open_end = pages.open_end(job);
         // A worker may report a task before a new leader knows its job, or its inputs.
         let known = self.jobs.get(&job.id).map_or(0, |active| active.backlog.open_end());
@@ -750,16 +764,19 @@ impl Scheduler {
         let active = self.jobs.entry(job.id).or_insert_with(|| ActiveJob::new(job));
         active.paused = job.paused;
         active.is_ahead_of_writer = job.is_ahead_of_writer();
-        if active.fairness.weight != job.spec.weight {
-            // Re-admit the job, so that it does not carry over its old lead or lag.
+        let has_dropped_rows = active.drop_count != job.drop_count;
+        if has_dropped_rows {
+            active.drop_count = job.drop_count;
+            active.backlog.handle_dropped(job);
+        }
+        if has_dropped_rows || active.fairness.weight != job.spec.weight {
+            // Re-admit the job, so that it does not carry over its old lead or lag. Otherwise it
+            // would take all nodes until it had made up for minutes of lost rows.
             active.fairness.weight = job.spec.weight;
             active.runnable = false;
             active.competing = false;
         }
         let new_rows = job.row_count.saturating_sub(active.row_count);
-        if new_rows > 0 {
-            active.buffer.drop_sealed(job);
-        }
         // This precedes the refill of the window, which would offer the new inputs to all nodes.
         let JobFiles { holdings, pages, .. } = &self.files[&job.id];
         holdings.hand_over(job, known..open_end, &mut active.backlog);
@@ -771,5 +788,28 @@ impl Scheduler {
         active.backlog.start(job, &running);
         active.row_count = job.row_count;
         self.competition_stale |= active.sync_share();
+        self.reopen_lost_inputs(job, open_end);
+    }
+
+    /// Offers the inputs whose rows were dropped, as far as their pages are open again.
+    fn reopen_lost_inputs(&mut self, job: &Job, open_end: u32) {
+        let active = self.jobs.get_mut(&job.id).expect("the job is active");
+        let reopened = active.backlog.reopen_lost(open_end);
+        if reopened.is_empty() {
+            return;
+        }
+        active.downloads.forget(&reopened);
+        let urls = self.files[&job.id].pages.urls(0..open_end);
+        for (input, url) in urls.filter(|(input, _)| reopened.contains(input)) {
+            active.backlog.add_url(input);
+            active.downloads.add(input, url.clone());
+        }
+        // A speculative task may still have such an input.
+        let running = self.tasks_on_time(job.id).flat_map(|task| task.inputs.iter().copied());
+        let running = Vec::from_iter(running.filter(|input| reopened.contains(input)));
+        let active = self.jobs.get_mut(&job.id).expect("the job is active");
+        active.backlog.start(job, &running);
+        active.sync_share();
+        self.competition_stale = true;
     }
 }

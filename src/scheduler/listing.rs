@@ -226,7 +226,7 @@ impl Lister {
             return None;
         };
         if let Some(lookup) = self.lookup.take() {
-            lookup.apply(&mut page);
+            lookup.apply(job.writing.as_ref()?.root_index, &mut page);
         }
         page.files.truncate(listing.source.selection.room_after(job.total));
         // The holder is not in the log, and must be known by the time that the page opens.

@@ -63,17 +63,19 @@ impl Lookup {
     }
 
     /// Removes the inputs and the shards that have their rows from `page`, and counts them.
-    pub(crate) fn apply(self, page: &mut ListedPage) {
+    pub(crate) fn apply(self, root_index: u64, page: &mut ListedPage) {
         let verdicts = self.verdicts.unwrap_or_default();
-        apply_verdicts(self.request.job, &verdicts, page);
+        apply_verdicts(self.request.job, root_index, &verdicts, page);
     }
 }
 
 /// Leaves in `page` what `job` has to compute or to tell its writer, and records the rest in its
-/// findings. `verdicts` are those of its inputs, and then of its shards.
-pub fn apply_verdicts(job: JobId, verdicts: &[Verdict], page: &mut ListedPage) {
+/// findings. `verdicts` are those of its inputs, and then of its shards. Each remaining input gets
+/// the identity that it has in the table, where its dataset's root has this `root_index`.
+pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &mut ListedPage) {
     let mut claims = RangeSet::new();
-    for Verdict { state, claimed } in verdicts.iter().filter(|verdict| !verdict.claimed.is_empty())
+    for Verdict { state, claimed, .. } in
+        verdicts.iter().filter(|verdict| !verdict.claimed.is_empty())
     {
         claims.insert(claimed.clone());
         if *state == InputState::Unchanged {
@@ -85,17 +87,23 @@ pub fn apply_verdicts(job: JobId, verdicts: &[Verdict], page: &mut ListedPage) {
     let mut verdicts = verdicts.iter();
     page.files.retain_mut(|file| {
         let Some(identity) = &mut file.identity else { return true };
-        let Some(Verdict { state, claimed }) = verdicts.next() else { return true };
-        // The writer finds any other row by its key, but the occurrences of an entry share theirs.
-        if identity.kind == IdentityKind::Entry {
+        let Some(Verdict { state, claimed, known_as }) = verdicts.next() else { return true };
+        *identity = identity.below_root(root_index);
+        if let Some(known) = known_as {
+            *identity = known.identity;
+            file.key.clone_from(&known.name);
+        }
+        // A row replaces the earlier row with its serial. A member of a shard derives its own.
+        if matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
             *identity = identity.with_serial(claimed.start);
-            // Each task would wait for the timeouts of the store, which takes hours for a long list.
-            if let Some(reason) = &page.outage
-                && *state == InputState::Unknown
-                && identity.content == Identity::UNKNOWN
-            {
-                file.locator = Err(reason.clone());
-            }
+        }
+        // Each task would wait for the timeouts of the store, which takes hours for a long list.
+        if let Some(reason) = &page.outage
+            && identity.kind == IdentityKind::Entry
+            && *state == InputState::Unknown
+            && identity.content == Identity::UNKNOWN
+        {
+            file.locator = Err(reason.clone());
         }
         if let Some(reason) = state.reason_to_repeat()
             && file.locator.is_ok()

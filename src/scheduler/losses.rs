@@ -2,7 +2,7 @@
 //!
 //! | lost file | remedy |
 //! |---|---|
-//! | a segment | its rows are dropped, and computed again |
+//! | a part | its rows are dropped, and computed again |
 //! | a page | it is listed again (see [`listing`](crate::listing)), and must come out the same |
 //! | a model | a node that has it in its model directory restores it |
 //!
@@ -21,8 +21,8 @@ use crate::timer::Timer;
 
 /// How often the replicas of a job's files are counted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the holders of a segment may be away before its rows are computed again.
-const SEGMENT_PATIENCE: Duration = Duration::from_secs(15);
+/// How long the holders of a part may be away before its rows are computed again.
+const PART_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a job waits for a file that it cannot replace.
 const FAILURE_PATIENCE: Duration = Duration::from_secs(60);
 
@@ -48,7 +48,7 @@ impl Losses {
         timer: &mut Timer,
     ) -> Vec<JobCommand> {
         if now < self.next_check {
-            // A job must not end with a segment that was lost since the last count.
+            // A job must not end with a part that was lost since the last count.
             if job.may_end() {
                 self.count_replicas(now, job, holders);
             }
@@ -67,7 +67,9 @@ impl Losses {
     fn count_replicas(&mut self, now: Time, job: &Job, holders: Holders) {
         let pages = job.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
         let files = job.model_blobs().chain(pages.map(|page| page.blob));
-        let lost = files.chain(job.segments.keys().copied());
+        // Only the job's writer can see whether a staged part exists.
+        let parts = job.parts.iter().filter(|(_, part)| part.kind.is_in_sdfs());
+        let lost = files.chain(parts.map(|(id, _)| *id));
         let lost = lost.filter(|blob| holders(*blob).is_empty());
         self.since = lost.map(|blob| (blob, *self.since.get(&blob).unwrap_or(&now))).collect();
     }
@@ -76,8 +78,8 @@ impl Losses {
         self.since.get(&blob).is_some_and(|since| *since + duration <= now)
     }
 
-    pub(crate) fn has_lost_segment(&self, job: &Job) -> bool {
-        self.since.keys().any(|blob| job.segments.contains_key(blob))
+    pub(crate) fn has_lost_part(&self, job: &Job) -> bool {
+        self.since.keys().any(|blob| job.parts.contains_key(blob))
     }
 
     /// Returns whether the job has given up waiting for a file of its model.
@@ -107,8 +109,8 @@ impl Losses {
             )
         } else {
             // The holders may only be restarting, and waiting is cheaper than computing again.
-            let segments = self.since.keys().filter(|blob| job.segments.contains_key(blob));
-            let lost = segments.filter(|blob| self.has_lasted(now, **blob, SEGMENT_PATIENCE));
+            let parts = self.since.keys().filter(|blob| job.parts.contains_key(blob));
+            let lost = parts.filter(|blob| self.has_lasted(now, **blob, PART_PATIENCE));
             return lost.copied().map(drop_rows).collect();
         };
         vec![JobCommand::Fail { job: job.id, reason }]
@@ -123,8 +125,8 @@ impl Losses {
             format!("model `{}`", job.model.name)
         } else if unloaded.next().and_then(|page| blob_of(page.start)).is_some_and(is_lost) {
             "its list of inputs".into()
-        } else if self.has_lost_segment(job) {
-            "a segment of its rows".into()
+        } else if self.has_lost_part(job) {
+            "a file with some of its rows".into()
         } else {
             return None;
         };

@@ -1,19 +1,20 @@
 //! The pages of a job that the leader has open, which bound its memory and that of all members.
 //!
-//! Only inputs of open pages are assigned. A page closes when its rows are sealed, so a job whose
-//! segments cannot be stored soon stops (backpressure). The pages of a shared directory must be
-//! loaded from SDFS before they open.
+//! Only inputs of open pages are assigned. A page closes when its rows are held or sealed, so a job
+//! whose logged rows cannot be stored soon stops (backpressure). The pages of a shared directory
+//! must be loaded from SDFS before they open.
 //!
-//! In a job with parts, the listing *settles* the outcome of some inputs. Their rows are sealed before
-//! their page opens, so no task ever gets them.
+//! In a job with a table, the listing *settles* the outcome of some inputs. Their rows are sealed
+//! before their page opens, so no task ever gets them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::datasets::Original;
+use dlc_protocol::held::RowHead;
 use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX, SharedFile};
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::parts::Identity;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::InputRef;
 use rangemap::RangeSet;
@@ -49,8 +50,8 @@ impl Pages {
         is_valid
     }
 
-    /// Drops the pages whose rows are all sealed.
-    pub(crate) fn drop_sealed(&mut self, job: &Job) {
+    /// Drops the pages whose rows are all held or sealed.
+    pub(crate) fn drop_closed(&mut self, job: &Job) {
         let Some(&last) = self.loaded.keys().next_back() else { return };
         let open = job.open_pages().map(|page| page.start).take_while(|first| *first <= last);
         let open: Vec<u32> = open.collect();
@@ -64,7 +65,7 @@ impl Pages {
         job.inputs.listing().is_none() || self.loaded.contains_key(&page.start)
     }
 
-    /// Returns the index before which every input is sealed or in an open page.
+    /// Returns the index before which every input is done or in an open page.
     pub(crate) fn open_end(&self, job: &Job) -> u32 {
         // The destination may refuse the job, or have rows for some of its inputs.
         if job.awaits_destination() {
@@ -76,7 +77,8 @@ impl Pages {
         closed.map_or(job.total as u32, |(page, _)| page.start)
     }
 
-    /// Iterates over the unsealed pages, each with whether those before it leave room for it.
+    /// Iterates over the pages that are still needed, each with whether those before it leave room
+    /// for it.
     fn with_room<'a>(&self, job: &'a Job) -> impl Iterator<Item = (Range<u32>, bool)> + 'a {
         let capacity = OPEN_INPUTS.max(OPEN_TASKS_PER_NODE * self.cluster_capacity);
         job.open_pages().scan(0, move |open_inputs, page| {
@@ -110,7 +112,7 @@ impl Pages {
                 Inputs::Listed(_) => self.listed(input).settled_outcome()?,
                 _ => Outcome::Retained,
             };
-            Some(self.row(job, input, outcome))
+            Some(self.head(job, input).complete(outcome))
         })
     }
 
@@ -153,21 +155,67 @@ impl Pages {
         }
     }
 
-    /// Completes the outcome of an input of an open page with what the listing knows.
-    pub(crate) fn row(&self, job: &Job, index: u32, outcome: Outcome) -> Row {
+    /// Returns what the listing knows about the row of an input of an open page.
+    pub(crate) fn head(&self, job: &Job, index: u32) -> RowHead {
+        let mut identity = self.identity(job, index);
+        // An input always gets the same serial, so a row that is written twice replaces its copy.
+        if let Some(identity) = &mut identity
+            && let Some(first_epoch) = job.writing.as_ref().and_then(|writing| writing.first_epoch)
+            && identity.lacks_serial()
+        {
+            *identity = identity.with_serial(Identity::new_serial(first_epoch, index));
+        }
         let Some(list) = job.inputs.stored() else {
-            let ListedFile { key, truth, kept, identity, .. } = self.listed(index).clone();
-            return Row { index, file: key, truth, kept, outcome, identity };
+            let ListedFile { key, truth, kept, .. } = self.listed(index).clone();
+            return RowHead { index, file: key, truth, kept, identity, upload_error: None };
         };
         let at = index as usize;
-        // The worker has only seen the empty file that stands in for an unreadable one.
-        let outcome = match list.original(at) {
-            Some(Original { error: Some(error), .. }) => Outcome::Error(error.clone()),
-            _ => outcome,
-        };
-        let truth = list.truth(at).map(String::from);
-        let identity = job.writing.is_some().then(|| list.identity(at));
-        Row { index, file: list.key(at).into(), truth, kept: None, outcome, identity }
+        RowHead {
+            index,
+            file: list.key(at).into(),
+            truth: list.truth(at).map(String::from),
+            kept: None,
+            identity,
+            upload_error: list.original(at).and_then(|original| original.error.clone()),
+        }
+    }
+
+    /// Returns the size of the name, the true label and the kept values of an input of an open
+    /// page.
+    pub(crate) fn head_bytes(&self, job: &Job, index: u32) -> usize {
+        if let Some(list) = job.inputs.stored() {
+            let at = index as usize;
+            return list.key(at).len() + list.truth(at).map_or(0, str::len);
+        }
+        let ListedFile { key, truth, kept, .. } = self.listed(index);
+        let kept_bytes = kept.as_ref().map_or(0, |values| values.0.len());
+        key.len() + truth.as_ref().map_or(0, String::len) + kept_bytes
+    }
+
+    /// Returns whether the job's table may have a result for an input of an open page. A member of
+    /// a shard may have a result from another revision of the shard, which no lookup finds.
+    pub(crate) fn may_have_result(&self, job: &Job, index: u32) -> bool {
+        let listing = job.inputs.listing();
+        if listing.is_some_and(|listing| !listing.source.selection.is_repeated()) {
+            return false;
+        }
+        self.identity(job, index).is_some_and(|identity| !identity.lacks_serial())
+    }
+
+    /// Returns the identity of an input in the job's table, with the serial of any earlier row.
+    fn identity(&self, job: &Job, index: u32) -> Option<Identity> {
+        let root_index = job.writing.as_ref()?.root_index;
+        match &job.inputs {
+            Inputs::Stored(list) => {
+                let serial = list.earlier_serial(index).unwrap_or(Identity::NO_SERIAL);
+                Some(list.identity(index as usize).below_root(root_index).with_serial(serial))
+            }
+            // The lookup has put the table's identities into the page.
+            Inputs::Listed(listing) if listing.source.selection.is_repeated() => {
+                self.listed(index).identity
+            }
+            Inputs::Listed(_) => Some(self.listed(index).identity?.below_root(root_index)),
+        }
     }
 }
 

@@ -10,7 +10,6 @@ use dlc_protocol::types::{NodeId, Time};
 
 use crate::jobs::Job;
 use crate::listing::describe_nodes;
-use crate::sealing::SEAL_DELAY_MAX;
 use crate::{ActiveJob, Scheduler, WorkerRecord};
 
 /// A job without progress for this long is stalled. That is longer than a normal round of retries.
@@ -38,9 +37,6 @@ impl Scheduler {
         }
         let files = self.files.get(&job.id);
         let storage_fault = files.and_then(|files| files.explain(job));
-        if storage_fault.is_none() && is_collecting_rows(active, now) {
-            return None;
-        }
         // Causes come before their symptoms: a lost file also keeps the model from loading.
         let cause = storage_fault
             .or_else(|| self.explain_slow_writer(job))
@@ -103,13 +99,4 @@ impl Scheduler {
         let (node, task) = long().next()?;
         Some(format!("a task of job {} takes long: {}", task.job, advice(node)))
     }
-}
-
-/// Returns whether large rows keep arriving. The log learns of them only when they are sealed, which
-/// takes longer than [`STALL_TIME`] in a healthy job that has run for a while.
-fn is_collecting_rows(active: &ActiveJob, now: Time) -> bool {
-    let (Some((oldest, _)), Some(newest)) = (active.buffer.oldest(), active.buffer.newest()) else {
-        return false;
-    };
-    now.since(newest) < STALL_TIME && now.since(oldest) < SEAL_DELAY_MAX + STALL_TIME
 }

@@ -1,7 +1,7 @@
 //! Handling of worker reports on the leader.
 //!
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
-//! finished tasks into log entries. Large rows go to the `buffer`.
+//! finished tasks into log entries. For a large row, the log records only which worker holds it.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,6 @@ use dlc_protocol::stages::Stage;
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::blame::{Attempt, Readers};
-use crate::buffer::TaskRows;
 use crate::jobs::{Job, Jobs};
 use crate::retries::RETRY_INTERVAL;
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
@@ -47,14 +46,17 @@ impl Scheduler {
         let token = status.token;
         // Every node reports twice a second. Only a change is worth a visit of all jobs.
         let is_as_capable = |earlier: &WorkerStatus| {
-            earlier.models == status.models && earlier.sources == status.sources
+            earlier.models == status.models
+                && earlier.sources == status.sources
+                && earlier.is_draining == status.is_draining
         };
         let competition_stale = !record.status.as_ref().is_some_and(is_as_capable);
         let has_same_writers = |earlier: &WorkerStatus| {
             earlier.writers == status.writers && earlier.writable == status.writable
         };
-        self.files_stale |=
-            competition_stale || !record.status.as_ref().is_some_and(has_same_writers);
+        self.files_stale |= competition_stale
+            || status.is_draining
+            || !record.status.as_ref().is_some_and(has_same_writers);
         let previous = record.status.replace(status);
         let has_restarted =
             previous.is_some_and(|old| old.token >> INCARNATION_SHIFT < token >> INCARNATION_SHIFT);
@@ -108,13 +110,15 @@ impl Scheduler {
         // Dead URLs take no time, and would make the model look fast.
         let is_timed = |(_, outcome): &&(u32, Outcome)| !matches!(outcome, Outcome::Unreadable(_));
         let outcome_count = result.rows.iter().filter(is_timed).count().min(task.inputs.len());
+        let held_row_bytes = result.held_bytes / result.rows.len().max(1) as u64;
         let rows = self.accept_outcomes(now, job, node, &task, result.rows, &result.suspended);
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let elapsed = now.since(task.dispatched);
         let queries = outcome_count as u32;
         let begun = queries + result.suspended.len() as u32;
         active.slowest_query = active.slowest_query.max(elapsed.checked_div(begun));
-        active.awaits_source = (job.is_listing() || active.backlog.has_urls()) && !active.is_held();
+        active.awaits_source =
+            (job.is_listing() || active.backlog.has_urls()) && !active.is_throttled();
         let mut stages = result.stages;
         // The node cannot measure how long the assignment and the result were under way.
         stages.add(Stage::Waiting, elapsed.saturating_sub(result.duration));
@@ -127,9 +131,21 @@ impl Scheduler {
             stats.elapsed += elapsed;
             stats.waited = stats.waited.saturating_add(result.waited);
         }
-        let warnings = self.count_warnings(job, &rows, &result.warnings);
-        let rows = TaskRows { node: node.clone(), elapsed, stages, arrived: now, rows, warnings };
-        self.end_task(job, &task, rows);
+        // The inputs of a late task were released at its deadline.
+        self.release(now, task.job, if task.late { &[] } else { &task.inputs });
+        if !rows.is_empty() {
+            let record = FinishedTask {
+                job: job.id,
+                node: node.clone(),
+                elapsed: elapsed.as_nanos() as u64,
+                stages,
+                warnings: self.count_warnings(job, &rows, &result.warnings),
+                rows: rows.iter().map(|row| (row.0, self.logged_row(job, row))).collect(),
+                controls: self.new_controls(now, job, &rows),
+                held_bytes: held_row_bytes * rows.len() as u64,
+            };
+            self.queue_proposal(now, job, record, &rows);
+        }
         if !result.suspended.is_empty() {
             self.suspend(now, job, node, &result.suspended, elapsed);
         }
@@ -144,11 +160,11 @@ impl Scheduler {
     ) -> Tally {
         let pages = &self.files[&job.id].pages;
         let mut tally = Tally::default();
-        for (input, outcome) in rows {
+        for (input, _) in rows {
             let Some(warning) = warnings.get(input) else { continue };
             // A new leader may get a result before it has loaded the page with the names.
             let example = if pages.has(job, &job.page_of(*input)) {
-                pages.row(job, *input, outcome.clone()).file
+                pages.head(job, *input).file
             } else {
                 format!("input {input}")
             };
@@ -188,19 +204,38 @@ impl Scheduler {
         }
     }
 
-    /// Queues the rows of a task for the log or for a segment, and requeues its other inputs.
-    fn end_task(&mut self, job: &Job, task: &Task, rows: TaskRows) {
-        let now = rows.arrived;
-        // The inputs of a late task were released at its deadline.
-        self.release(now, task.job, if task.late { &[] } else { &task.inputs });
-        if rows.rows.is_empty() {
-            return;
+    /// Returns what the log records of an accepted row.
+    fn logged_row(&self, job: &Job, (input, outcome): &(u32, Outcome)) -> LoggedRow {
+        if job.spec.logs_rows() {
+            return job.prefixes.compress(outcome);
         }
-        let controls = self.new_controls(now, job, &rows.rows);
+        match outcome {
+            Outcome::Row(_) => LoggedRow::Held,
+            // The worker would write an error row, but a failure to read must not replace a result
+            // (guarantee P20). So this row reaches the job's writer as a note.
+            Outcome::Unavailable(_) if self.files[&job.id].pages.may_have_result(job, *input) => {
+                LoggedRow::Small(outcome.clone())
+            }
+            _ => LoggedRow::HeldError,
+        }
+    }
+
+    /// Queues the `record` of a task with these accepted `rows` for the log.
+    fn queue_proposal(
+        &mut self,
+        now: Time,
+        job: &Job,
+        record: FinishedTask,
+        rows: &[(u32, Outcome)],
+    ) {
+        let last_row = rows.last().map(|(input, _)| (job.id, *input));
+        self.nodes.entry(record.node.clone()).or_default().last_row = last_row;
         let job_count = self.jobs.len() as u32;
         let active = self.jobs.get_mut(&job.id).expect("rows are accepted only for active jobs");
-        active.accepted_rows += rows.rows.len();
-        active.accepted_bytes += rows.bytes();
+        active.accepted_rows += rows.len();
+        active.accepted_bytes += record.held_bytes as usize;
+        active.accepted_bytes += rows.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
+        self.competition_stale |= active.sync_share();
         let is_complete = active.backlog.uncomputed(job.row_count) == 0;
         let delay =
             PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32 + PROPOSAL_DELAY_PER_JOB * job_count;
@@ -208,19 +243,8 @@ impl Scheduler {
         // After the last task there is nothing to batch with, and a delay would only hold up the
         // end.
         let due = if is_complete { now } else { now + delay };
-        let record = if job.spec.logs_rows() {
-            rows.record(job.id, |outcome| job.prefixes.compress(outcome))
-        } else {
-            let record = rows.record(job.id, |_| LoggedRow::Buffered);
-            // The log gets only the statistics, so its traffic does not grow with the size of the
-            // rows (guarantee P18).
-            active.buffer.push(rows);
-            self.competition_stale |= active.sync_share();
-            self.files_stale = true;
-            record
-        };
         self.propose_at = self.proposal_due().map_or(due, |earlier| earlier.min(due));
-        self.finished.push_back(FinishedTask { controls, ..record });
+        self.finished.push_back(record);
     }
 
     /// Releases the inputs of a task that has ended or is late.
@@ -242,6 +266,14 @@ impl Scheduler {
     /// Returns the finished tasks that fit into one proposal, if one is due.
     pub(super) fn next_proposal(&mut self, now: Time) -> Option<Vec<FinishedTask>> {
         if now < self.proposal_due()? {
+            return None;
+        }
+        self.take_proposal()
+    }
+
+    /// Returns the finished tasks that fit into one proposal, even if that is not due yet.
+    pub fn take_proposal(&mut self) -> Option<Vec<FinishedTask>> {
+        if self.finished.is_empty() {
             return None;
         }
         let mut rows = 0;
@@ -316,8 +348,8 @@ fn is_stale(record: &WorkerRecord, status: &WorkerStatus) -> bool {
     previous.is_some_and(|previous| status.token < previous.token || superseded)
 }
 
-/// Turns an input that has stayed unreadable into an error row. A job with parts leaves that to its
-/// writer, which knows whether the input has an earlier result.
+/// Turns an input that has stayed unreadable into an error row. In a job with a destination, that
+/// depends on whether the input has an earlier result: see [`Scheduler::logged_row`].
 fn give_up(job: &Job, outcome: Outcome) -> Outcome {
     match outcome {
         Outcome::Unavailable(reason) | Outcome::Unreadable(reason) => match job.writing {

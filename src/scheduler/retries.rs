@@ -100,7 +100,7 @@ impl Scheduler {
             node.misses.iter().find_map(|(job, misses)| {
                 let active = self.jobs.get(job)?;
                 let is_wanted =
-                    !active.is_held() && active.backlog.uncomputed(active.row_count) > 0;
+                    !active.is_throttled() && active.backlog.uncomputed(active.row_count) > 0;
                 if now < misses.recheck_at? || !is_wanted || !node.is_ready_for(active) {
                     return None;
                 }

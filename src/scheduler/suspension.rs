@@ -43,7 +43,8 @@ impl Scheduler {
     /// Returns a free node that continues its suspended inputs now, with their job. Several such jobs
     /// take turns.
     pub(crate) fn next_resumption(&self, now: Time) -> Option<(NodeId, JobId, Vec<u32>)> {
-        let is_waiting = |active: &&ActiveJob| active.backlog.has_partial() && !active.is_held();
+        let is_waiting =
+            |active: &&ActiveJob| active.backlog.has_partial() && !active.is_throttled();
         let waiting = Vec::from_iter(self.jobs.values().filter(is_waiting));
         self.free_nodes().find_map(|(name, node)| {
             let own = waiting.iter().filter(|active| active.backlog.is_suspended_on(name));

@@ -3,6 +3,7 @@
 mod cluster;
 mod endings;
 mod harness;
+mod held_rows;
 mod jobs;
 mod sealing;
 mod shards;
@@ -21,7 +22,6 @@ use dlc_protocol::scheduler::{
 use dlc_protocol::types::{BlobId, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node, row};
 
-use super::buffer::TaskRows;
 use super::fairness::StrideState;
 use super::jobs::Jobs;
 use super::worker::Worker;
@@ -33,15 +33,16 @@ pub(crate) fn prediction(label: &str) -> Outcome {
 }
 
 pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
-    TaskRows {
+    FinishedTask {
+        job: JobId(job),
         node: node("n0"),
-        elapsed,
+        elapsed: elapsed.as_nanos() as u64,
         stages: Default::default(),
-        arrived: Time(0),
-        rows,
         warnings: Default::default(),
+        rows: rows.into_iter().map(|(input, outcome)| (input, LoggedRow::Small(outcome))).collect(),
+        controls: Vec::new(),
+        held_bytes: 0,
     }
-    .record(JobId(job), |outcome| LoggedRow::Small(outcome.clone()))
 }
 
 /// Records the rows of `task` at an uptime of `millis` milliseconds.
@@ -152,6 +153,7 @@ fn assignment(term: u64, token: u64) -> Assignment {
         inputs: vec![input],
         output: OutputSpec::default(),
         parameters: None,
+        hold: None,
         hints: Vec::new(),
         holders: Vec::new(),
         isolates_decoder: false,

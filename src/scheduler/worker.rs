@@ -26,6 +26,7 @@ use dlc_protocol::scheduler::{Assignment, RunningTask, TaskResult, WorkerReport,
 use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 
 use crate::loaded_models::LoadedModels;
+use crate::row_store::RowStore;
 use crate::sources::Sources;
 
 /// Interval at which a worker reports its status.
@@ -55,6 +56,10 @@ pub struct Worker {
     pub is_unconfined: bool,
     /// The state of the node's writers. Call [`Worker::report_now`] after changing it.
     pub writers: BTreeMap<JobId, WriterStatus>,
+    /// The rows that the node holds.
+    pub rows: RowStore,
+    /// See [`WorkerStatus::is_draining`]. Call [`Worker::report_now`] after changing it.
+    pub is_draining: bool,
     /// Number of images that this node processes in parallel.
     parallelism: u16,
     report_at: Time,
@@ -116,6 +121,7 @@ impl Worker {
         let inputs = assignment.inputs.iter().map(|input| input.index).collect();
         self.running = Some(RunningTask { id: assignment.id, job: assignment.job, inputs });
         self.is_stopping = false;
+        self.rows.begin_task(assignment.job, assignment.hold.as_deref());
         true
     }
 
@@ -132,9 +138,10 @@ impl Worker {
 
     /// Ends the running task and reports its result. Results of other tasks are ignored.
     pub fn handle_result(&mut self, mut result: TaskResult) {
-        if self.running.take_if(|running| running.id == result.id).is_some() {
+        if let Some(task) = self.running.take_if(|running| running.id == result.id) {
             self.token += 1;
             result.limit();
+            self.rows.end_task(task.job, &mut result);
             self.result = Some(result);
             self.report_now();
         }
@@ -175,6 +182,8 @@ impl Worker {
             sources: self.sources.answers(),
             writable: self.writable.clone(),
             writers: self.writers.clone(),
+            held_jobs: self.rows.jobs(),
+            is_draining: self.is_draining,
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Chooses the writer of each job with parts, and logs what it reports. See [`dlc_protocol::parts`].
+//! Chooses the writer of each job with a table, and logs what it reports. See
+//! [`dlc_protocol::parts`].
 //!
 //! A writer is replaced when its node is gone, or when it keeps failing and another node may write.
 
@@ -6,9 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dlc_protocol::address::is_below;
+use dlc_protocol::held::StagingArea;
 use dlc_protocol::parts::{WriterActivity, WriterEvent, WriterStatus};
 use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::{Digest, NodeId, Time};
+use dlc_protocol::types::{BlobId, Digest, NodeId, Time};
 
 use crate::jobs::{Job, Jobs};
 use crate::timer::Timer;
@@ -88,9 +90,12 @@ impl<'a> Situation<'a> {
     /// Returns what the writer has achieved and the log lacks.
     fn unlogged_progress(&self) -> Option<JobCommand> {
         let status = self.status?;
-        // The writer repeats a segment until its own node has applied the entry.
-        let written = status.written.iter().filter(|id| self.job.segments.contains_key(id));
-        let written = Vec::from_iter(written.copied());
+        // The writer repeats a part until its own node has applied the entry.
+        let written = self.pending(&status.written);
+        if !written.is_empty() {
+            return Some(self.log(WriterEvent::Written(written)));
+        }
+        let lost = self.pending(&status.lost);
         match (&status.activity, &status.opened) {
             (WriterActivity::Refused(reason), _) => Some(self.give_up(reason)),
             (WriterActivity::Closed(table), _) => {
@@ -99,8 +104,14 @@ impl<'a> Situation<'a> {
             (_, Some(opened)) if self.job.awaits_destination() => {
                 Some(self.log(WriterEvent::Opened(opened.clone())))
             }
-            _ => (!written.is_empty()).then(|| self.log(WriterEvent::Written(written))),
+            _ if !lost.is_empty() => Some(self.log(WriterEvent::Lost(lost))),
+            _ => None,
         }
+    }
+
+    /// Returns the `parts` for which the log still awaits the writer.
+    fn pending(&self, parts: &[BlobId]) -> Vec<BlobId> {
+        parts.iter().copied().filter(|id| self.job.parts.contains_key(id)).collect()
     }
 
     /// Assigns the candidate after the current writer. Destinations begin at different ones.
@@ -219,6 +230,21 @@ impl Scheduler {
     pub fn writers_of<'a>(&'a self, now: Time, root: &'a str) -> Option<Vec<&'a NodeId>> {
         let writers = Vec::from_iter(candidates(&self.nodes, root));
         (!writers.is_empty() || self.knows_all_shares(now)).then_some(writers)
+    }
+
+    /// Returns where `node` should stage a part of `job`, if a writer is ready to rename it. The
+    /// next lease deletes all staged parts, so SDFS is safer while the writer may be replaced.
+    pub(crate) fn staging_area(&self, job: &Job, node: &NodeId) -> Option<StagingArea> {
+        let situation = Situation::new(job, &self.nodes)?;
+        // Draining nodes wait for each other, but not for the nodes that stay.
+        let is_writer_going =
+            self.nodes[situation.writer?].is_draining() && !self.nodes[node].is_draining();
+        if situation.is_failing() || is_writer_going || !situation.candidates.contains(&node) {
+            return None;
+        }
+        let parts = job.spec.parts()?;
+        let epoch = situation.status?.staging_epoch?;
+        Some(StagingArea { root: parts.root.clone(), run: parts.run, epoch })
     }
 
     /// Says what is wrong with the writer of `job`, if it has said so, or if there is none.

@@ -13,7 +13,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::patterns::{Pattern, PatternError, compare_natural};
-use dlc_protocol::results::segments_prefix;
+use dlc_protocol::results::stored_parts_prefix;
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, FileName, FileRole, ServerId, Version};
 use serde::{Deserialize, Serialize};
@@ -420,11 +420,11 @@ impl Catalog {
         }
     }
 
-    /// Deletes a file. A job's result file takes its segments with it.
+    /// Deletes a file. A job's result file takes its parts with it.
     pub(crate) fn delete(&mut self, name: &FileName) -> Vec<Version> {
-        if let Some(prefix) = name.job().map(segments_prefix) {
-            for segment in Vec::from_iter(self.names_with_prefix(&prefix, None).cloned()) {
-                self.delete(&segment);
+        if let Some(prefix) = name.job().map(stored_parts_prefix) {
+            for part in Vec::from_iter(self.names_with_prefix(&prefix, None).cloned()) {
+                self.delete(&part);
             }
         }
         // Keep the file's record as a tombstone, so that version numbers are never reused.

@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal};
+use dlc_protocol::client::{PUT_FILES_MAX, Refusal};
 use dlc_protocol::peer::ForwardId;
-use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::sdfs::{Placement, UploadedFile};
 use dlc_protocol::types::{
     BlobId, FileName, Member, REPLICAS, ServerId, Term, Time, View, WallTime,
 };
@@ -65,6 +65,12 @@ impl PendingUploads {
     /// Creates an empty table for the leader of `term`.
     pub fn new(term: Term) -> PendingUploads {
         PendingUploads { term, ..PendingUploads::default() }
+    }
+
+    /// Returns an id that no other file of the cluster has. Ids increase.
+    pub fn issue_id(&mut self) -> BlobId {
+        self.counter += 1;
+        BlobId { term: self.term, counter: self.counter - 1 }
     }
 
     /// Returns whether this leader issued the id `blob`.
@@ -141,8 +147,7 @@ impl PendingUploads {
         };
         let mut placements = Vec::with_capacity(names.len());
         for name in names {
-            let blob = BlobId { term: self.term, counter: self.counter };
-            self.counter += 1;
+            let blob = self.issue_id();
             let preference = |server: &ServerId| is_target(server).then_some(Preference::Normal);
             let targets = ring.select_targets(name.as_str(), [], preference, REPLICAS + SPARES);
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();

@@ -14,9 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal, Reply, Request, UploadRequest};
+use dlc_protocol::client::{PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
 use dlc_protocol::peer::TargetAck;
-use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::sdfs::{CatalogCommand, Placement, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Member, RequestId, ServerId, Time};
 
 /// Maximum number of attempts per upload, each with its own request id. An upload restarts when the

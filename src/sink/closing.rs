@@ -36,11 +36,11 @@ impl Closing {
             Closing::Reconciling(reconciling) => {
                 let Some(summary) = reconciling.step(editor)? else { return Ok(()) };
                 record_summary(editor, summary);
-                *self = Closing::Merging(Merging::new(&editor.destination.table));
+                *self = Closing::Merging(Merging::new(editor));
             }
             Closing::Pruning(pruning) if !pruning.is_done() => pruning.step(editor, None)?,
             Closing::Pruning(_) if is_reconciled => {
-                *self = Closing::Merging(Merging::new(&editor.destination.table));
+                *self = Closing::Merging(Merging::new(editor));
             }
             Closing::Merging(merging) if !merging.is_done() => merging.step(editor)?,
             Closing::Pruning(_) | Closing::Merging(_) => finish(editor)?,

@@ -57,9 +57,11 @@ impl Contents {
             Some((DestinationFile::Part(name), bytes)) => self.parts.push(PartFile { name, bytes }),
             Some((DestinationFile::Manifest, _)) => self.has_manifest = true,
             Some((DestinationFile::Lease(epoch), _)) => self.leases.push(epoch),
-            Some((file @ DestinationFile::Staged { epoch, .. }, _)) => {
-                self.staged.push((epoch, file))
-            }
+            Some((
+                file @ (DestinationFile::Staged { epoch, .. }
+                | DestinationFile::StagedPart { epoch, .. }),
+                _,
+            )) => self.staged.push((epoch, file)),
             Some((file @ DestinationFile::Notes { epoch, .. }, _)) => {
                 self.notes.push((epoch, file))
             }

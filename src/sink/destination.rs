@@ -27,7 +27,7 @@ pub(crate) struct Destination {
     pub(crate) notes: Vec<DestinationFile>,
     /// Whether there is a manifest that a change of the parts would make untrue.
     pub(crate) has_manifest: bool,
-    /// The number of new parts and notes under this lease.
+    /// No part and no notes of this lease have this number in their names, or a higher number.
     file_count: u32,
 }
 
@@ -35,6 +35,35 @@ impl Destination {
     pub(crate) fn new(lease: Lease) -> Destination {
         let table = Table::default();
         Destination { lease, table, notes: Vec::new(), has_manifest: false, file_count: 0 }
+    }
+
+    /// Returns the name of the part that the job's log has committed with this `sequence`.
+    pub(crate) fn committed_name(&mut self, sequence: u32) -> PartName {
+        // The parts that the writer makes while it closes the table must be newer.
+        self.file_count = self.file_count.max(sequence + 1);
+        let record = &self.lease.record;
+        PartName { epoch: record.first_epoch, sequence, tag: record.settings.tag() }
+    }
+
+    /// Records a part whose publication the caller queues next.
+    pub(crate) fn insert(&mut self, file: PartFile, index: PartIndex) -> Result<(), WriteError> {
+        // If a new model declares no length, only its first rows show it. The table then returns to
+        // its earlier model.
+        let settings = &mut self.lease.record.settings;
+        if !settings.earlier_models.is_empty()
+            && let (Lengths::Equal(old), Lengths::Equal(new)) =
+                (self.table.lengths(), index.lengths)
+            && old != new
+        {
+            settings.recipe = settings.earlier_models.pop().expect("there is an earlier model");
+            return Err(WriteError::OtherColumns(describe_lengths(old, new)));
+        }
+        // Scripts trust `"complete": true`, so that is withdrawn before the first part changes.
+        if std::mem::take(&mut self.has_manifest) {
+            self.lease.publish(DestinationFile::Manifest, manifest::incomplete(&self.lease.record));
+        }
+        self.table.insert(Part::new(file, index));
+        Ok(())
     }
 
     fn next_sequence(&mut self) -> u32 {
@@ -69,11 +98,13 @@ impl Editor<'_> {
         }
     }
 
-    pub(crate) fn append_notes(&mut self, notes: &Notes) {
-        let sequence = self.destination.next_sequence();
-        let file = DestinationFile::Notes { epoch: self.destination.lease.epoch, sequence };
-        self.destination.lease.publish(file, notes.to_stored());
-        self.destination.notes.push(file);
+    /// Writes the `notes` of the committed part `name`, unless a previous writer has done that.
+    pub(crate) fn publish_notes(&mut self, name: PartName, notes: &Notes) {
+        let file = DestinationFile::Notes { epoch: name.epoch, sequence: name.sequence };
+        if !self.destination.notes.contains(&file) {
+            self.destination.lease.publish(file, notes.to_stored());
+            self.destination.notes.push(file);
+        }
     }
 
     /// Returns the columns that all parts should have.
@@ -139,20 +170,16 @@ impl Editor<'_> {
         Ok(())
     }
 
-    fn publish(
+    /// Encodes `rows` as the part `name`.
+    pub(crate) fn publish(
         &mut self,
         name: PartName,
         columns: SourceColumns,
         rows: &[Row],
     ) -> Result<(), WriteError> {
         let (index, content) = self.encode(columns, rows)?;
-        let Destination { lease, table, has_manifest, .. } = self.destination;
-        // Scripts trust `"complete": true`, so that is withdrawn before the first part changes.
-        if std::mem::take(has_manifest) {
-            lease.publish(DestinationFile::Manifest, manifest::incomplete(&lease.record));
-        }
-        table.insert(Part::new(PartFile { name, bytes: content.len() as u64 }, index));
-        lease.publish(DestinationFile::Part(name), content);
+        self.destination.insert(PartFile { name, bytes: content.len() as u64 }, index)?;
+        self.destination.lease.publish(DestinationFile::Part(name), content);
         Ok(())
     }
 
@@ -162,24 +189,13 @@ impl Editor<'_> {
         rows: &[Row],
     ) -> Result<(PartIndex, Vec<u8>), WriteError> {
         let output = &self.output(&columns);
-        let lengths = rows.iter().filter_map(|row| self.environment.embedding_length(output, row));
-        let lengths = lengths.map(Lengths::Equal).fold(Lengths::None, Lengths::merge);
-        let known = self.destination.table.lengths();
-        // If a new model declares no length, only its first rows show it. The table then returns to
-        // its earlier model.
-        let settings = &mut self.destination.lease.record.settings;
-        if let (Lengths::Equal(old), Lengths::Equal(new)) = (known, lengths)
-            && old != new
-            && let Some(earlier) = settings.earlier_models.pop()
-        {
-            settings.recipe = earlier;
-            return Err(WriteError::OtherColumns(describe_lengths(old, new)));
-        }
-        let embedding_length = known.merge(lengths).common();
+        let lengths = Lengths::of(self.environment.encoder(), output, rows);
+        let embedding_length = self.destination.table.lengths().merge(lengths).common();
         let layout = TableLayout { model: &self.orders.spec.model, output, embedding_length };
         let mut index = PartIndex::new(rows, columns, lengths);
-        let content =
-            index.encode_file(self.environment, layout, rows).map_err(WriteError::Encode)?;
+        let content = index
+            .encode_file(self.environment.encoder(), layout, rows)
+            .map_err(WriteError::Encode)?;
         Ok((index, content))
     }
 

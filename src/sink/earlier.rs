@@ -61,13 +61,13 @@ fn equal_range<K: Ord>(rows: &[Span], wanted: K, sort_key: impl Fn(&Span) -> K) 
 }
 
 fn unclaimed(state: InputState) -> Verdict {
-    Verdict { state, claimed: Identity::NO_SERIAL..Identity::NO_SERIAL }
+    Verdict { state, claimed: Identity::NO_SERIAL..Identity::NO_SERIAL, known_as: None }
 }
 
 impl EarlierRows {
     /// No part before `first_epoch` may have a row that another one of them replaces.
     pub(crate) fn new(table: &Table, first_epoch: u32, settings: &Settings) -> EarlierRows {
-        let (earlier, own) = table.split(first_epoch);
+        let (earlier, _) = table.split(first_epoch);
         let spans = || earlier.iter().flat_map(|part| &part.index.spans);
         let mut rows = Vec::new();
         let mut shards: BTreeMap<ShardId, BTreeSet<u64>> = BTreeMap::new();
@@ -79,13 +79,6 @@ impl EarlierRows {
                 }
                 None => rows.push(*span),
             }
-        }
-        // A file that a previous writer of this run has written must get the same serial again.
-        let written = own.iter().flat_map(|part| &part.index.spans);
-        rows.extend(written.clone().filter(|span| span.first.kind == IdentityKind::File));
-        // Likewise, a shard must keep the name under which this run has written its members.
-        for shard in written.filter_map(Span::shard) {
-            shards.entry(shard).or_default();
         }
         rows.sort_unstable_by_key(|row| (row.first.key, class(row), row.first.serial()));
         let buckets = rows.len() / BUCKET_ROWS + 1;
@@ -120,8 +113,8 @@ impl EarlierRows {
         );
         let mut verdicts = Vec::with_capacity(inputs.len());
         for (NamedIdentity { identity, name }, own_row) in inputs.iter().zip(own_rows) {
-            let (input, _) = self.as_known(*identity, name);
-            verdicts.push(match input.kind {
+            let (input, other_name) = self.as_known(*identity, name);
+            let verdict = match input.kind {
                 _ if let Some(row) = own_row => compare(&input, row),
                 IdentityKind::File => self.lookup_file(input, name),
                 IdentityKind::Entry => self.lookup_entry(&input, name, &mut claims),
@@ -130,7 +123,9 @@ impl EarlierRows {
                 IdentityKind::Invalid | IdentityKind::Doubt | IdentityKind::Gap => {
                     unclaimed(InputState::New)
                 }
-            });
+            };
+            let known_as = other_name.map(|name| NamedIdentity { identity: input, name }.into());
+            verdicts.push(Verdict { known_as, ..verdict });
         }
         verdicts
     }
@@ -159,12 +154,8 @@ impl EarlierRows {
     ///
     /// A shard keeps the name under which the table knows it. The serials of its members follow from
     /// that name, and so do the rows that they replace.
-    pub(crate) fn as_known(&self, input: Identity, name: &str) -> (Identity, Option<String>) {
-        // An entry has an absolute address, and needs no root.
-        if input.kind == IdentityKind::Entry {
-            return (input, None);
-        }
-        let own = Identity { variant: self.roots.current, ..input };
+    fn as_known(&self, input: Identity, name: &str) -> (Identity, Option<String>) {
+        let own = input.below_root(self.roots.current);
         let belongs_to_shard = input.kind.is_member()
             || matches!(input.kind, IdentityKind::Shard | IdentityKind::Invalid);
         if !belongs_to_shard || self.shards.contains_key(&(own.key, own.variant)) {
@@ -243,7 +234,7 @@ impl EarlierRows {
         let serial = member.serial();
         let mut revisions = self.shards.get(&(member.key, member.variant)).into_iter().flatten();
         if self.results.contains(&serial) {
-            Verdict { state: InputState::Unchanged, claimed: serial..serial + 1 }
+            Verdict { state: InputState::Unchanged, claimed: serial..serial + 1, known_as: None }
         } else if self.errors.contains(&serial) {
             unclaimed(InputState::Failed)
         } else if revisions.any(|revision| *revision != member.revision) {
@@ -260,7 +251,7 @@ impl EarlierRows {
         // has a gap, so the shard is read.
         match self.last_members.range(first..).next().map(|last| first..last + 1) {
             Some(claimed) if covers(&self.results, &claimed) => {
-                Verdict { state: InputState::Unchanged, claimed }
+                Verdict { state: InputState::Unchanged, claimed, known_as: None }
             }
             _ => unclaimed(InputState::New),
         }
@@ -289,7 +280,7 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
         InputState::Changed
     };
     // The input still exists, whatever its state, so its row must not count as vanished.
-    Verdict { state, claimed: row.serials() }
+    Verdict { state, claimed: row.serials(), known_as: None }
 }
 
 /// Compares a file or an entry with the `row` that another dataset has left for it. While the image

@@ -59,6 +59,33 @@ pub trait Storage {
 
     /// Durably deletes a file, if it exists.
     fn delete(&self, file: DestinationFile) -> Result<(), StorageError>;
+
+    /// Returns how many accesses the next two methods make at the same time. Callers pass no more.
+    fn concurrency(&self) -> usize {
+        1
+    }
+
+    /// Calls [`Storage::read`] for each of `ranges`.
+    fn read_all(
+        &self,
+        ranges: &[(DestinationFile, ByteRange)],
+    ) -> Vec<Result<Vec<u8>, StorageError>> {
+        ranges.iter().map(|(file, range)| self.read(*file, *range)).collect()
+    }
+
+    /// Calls [`Storage::rename`] for each of `renames`. After an error, any of them may be done.
+    fn rename_all(&self, renames: &[Rename]) -> Result<(), StorageError> {
+        renames.iter().try_for_each(|rename| self.rename(rename.from, rename.to))
+    }
+}
+
+/// The arguments of [`Storage::rename`].
+#[derive(Clone, Copy, Debug)]
+pub struct Rename {
+    /// A staged file.
+    pub from: DestinationFile,
+    /// The name under which readers see it.
+    pub to: DestinationFile,
 }
 
 /// What decides the columns of a part.
@@ -72,18 +99,8 @@ pub struct TableLayout<'a> {
     pub embedding_length: Option<u32>,
 }
 
-/// The outside of a writer. All methods may block.
-pub trait Environment {
-    /// Returns the job's destination.
-    fn storage(&self) -> &dyn Storage;
-
-    /// Reads the manifests of the directories that contain the destination, as far as it can. Each
-    /// comes with the path of its directory.
-    fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)>;
-
-    /// Reads a segment from SDFS. Returns `None` if no replica can be read.
-    fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>>;
-
+/// Makes Parquet files of rows, whose values this crate cannot interpret.
+pub trait Encoder {
     /// Returns the length of the embedding in `row`, if it has one.
     fn embedding_length(&self, output: &OutputSpec, row: &Row) -> Option<u32>;
 
@@ -92,8 +109,24 @@ pub trait Environment {
     /// # Errors
     /// A row does not fit the layout, or the job was cancelled and its rows take too long.
     fn encode(&self, layout: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause>;
+}
 
-    /// Decodes the result of [`Environment::encode`], which may have been tampered with. The rows
+/// The outside of a writer. All methods may block.
+pub trait Environment {
+    /// Returns the encoder for the parts that the writer makes itself.
+    fn encoder(&self) -> &dyn Encoder;
+
+    /// Returns the job's destination.
+    fn storage(&self) -> &dyn Storage;
+
+    /// Reads the manifests of the directories that contain the destination, as far as it can. Each
+    /// comes with the path of its directory.
+    fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)>;
+
+    /// Reads a file from SDFS. Returns `None` if no replica can be read.
+    fn read_stored(&mut self, file: &LocatedBlob) -> Option<Vec<u8>>;
+
+    /// Decodes the result of [`Encoder::encode`], which may have been tampered with. The rows
     /// need only their file, kept values and outcome.
     ///
     /// # Errors

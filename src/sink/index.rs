@@ -2,11 +2,14 @@
 
 use std::ops::Range;
 
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::{RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_protocol::parts::{Identity, IdentityKind, SourceColumns, hash};
 use dlc_protocol::results::Row;
 use serde::{Deserialize, Serialize};
+
+use crate::environment::Encoder;
 
 /// No part of ours has more rows.
 const ROWS_MAX: u64 = 1 << 20;
@@ -21,6 +24,12 @@ pub(crate) enum Lengths {
 }
 
 impl Lengths {
+    /// Returns the lengths of the embeddings in `rows`, which have the columns of `output`.
+    pub(crate) fn of(encoder: &dyn Encoder, output: &OutputSpec, rows: &[Row]) -> Lengths {
+        let lengths = rows.iter().filter_map(|row| encoder.embedding_length(output, row));
+        lengths.map(Lengths::Equal).fold(Lengths::None, Lengths::merge)
+    }
+
     pub(crate) fn merge(self, other: Lengths) -> Lengths {
         match (self, other) {
             (Lengths::None, known) | (known, Lengths::None) => known,
@@ -87,9 +96,9 @@ pub struct PartIndex {
     pub(crate) truths: Vec<Option<String>>,
 }
 
-/// Returns the identity of a row that a job with parts has made.
+/// Returns the identity of a row that a job with a table has made.
 pub(crate) fn identity_of(row: &Row) -> Identity {
-    row.identity.expect("the rows of a job with parts have identities")
+    row.identity.expect("the rows of a job with a table have identities")
 }
 
 impl PartIndex {

@@ -12,6 +12,9 @@
 //! Whenever the writer is paused, either its check fails, or the successor has deleted what it would
 //! rename. So safety needs no clock: the lease's time only decides when a successor may begin.
 //!
+//! For a new part, a worker makes the first step. The same fence holds, because the writer checks
+//! its lease only after it has read the staged file.
+//!
 //! A writer may record more progress in its lease until that fence stands. So its successor reads the
 //! lease again afterwards, and deletes it only once its own lease has that progress.
 //!
@@ -27,7 +30,7 @@ use dlc_protocol::types::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::contents::{Contents, IfForeign, read_json};
-use crate::environment::{Storage, StorageError};
+use crate::environment::{Rename, Storage, StorageError};
 use crate::error::WriteError;
 use crate::settings::Settings;
 
@@ -99,13 +102,13 @@ impl LeaseRecord {
 enum Action {
     Stage(DestinationFile, Vec<u8>),
     Check,
-    Rename {
-        from: DestinationFile,
-        to: DestinationFile,
-    },
+    /// The renames do not depend on each other, and may happen in any order.
+    Rename(Vec<Rename>),
     Delete(DestinationFile),
     /// Queues the deletion of the files that earlier writers have staged.
     Sweep,
+    /// Queues the deletion of the parts that workers have staged, and that were never committed.
+    SweepUncommitted,
     /// Takes over the progress in the leases of these epochs, and queues their deletion.
     Inherit(Vec<u32>),
 }
@@ -143,8 +146,16 @@ impl Lease {
     pub(crate) fn publish(&mut self, file: DestinationFile, content: Vec<u8>) {
         self.staged_count += 1;
         let staged = DestinationFile::Staged { epoch: self.epoch, sequence: self.staged_count };
-        let rename = Action::Rename { from: staged, to: file };
+        let rename = Action::Rename(vec![Rename { from: staged, to: file }]);
         self.actions.extend([Action::Stage(staged, content), Action::Check, rename]);
+    }
+
+    /// Queues the `renames` of files that workers have staged, and that this writer has seen.
+    pub(crate) fn publish_staged(&mut self, renames: Vec<Rename>) {
+        if !failpoints::is_active(Failpoint::RenameAfterLeaseLost) {
+            self.actions.push_back(Action::Check);
+        }
+        self.actions.push_back(Action::Rename(renames));
     }
 
     /// Queues the deletion of `file`.
@@ -173,6 +184,8 @@ impl Lease {
         self.record.is_released = true;
         self.record.table = table;
         self.save_record();
+        // A worker that stages a part after this listing sees the release, and deletes its file.
+        self.actions.push_back(Action::SweepUncommitted);
     }
 
     /// Returns whether all queued changes are made.
@@ -189,13 +202,14 @@ impl Lease {
                 Ok(storage.create(file, &content)?)
             }
             Some(Action::Check) if is_fenced => self.check(storage),
-            Some(Action::Rename { from, to }) => match storage.rename(from, to) {
+            Some(Action::Rename(renames)) => match storage.rename_all(&renames) {
                 // A successor has swept the staged file since the check. This is the fence.
                 Err(StorageError::Missing) => Err(WriteError::Deposed),
                 result => Ok(result?),
             },
             Some(Action::Delete(file)) => Ok(storage.delete(file)?),
             Some(Action::Sweep) => Ok(self.sweep(storage)?),
+            Some(Action::SweepUncommitted) => Ok(self.sweep_uncommitted(storage)?),
             Some(Action::Inherit(epochs)) => Ok(self.inherit(storage, &epochs)?),
             Some(Action::Check) | None => Ok(()),
         };
@@ -220,6 +234,14 @@ impl Lease {
         self.actions.extend(older.map(|(_, file)| Action::Delete(file)));
         let epochs = leases.into_iter().filter(|epoch| *epoch < self.epoch).collect();
         self.actions.push_back(Action::Inherit(epochs));
+        Ok(())
+    }
+
+    fn sweep_uncommitted(&mut self, storage: &dyn Storage) -> Result<(), StorageError> {
+        let staged = Contents::list(storage, "_staged-", IfForeign::Continue)?.staged;
+        // The next run may have begun already.
+        let own = staged.into_iter().filter(|(epoch, _)| *epoch <= self.epoch);
+        self.actions.extend(own.map(|(_, file)| Action::Delete(file)));
         Ok(())
     }
 

@@ -6,6 +6,7 @@
 //! | file | content | module |
 //! |---|---|---|
 //! | `part-EPOCH-NUMBER-TAG.parquet` | rows, after an index with their identities | [`part`] |
+//! | `_staged-EPOCH-….tmp` | a worker's part, or the next content of another file | `staging`, `lease` |
 //! | `_lease-EPOCH.json` | who writes, or has written last | `lease` |
 //! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `notes` |
 //! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
@@ -21,7 +22,8 @@
 //!    after that.
 //! 2. `opening` reads the indexes. Each listed input then *claims* the serial of its `earlier` row,
 //!    and the job's log keeps these claims.
-//! 3. The `session` only appends parts and `notes`, so a failure leaves too many rows and never too few.
+//! 3. The workers encode the new parts (`staging`), and the writer renames them (`adoption`). It only
+//!    appends parts and `notes`, so a failure leaves too many rows and never too few.
 //! 4. `closing` removes the replaced rows (`pruning`). If the job has completed, it also applies the
 //!    notes, judges the `unclaimed` rows (`reconciling`), and joins small parts (`merging`).
 //!
@@ -29,11 +31,13 @@
 //!
 //! This crate has no clock and no thread, and reaches the outside through an [`Environment`]. Each
 //! [`Writer::step`] changes at most one file, so the simulator can stop a writer between any two.
+//! Only a [`Storage`] with a higher concurrency gets several independent renames at once.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod admission;
+mod adoption;
 mod closing;
 mod contents;
 mod destination;
@@ -55,6 +59,8 @@ mod roots;
 mod session;
 mod settings;
 mod shrinking;
+mod staging;
+mod stored_index;
 mod table;
 mod unclaimed;
 mod writer;
@@ -63,7 +69,8 @@ pub use self::admission::recorded_commits;
 pub use self::contents::list_parts;
 pub use self::earlier::EarlierRows;
 pub use self::environment::{
-    Cause, Environment, Listing, Storage, StorageError, StoredFile, TableLayout,
+    Cause, Encoder, Environment, Listing, Rename, Storage, StorageError, StoredFile, TableLayout,
 };
-pub use self::orders::{Completion, Goal, WriterOrders};
+pub use self::orders::{Completion, Goal, PendingPart, WriterOrders};
+pub use self::staging::{Staging, StagingError};
 pub use self::writer::{Writer, WriterReport};

@@ -5,16 +5,18 @@
 
 use std::collections::VecDeque;
 
+use dlc_protocol::held::is_full;
 use dlc_protocol::parts::PartName;
 use dlc_protocol::results::Row;
 
 use crate::destination::Editor;
 use crate::error::WriteError;
-use crate::table::{Part, Table, is_full};
+use crate::table::Part;
 
-/// A table may have this many parts that are less than half full. Merging them more often would
-/// rewrite the same rows every night.
-const SMALL_PARTS_MAX: usize = 10;
+/// A table may have this many parts that are less than half full, for each node of the cluster.
+/// Merging them more often would rewrite the same rows every night. It would also pass the rows of
+/// all nodes through the writer, because each node ends a run with a small part.
+const SMALL_PARTS_PER_NODE: usize = 10;
 
 #[derive(Default)]
 pub(crate) struct Merging {
@@ -26,13 +28,14 @@ pub(crate) struct Merging {
 }
 
 impl Merging {
-    /// `table` must have no replaced rows, because merging changes which row is newer.
-    pub(crate) fn new(table: &Table) -> Merging {
+    /// The table must have no replaced rows, because merging changes which row is newer.
+    pub(crate) fn new(editor: &Editor) -> Merging {
+        let table = &editor.destination.table;
         let is_small =
             |part: &&Part| !is_full(2 * part.index.rows(), 2 * u64::from(part.index.row_bytes));
         let small = table.parts.iter().filter(is_small);
         let mut unread = VecDeque::from_iter(small.map(|part| part.file.name));
-        if unread.len() <= SMALL_PARTS_MAX {
+        if unread.len() <= SMALL_PARTS_PER_NODE * editor.orders.node_count.max(1) {
             unread.clear();
         }
         Merging { unread, ..Merging::default() }

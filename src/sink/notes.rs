@@ -30,27 +30,9 @@ impl Notes {
         self.carried.iter().map(|(_, row)| row).chain(&self.doubts)
     }
 
-    /// Gives a new `row` its serial. Keeps it if it is a note, and otherwise returns it for a part.
-    pub(crate) fn sift(
-        &mut self,
-        mut row: Row,
-        earlier: &EarlierRows,
-        first_epoch: u32,
-    ) -> Option<Row> {
-        let (mut identity, known_name) = earlier.as_known(identity_of(&row), &row.file);
-        row.file = known_name.unwrap_or(row.file);
-        // A file takes the serial of its earlier row, in order to replace that row. An entry has
-        // got its serial from the lookup, and a member derives its own.
-        if identity.kind == IdentityKind::File {
-            identity = identity.with_serial(earlier.lookup_file(identity, &row.file).claimed.start);
-        }
-        if identity.lacks_serial() {
-            // Every writer of the run derives the same serial, so a row that is written twice
-            // replaces its own copy.
-            identity = identity.with_serial(Identity::new_serial(first_epoch, row.index));
-        }
-        row.identity = Some(identity);
-
+    /// Keeps `row` if it is a note, and otherwise returns it as an error row for a part.
+    pub(crate) fn sift(&mut self, row: Row, earlier: &EarlierRows) -> Option<Row> {
+        let identity = identity_of(&row);
         let is_retained = row.outcome == Outcome::Retained;
         let is_unread = matches!(row.outcome, Outcome::Unavailable(_))
             && !failpoints::is_active(Failpoint::UnreadReplacesResult);

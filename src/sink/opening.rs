@@ -56,7 +56,7 @@ fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<Part
     destination.has_manifest = contents.has_manifest;
     for (epoch, file) in contents.notes {
         // Notes hold only for the listing of their own run. Those of this run's previous writers
-        // are still needed, because the log counts their segments as written.
+        // are still needed, because the log counts their rows as written.
         if epoch < destination.lease.record.first_epoch {
             destination.lease.delete(file);
         } else {

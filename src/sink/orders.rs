@@ -2,6 +2,7 @@
 
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::parts::{PartsSpec, SourceColumns};
+use dlc_protocol::results::PartKind;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::selection::Format;
 use dlc_protocol::types::JobId;
@@ -26,19 +27,30 @@ pub struct WriterOrders {
     pub columns: SourceColumns,
     /// Set once the log has [`Opened::first_epoch`](dlc_protocol::parts::Opened::first_epoch).
     pub first_epoch: Option<u32>,
-    /// The segments whose rows are not known to be in parts, oldest first.
-    pub segments: Vec<LocatedBlob>,
-    /// What to do with them.
+    /// The committed parts that are not known to be in the table, oldest first.
+    pub pending: Vec<PendingPart>,
+    /// The number of the cluster's members, each of which may write parts.
+    pub node_count: usize,
+    /// What to do once the pending parts are in the table.
     pub goal: Goal,
+}
+
+/// A part that the job's log has committed.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PendingPart {
+    /// The id, the size and the digest of the file, and its replicas if it is in SDFS.
+    pub file: LocatedBlob,
+    /// Where the file is.
+    pub kind: PartKind,
+    /// The number in the name that the part gets in the table.
+    pub sequence: u32,
 }
 
 /// What a writer works toward.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// More segments will come, so it waits for large parts.
+    /// More parts may come.
     Collect,
-    /// It writes the segments at once.
-    Flush,
     /// All rows of the job are in parts. It makes the table follow the dataset, and writes the manifest.
     Complete(Completion),
     /// The job was cancelled or has failed. It keeps what it can, and writes no manifest.

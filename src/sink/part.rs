@@ -6,28 +6,38 @@
 //! | bytes | content |
 //! |---|---|
 //! | 4 | `PAR1` |
-//! | 8 | `dlcpart` and the version of this format |
+//! | 8 | `dlcpart`, or `dlcrows` for a [`StoredIndex`], and the version of this format |
 //! | 8 | the size of the file |
 //! | 32 | the BLAKE3 digest of the rest of the file |
 //! | 8 | the size of the index |
 //! | 32 | the BLAKE3 digest of the index |
 //! | any | the index, and then the rest of the Parquet file |
+//!
+//! The *head* of a part ends with its index. The digest of the head therefore covers the whole
+//! file.
 
+use dlc_protocol::held::PartFormat;
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
-use dlc_protocol::parts::{DestinationFile, PartFile};
+use dlc_protocol::parts::{DestinationFile, PartFile, SourceColumns};
 use dlc_protocol::results::Row;
 use dlc_protocol::stored::{PREVIOUS_VERSION, VERSION, decode_version};
 use dlc_protocol::types::Digest;
 use dlc_protocol::{decode, encode};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::environment::{Cause, Environment, Storage, StorageError, TableLayout};
+use crate::environment::{Cause, Encoder, Storage, StorageError, TableLayout};
 use crate::error::WriteError;
+use crate::index::Lengths;
 pub use crate::index::PartIndex;
+pub use crate::stored_index::StoredIndex;
 
 /// No part of ours is larger, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
 const MAGIC: [u8; 8] = *b"dlcpart3";
+/// What a part with a [`StoredIndex`] has in place of [`MAGIC`].
+const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
 /// What release 0.2 has in place of [`MAGIC`]. Such a part stays as it is until its rows change.
 const PREVIOUS_MAGIC: [u8; 8] = *b"dlcpart2";
 /// What release 0.1 has in place of [`MAGIC`].
@@ -60,7 +70,7 @@ impl Header {
     fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
-        if ![MAGIC, PREVIOUS_MAGIC].contains(&header.magic) {
+        if ![MAGIC, STORED_MAGIC, PREVIOUS_MAGIC].contains(&header.magic) {
             return Err(DamagedPart::NoIndex);
         }
         // Anyone may have written the file, and these sizes decide how much of it is read.
@@ -70,14 +80,111 @@ impl Header {
         if is_valid { Ok(header) } else { Err(DamagedPart::Changed) }
     }
 
-    fn parse_index(&self, bytes: &[u8]) -> Result<PartIndex, DamagedPart> {
+    /// Parses the header of a whole `file`, and returns it with the bytes of the index.
+    fn of_file(file: &[u8]) -> Result<(Header, &[u8]), DamagedPart> {
+        let header = Header::parse(file, file.len() as u64)?;
+        let (index, rest) = file[INDEX_START..].split_at(header.index_bytes as usize);
+        if Digest::of(rest).0 != header.rest_digest {
+            return Err(DamagedPart::Changed);
+        }
+        Ok((header, index))
+    }
+
+    fn decode_index<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, DamagedPart> {
         if Digest::of(bytes).0 != self.index_digest {
             return Err(DamagedPart::Changed);
         }
-        let version = if self.magic == MAGIC { VERSION } else { PREVIOUS_VERSION };
-        let index = decode_version(version, bytes).ok();
-        index.filter(PartIndex::is_plausible).ok_or(DamagedPart::Changed)
+        let version = if self.magic == PREVIOUS_MAGIC { PREVIOUS_VERSION } else { VERSION };
+        decode_version(version, bytes).map_err(|_| DamagedPart::Changed)
     }
+
+    /// Parses the index of a part of a table.
+    fn parse_index(&self, bytes: &[u8]) -> Result<PartIndex, DamagedPart> {
+        if self.magic == STORED_MAGIC {
+            return Err(DamagedPart::NoIndex);
+        }
+        let index: PartIndex = self.decode_index(bytes)?;
+        if index.is_plausible() { Ok(index) } else { Err(DamagedPart::Changed) }
+    }
+}
+
+/// Encodes `rows`, which are in input order, as a part of a job with this `format`.
+///
+/// # Errors
+/// As for [`Encoder::encode`].
+pub fn encode_part(
+    encoder: &dyn Encoder,
+    format: &PartFormat,
+    rows: &[Row],
+) -> Result<Vec<u8>, Cause> {
+    let PartFormat { model, output, table } = format;
+    let Some(table) = table else {
+        let mut rows = rows.to_vec();
+        let index = encode(&StoredIndex::take_from(&mut rows));
+        let layout = TableLayout { model, output: &without_kept(output), embedding_length: None };
+        return encode_with_index(encoder, layout, STORED_MAGIC, &index, &rows);
+    };
+    // If other parts turn out to differ, the writer aligns them when it closes the table.
+    let lengths = Lengths::of(encoder, output, rows);
+    let embedding_length =
+        if lengths == Lengths::None { table.embedding_length } else { lengths.common() };
+    let columns = SourceColumns { input: table.input_column.clone(), kept: output.kept.clone() };
+    let layout = TableLayout { model, output, embedding_length };
+    PartIndex::new(rows, columns, lengths).encode_file(encoder, layout, rows)
+}
+
+/// Returns the rows of a part of a job with this `output`, from a table or from SDFS.
+/// `decode_parquet` gets the columns that the file should have, and the file.
+///
+/// # Errors
+/// Any byte of `file` is not as it was written, or `decode_parquet` fails.
+pub fn decode_part<E: From<DamagedPart>>(
+    file: Vec<u8>,
+    output: &OutputSpec,
+    decode_parquet: impl FnOnce(&OutputSpec, Vec<u8>) -> Result<Vec<Row>, E>,
+) -> Result<Vec<Row>, E> {
+    let (header, index) = Header::of_file(&file)?;
+    if header.magic == STORED_MAGIC {
+        let index: StoredIndex = header.decode_index(index)?;
+        let rows = decode_parquet(&without_kept(output), file)?;
+        return Ok(index.complete(rows).ok_or(DamagedPart::Changed)?);
+    }
+    let index = header.parse_index(index)?;
+    Ok(index.complete(decode_parquet(output, file)?)?)
+}
+
+/// Returns the head of a `file` that [`encode_part`] has made.
+pub(crate) fn head_of(file: &[u8]) -> Result<&[u8], DamagedPart> {
+    let header = Header::parse(file, file.len() as u64)?;
+    Ok(&file[..INDEX_START + header.index_bytes as usize])
+}
+
+fn without_kept(output: &OutputSpec) -> OutputSpec {
+    OutputSpec { kept: Vec::new(), ..output.clone() }
+}
+
+fn encode_with_index(
+    encoder: &dyn Encoder,
+    layout: TableLayout,
+    magic: [u8; 8],
+    index: &[u8],
+    rows: &[Row],
+) -> Result<Vec<u8>, Cause> {
+    // Parquet has absolute offsets, so the header's space is reserved first and filled in last.
+    let preamble = [&[0; INDEX_START - HEADER_START][..], index].concat();
+    let mut file = encoder.encode(layout, &preamble, rows)?;
+    if file.len() as u64 > PART_BYTES_MAX {
+        return Err(format!("a part would exceed {} MiB", PART_BYTES_MAX >> 20).into());
+    }
+    let header = Header {
+        magic,
+        file_bytes: file.len() as u64,
+        rest_digest: Digest::of(&file[INDEX_START + index.len()..]).0,
+        index_bytes: index.len() as u64,
+        index_digest: Digest::of(index).0,
+    };
+    file[HEADER_START..INDEX_START].copy_from_slice(&encode(&header));
+    Ok(file)
 }
 
 /// Returns whether release 0.1 has written `part`.
@@ -93,12 +200,13 @@ impl PartIndex {
     /// # Errors
     /// Any byte of it is not as it was written.
     pub fn of_file(file: &[u8]) -> Result<PartIndex, DamagedPart> {
-        let header = Header::parse(file, file.len() as u64)?;
-        let (index, rest) = file[INDEX_START..].split_at(header.index_bytes as usize);
-        if Digest::of(rest).0 != header.rest_digest {
-            return Err(DamagedPart::Changed);
-        }
+        let (header, index) = Header::of_file(file)?;
         header.parse_index(index)
+    }
+
+    /// Returns the index in the `head` of a file with `file_bytes`.
+    pub(crate) fn of_head(head: &[u8], file_bytes: u64) -> Result<PartIndex, DamagedPart> {
+        Header::parse(head, file_bytes)?.parse_index(&head[INDEX_START..])
     }
 
     /// Adds the identities and the true labels to the decoded `rows` of its part.
@@ -132,23 +240,11 @@ impl PartIndex {
     /// Encodes the file with this index and its `rows`.
     pub(crate) fn encode_file(
         &mut self,
-        environment: &dyn Environment,
+        encoder: &dyn Encoder,
         layout: TableLayout,
         rows: &[Row],
     ) -> Result<Vec<u8>, Cause> {
         self.declared_length = layout.embedding_length;
-        let index = encode(self);
-        // Parquet has absolute offsets, so the header's space is reserved first and filled in last.
-        let preamble = [&[0; INDEX_START - HEADER_START][..], &index].concat();
-        let mut file = environment.encode(layout, &preamble, rows)?;
-        let header = Header {
-            magic: MAGIC,
-            file_bytes: file.len() as u64,
-            rest_digest: Digest::of(&file[INDEX_START + index.len()..]).0,
-            index_bytes: index.len() as u64,
-            index_digest: Digest::of(&index).0,
-        };
-        file[HEADER_START..INDEX_START].copy_from_slice(&encode(&header));
-        Ok(file)
+        encode_with_index(encoder, layout, MAGIC, &encode(self), rows)
     }
 }

@@ -155,7 +155,7 @@ impl Candidate {
         let mut kept = part.index.columns.kept.iter().zip(editor.columns().kept);
         let has_other_schema = part.index.declared_length != table.lengths().common()
             || kept.any(|(own, common)| own.kind != common.kind);
-        // A segment that was thought to be lost may have been written beside its replacement.
+        // Release 0.2 may have written a row beside its own replacement.
         let row_count = part.index.rows();
         let has_surplus = count(&part.serials) < row_count || !self.replaced.is_empty();
         if !has_surplus && unclaimed.is_none() && !has_other_schema {

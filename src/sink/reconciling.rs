@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use dlc_protocol::held::is_full;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, Identity, PartName, RunSummary};
 use dlc_protocol::results::Row;
@@ -17,7 +18,7 @@ use crate::notes::{Notes, carry};
 use crate::orders::Completion;
 use crate::pruning::Pruning;
 use crate::shrinking::{count_confirmed_results, is_too_few};
-use crate::table::{count, count_results, covers, is_full, serials_of};
+use crate::table::{count, count_results, covers, serials_of};
 use crate::unclaimed::{Unclaimed, VanishedResults};
 
 enum Stage {

@@ -8,15 +8,6 @@ use rangemap::RangeSet;
 
 use crate::index::{Lengths, PartIndex, Span};
 
-/// A part is full once it has this many rows, or bytes of rows.
-const PART_ROWS: u64 = 100_000;
-const PART_BYTES: u64 = 40 << 20;
-
-/// Returns whether a part with `rows` that take `bytes` should get no more.
-pub(crate) fn is_full(rows: u64, bytes: u64) -> bool {
-    rows >= PART_ROWS || bytes >= PART_BYTES
-}
-
 /// A part, with as much of its index as does not grow with the rows of shards.
 pub(crate) struct Part {
     pub(crate) file: PartFile,
@@ -120,6 +111,10 @@ impl Table {
     /// Returns the parts that are newer than the part `name`.
     pub(crate) fn after(&self, name: PartName) -> &[Part] {
         &self.parts[self.parts.partition_point(|part| part.file.name <= name)..]
+    }
+
+    pub(crate) fn contains(&self, name: PartName) -> bool {
+        self.position(name).is_ok()
     }
 
     /// # Panics

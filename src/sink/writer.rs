@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::parts::{WriterActivity, WriterStatus};
-use dlc_protocol::types::{BlobId, JobId, Time};
+use dlc_protocol::types::{JobId, Time};
 
 use crate::admission::{Admission, Decision};
 use crate::earlier::EarlierRows;
 use crate::environment::Environment;
 use crate::error::WriteError;
 use crate::lease::LEASE_TIME;
-use crate::orders::{Goal, WriterOrders};
+use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::session::{Progress, Session};
 
 /// How often the lease of another run is read.
@@ -46,7 +46,8 @@ pub struct Writer {
     orders: WriterOrders,
     state: State,
     status: WriterStatus,
-    written: BTreeSet<BlobId>,
+    /// See [`Adopted::is_staging_broken`](crate::adoption::Adopted::is_staging_broken).
+    is_staging_broken: bool,
     earlier: Option<Arc<EarlierRows>>,
     /// No step is made before this time, even with new orders.
     retry_at: Time,
@@ -61,7 +62,7 @@ impl Writer {
             status: WriterStatus { generation: orders.generation, ..WriterStatus::default() },
             orders,
             state: State::Admission(Box::default()),
-            written: BTreeSet::new(),
+            is_staging_broken: false,
             earlier: None,
             retry_at: Time(0),
             reported: None,
@@ -70,9 +71,11 @@ impl Writer {
 
     /// Replaces the orders with newer ones of the same generation. Make a step afterwards.
     pub fn handle_orders(&mut self, orders: WriterOrders) {
-        // A segment leaves the orders once the log knows that it is written. Until then it must be
-        // reported, and not be written again.
-        self.written.retain(|id| orders.segments.iter().any(|segment| segment.blob.id == *id));
+        // A part leaves the orders once the log knows what has become of it. Until then it must be
+        // reported, and not be adopted again.
+        let pending = BTreeSet::from_iter(orders.pending.iter().map(|part| part.file.blob.id));
+        self.status.written.retain(|id| pending.contains(id));
+        self.status.lost.retain(|id| pending.contains(id));
         self.orders = orders;
     }
 
@@ -93,7 +96,10 @@ impl Writer {
 
     /// Returns a report if the status has changed, or as a sign of life. Call it after each step.
     pub fn poll_report(&mut self, now: Time) -> Option<WriterReport> {
-        self.status.written = self.written.iter().copied().collect();
+        self.status.staging_epoch = match &self.state {
+            State::Session(session) if !self.is_staging_broken => session.staging_epoch(),
+            _ => None,
+        };
         let is_known = |(status, at): &(WriterStatus, Time)| {
             *status == self.status && now < *at + REPORT_INTERVAL
         };
@@ -132,8 +138,8 @@ impl Writer {
                 }
             },
             State::Session(session) => {
-                session.set_urgent(self.status.activity != WriterActivity::Working);
-                let progress = session.step(now, orders, &self.written, environment)?;
+                let pending = unhandled_parts(orders, &self.status);
+                let progress = session.step(now, orders, &pending, environment)?;
                 return Ok(self.handle_progress(now, progress));
             }
             State::Ended => return Ok(now + REPORT_INTERVAL),
@@ -148,7 +154,7 @@ impl Writer {
             Progress::Busy => {}
             Progress::Idle(until) => {
                 // With nothing left to write, no part could ever show that a failure is over.
-                if self.orders.segments.len() == self.written.len() {
+                if unhandled_parts(&self.orders, &self.status).is_empty() {
                     self.status.activity = WriterActivity::Working;
                 }
                 return until;
@@ -162,9 +168,13 @@ impl Writer {
                 }
                 self.status.opened = Some(opened);
             }
-            Progress::Written(segments) => {
-                self.written.extend(segments);
-                self.status.activity = WriterActivity::Working;
+            Progress::Adopted(adopted) => {
+                if !adopted.written.is_empty() {
+                    self.status.activity = WriterActivity::Working;
+                }
+                self.status.written.extend(adopted.written);
+                self.status.lost.extend(adopted.lost);
+                self.is_staging_broken |= adopted.is_staging_broken;
             }
             Progress::Closed(table) => self.end(WriterActivity::Closed(table)),
         }
@@ -192,4 +202,10 @@ impl Writer {
         }
         self.end(activity);
     }
+}
+
+/// Returns the parts in `orders` that `status` reports neither as written nor as lost.
+fn unhandled_parts<'a>(orders: &'a WriterOrders, status: &WriterStatus) -> Vec<&'a PendingPart> {
+    let handled = BTreeSet::from_iter(status.written.iter().chain(&status.lost));
+    orders.pending.iter().filter(|part| !handled.contains(&part.file.blob.id)).collect()
 }

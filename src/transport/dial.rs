@@ -129,21 +129,33 @@ impl Dialer {
         addr: SocketAddr,
         timeout: Duration,
     ) -> Result<Channel, WireError> {
-        let Some(relay_addr) = self.relay_addr else {
-            return dial(addr, Purpose::MemberBlobs, &self.keyring, CONNECT_TIMEOUT, timeout);
+        let purpose = if self.relay_addr.is_some() { Purpose::Blobs } else { Purpose::MemberBlobs };
+        self.connect_for(purpose, addr, timeout)
+    }
+
+    /// Opens a connection for any `purpose`. `timeout` applies to each later read and write.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node is reachable neither directly nor through the relay.
+    pub fn connect_for(
+        &self,
+        purpose: Purpose,
+        addr: SocketAddr,
+        timeout: Duration,
+    ) -> Result<Channel, WireError> {
+        let Some(relay_addr) = self.relay_addr.filter(|relay_addr| *relay_addr != addr) else {
+            return dial(addr, purpose, &self.keyring, CONNECT_TIMEOUT, timeout);
         };
-        if relay_addr == addr {
-            return dial(addr, Purpose::Blobs, &self.keyring, CONNECT_TIMEOUT, timeout);
-        }
         let since = self.relayed_since.lock().get(&addr).copied();
         if since.is_some_and(|at| at.elapsed() < DIRECT_RETRY_INTERVAL) {
-            return self.connect_via(relay_addr, addr, timeout);
+            return self.connect_via(relay_addr, purpose, addr, timeout);
         }
-        let direct = dial(addr, Purpose::Blobs, &self.keyring, DIRECT_TIMEOUT, timeout);
+        let direct = dial(addr, purpose.clone(), &self.keyring, DIRECT_TIMEOUT, timeout);
         if direct.is_ok() {
             return direct;
         }
-        let relayed = self.connect_via(relay_addr, addr, timeout);
+        let relayed = self.connect_via(relay_addr, purpose, addr, timeout);
         if relayed.is_ok() {
             self.relayed_since.lock().insert(addr, Instant::now());
         }
@@ -153,6 +165,7 @@ impl Dialer {
     fn connect_via(
         &self,
         relay_addr: SocketAddr,
+        purpose: Purpose,
         addr: SocketAddr,
         timeout: Duration,
     ) -> Result<Channel, WireError> {
@@ -163,7 +176,7 @@ impl Dialer {
             dial(relay_addr, Purpose::Relay(addr), keyring, connect_timeout, connect_timeout)?;
         let () = read_message(&mut relay)?;
         let stream = relay.stream().try_clone()?;
-        handshake(stream, addr, Purpose::Blobs, keyring, CONNECT_TIMEOUT, timeout)
+        handshake(stream, addr, purpose, keyring, CONNECT_TIMEOUT, timeout)
     }
 }
 

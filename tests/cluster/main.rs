@@ -52,4 +52,5 @@ mod transfer_faults;
 mod upgrade;
 mod urls;
 mod web;
+mod worker_parts;
 mod workers;

@@ -14,20 +14,20 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
 use test_support::onnx::columns;
-use test_support::{Cluster, Disk, Process, TIMEOUT, dlc_command, wait_until};
+use test_support::{Cluster, Disk, Process, dlc_command};
 
 use crate::infer::{IMAGES, start_stalled, write_model_and_photos};
 use crate::shards::{SHARD_IMAGES, png, tar_shard};
 use crate::standalone::{dlc, text};
 
 /// Returns the command line of a job that writes embeddings to `out`.
-fn infer<'a>(dataset: &'a str, out: &'a str, options: &[&'a str]) -> Vec<&'a str> {
+pub fn infer<'a>(dataset: &'a str, out: &'a str, options: &[&'a str]) -> Vec<&'a str> {
     let start = ["--json", "infer", "net.onnx", dataset, "--task", "embedding", "--out", out];
     [&start, options].concat()
 }
 
 /// Returns `rows`, `computed`, `errors` and `removed` of a command's output.
-fn counts(stdout: &str) -> [u64; 4] {
+pub fn counts(stdout: &str) -> [u64; 4] {
     let json: Value = serde_json::from_str(stdout).unwrap_or_else(|_| panic!("{stdout:?}"));
     ["rows", "computed", "errors", "removed"].map(|key| json[key].as_u64().unwrap())
 }
@@ -41,7 +41,7 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Returns the sorted column `file` of all parts in `directory`.
-fn files(directory: &Path) -> Vec<String> {
+pub fn files(directory: &Path) -> Vec<String> {
     let mut files = Vec::new();
     for path in contents(directory).keys().filter(|path| path.extension().unwrap() == "parquet") {
         let reader = SerializedFileReader::new(File::open(path).unwrap()).unwrap();
@@ -126,20 +126,15 @@ fn an_interrupted_run_keeps_its_rows_and_releases_its_lease() {
     write_model_and_photos(home);
     let infer = || dlc(home, &infer("photos", "table/", &["1"]));
     let (child, stall) = start_stalled(home, infer());
-    let has_segment = || {
-        let is_node =
-            |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("dlc-node");
-        let node = fs::read_dir(home).unwrap().flatten().find(is_node).unwrap();
-        text(&fs::read(node.path().join("log")).unwrap()).contains("/rows-")
-    };
-    wait_until("some rows are sealed", TIMEOUT, has_segment);
+    // The stalled image is read at most two tasks early, so most rows are computed, and none is
+    // stored.
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     let output = child.wait_with_output().unwrap();
     drop(stall);
     assert_eq!(output.status.code(), Some(130), "{output:?}");
     assert!(!home.join("table/_manifest.json").exists());
     let kept = files(&home.join("table")).len() as u64;
-    assert!(kept > 0);
+    assert!(kept >= 8, "only {kept} rows are kept");
 
     let output = infer().output().unwrap();
     assert!(!text(&output.stderr).contains("lease"), "{output:?}");
@@ -167,7 +162,7 @@ fn one_node_writes_the_rows_of_shards_to_a_bucket() {
     let command = infer(&dataset, &out, &["--keep", "id"]);
     let images = SHARD_IMAGES as u64;
     assert_eq!(counts(&cluster.ok("n1", &command)), [3 * images, 3 * images, 0, 0]);
-    assert!(!cluster.ok("n1", &["store"]).contains("rows-"));
+    assert!(!cluster.ok("n1", &["store"]).contains("pending-"));
     let rows = |job| {
         let lines = cluster.ok("n1", &["--json", "results", job, "-"]);
         Vec::from_iter(lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()))

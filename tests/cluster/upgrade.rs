@@ -110,14 +110,6 @@ fn check_jobs(cluster: &Cluster) {
     assert_eq!(read("again.jsonl"), read("rows.jsonl"));
     assert_eq!(run(cluster, "evaluate 0")["correct"], IMAGES);
 
-    assert_eq!(run(cluster, "job_info")["jobs"][2]["status"], "PAUSED");
-    assert_eq!(cluster.finished_queries(NODE)[2], u64::from(IMAGES - 1));
-    run(cluster, "resume 2");
-    run(cluster, "wait 2");
-    let expected = |number| (image_name(number), Ok((number % CLASSES).to_string()));
-    assert_eq!(cluster.result(NODE, 2), (0..IMAGES).map(expected).collect());
-    assert_eq!(run(cluster, "stats")["images_classified"], 1);
-
     let rerun = run(cluster, "infer net stripes --out tables/stripes/");
     assert_eq!(
         [&rerun["job"], &rerun["rows"], &rerun["computed"]],
@@ -125,10 +117,40 @@ fn check_jobs(cluster: &Cluster) {
     );
 }
 
-fn check(dir: &Path) {
+fn check_job_resumes(cluster: &Cluster) {
+    assert_eq!(run(cluster, "job_info")["jobs"][2]["status"], "PAUSED");
+    assert_eq!(cluster.finished_queries(NODE)[2], u64::from(IMAGES - 1));
+    run(cluster, "resume 2");
+    run(cluster, "wait 2");
+    let expected = |number| (image_name(number), Ok((number % CLASSES).to_string()));
+    assert_eq!(cluster.result(NODE, 2), (0..IMAGES).map(expected).collect());
+    assert_eq!(run(cluster, "stats")["images_classified"], 1);
+}
+
+fn check_job_has_failed(cluster: &Cluster) {
+    let refusal = cluster.refused(NODE, &["wait", "2"]);
+    assert!(
+        refusal.contains("release 0.2 has begun it") && refusal.contains("submit it again"),
+        "{refusal}"
+    );
+    assert_eq!(run(cluster, "results 2 partial.csv --partial")["rows"], IMAGES - 1);
+}
+
+/// Replaces one image, so that the table needs a new part beside a part of the earlier release.
+fn check_table_continues(cluster: &Cluster) {
+    write_inputs(&cluster.dir);
+    RgbImage::new(CLASSES, CLASSES).save(cluster.dir.join("stripes").join(image_name(5))).unwrap();
+    run(cluster, "upload_data stripes");
+    let rerun = run(cluster, "infer net stripes --out tables/stripes/");
+    assert_eq!([&rerun["rows"], &rerun["computed"]], [IMAGES, 1]);
+}
+
+fn check(dir: &Path, check_unfinished_job: fn(&Cluster)) {
     let cluster = start(dir);
     check_files(&cluster);
+    check_unfinished_job(&cluster);
     check_jobs(&cluster);
+    check_table_continues(&cluster);
 }
 
 fn tar(dir: &Path, arguments: &[&str]) {
@@ -167,7 +189,7 @@ fn refusal_to_start(cluster: &Cluster) -> String {
 
 #[test]
 fn the_data_of_the_previous_release_is_usable() {
-    check(unpack("0.2.0").path());
+    check(unpack("0.2.0").path(), check_job_has_failed);
 }
 
 #[test]
@@ -217,5 +239,5 @@ fn the_data_of_this_version_is_usable() {
         let files = [archive.to_str().unwrap(), NODE, "tables", "rows.jsonl"];
         tar(dir.path(), &[&options[..], &files].concat());
     }
-    check(dir.path());
+    check(dir.path(), check_job_resumes);
 }

@@ -212,7 +212,9 @@ class Nights(stateful.RuleBasedStateMachine):
         process = self.start(changes)
         old = set(TABLE.glob("_staged-*"))
         while process.poll() is None:
-            if any(int(path.stem[-5:]) >= writes for path in set(TABLE.glob("_staged-*")) - old):
+            # A name ends with the writer's count of files, or with the small id of a worker's part.
+            staged = set(TABLE.glob("_staged-*")) - old
+            if any(int(path.stem.rpartition("-")[2]) >= writes for path in staged):
                 stop(process, how)
                 self.runs["interruptions"] += 1
                 break

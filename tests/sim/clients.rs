@@ -300,11 +300,14 @@ impl Sim {
             };
             sim.count_succeeded("job_stats");
             for JobSummary { stats, .. } in jobs {
-                if let Some(message) = sim.clients.controls.find_stats_error(&before, &stats) {
+                let may_fall = sim.devices.jobs_with_losses.contains(&stats.job);
+                if let Some(message) =
+                    sim.clients.controls.find_stats_error(&before, &stats, may_fall)
+                {
                     return sim.report_violation("P7", message);
                 }
                 let previous = counts.get(&stats.job).copied().unwrap_or(0);
-                if stats.count > stats.total || stats.count < previous {
+                if stats.count > stats.total || stats.count < previous && !may_fall {
                     let count = stats.count;
                     let total = stats.total;
                     return sim.report_violation(

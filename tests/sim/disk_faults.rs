@@ -60,10 +60,12 @@ fn a_job_ends_while_three_disks_are_full() {
     sim.after(Duration::from_secs(18), |sim| {
         let ended = has_ended(sim);
         let refused = sim.counter("writes refused");
-        if !ended || refused > 20 {
+        // Each node's part may try each full disk once, before the node has announced that disk.
+        let limit = 20 + 3 * sim.counter("parts that workers upload").min(sim.node_count as u64);
+        if !ended || refused > limit {
             let message = format!(
                 "with three full disks: job finished: {ended}, refused writes: {refused} (limit \
-                 20)"
+                 {limit})"
             );
             sim.report_violation("P13", message);
         }

@@ -525,6 +525,9 @@ impl Sim {
             Output::Download(order) => self.follow_download_order(id, order),
             Output::List(request) => self.list_page(id, request),
             Output::Write(orders) => self.send_orders(id, *orders),
+            Output::WritePart { order, rows } => self.write_part(id, *order, rows),
+            // Encoding takes no time here.
+            Output::LimitPart(_) => {}
             Output::StopWriter(job) => self.stop_writer(id, job),
             Output::Load { files, needed } => self.load_model(id, files, needed),
             Output::Unload(model) => {

@@ -454,7 +454,7 @@ impl Sim {
     fn check_applied(&mut self, id: HostId, new: Vec<Entry>) {
         for entry in new {
             if !self.checker.applied.contains_key(&entry.index) {
-                self.check_job_file_durability(&entry);
+                self.check_job_entry(&entry);
             }
             let applied = &mut self.checker.applied;
             let known = applied.entry(entry.index).or_insert_with(|| entry.clone());

@@ -90,6 +90,7 @@ impl ControlHistory {
         &mut self,
         before: &ControlHistory,
         stats: &JobStats,
+        may_fall: bool,
     ) -> Option<String> {
         if self.settled(before, stats.job)? != JobControl::Cancel {
             return None;
@@ -98,7 +99,8 @@ impl ControlHistory {
         let first = *rows.get_or_insert(stats.count);
         let job = stats.job;
         let count = stats.count;
-        (first != count).then(|| format!("the cancelled job {job} has {count} rows, not {first}"))
+        (count > first || count < first && !may_fall)
+            .then(|| format!("the cancelled job {job} has {count} rows, not {first}"))
     }
 }
 

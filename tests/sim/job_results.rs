@@ -1,11 +1,12 @@
-//! Checks of the files of jobs: each is committed with its replicas (P3), and the segments of a job
+//! Checks of the files of jobs: each is committed with its replicas (P3), and the parts of a job
 //! have exactly one correct row per input (P7), which is no error row if the input is readable (P19).
 
 use std::collections::BTreeSet;
 
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::log::{Change, LogCommand};
-use dlc_protocol::results::{ResultSummary, Row, page_name, segments_prefix};
+use dlc_protocol::parts::WriterEvent;
+use dlc_protocol::results::{ResultSummary, Row, page_name, stored_parts_prefix};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::stored::Stored as _;
@@ -15,23 +16,47 @@ use dlc_scheduler::jobs::Job;
 
 use crate::event_loop::Sim;
 use crate::network::HostId;
+use crate::parts::read_part;
 use crate::{shares, web};
 
-/// Returns the file of a job that `entry` commits, if any.
-fn committed_file(entry: &Entry) -> Option<UploadedFile> {
-    let Payload::Command(bytes) = &entry.payload else { return None };
-    match LogCommand::from_stored(bytes).ok()?.change {
-        Change::Job(JobCommand::AddPage(page)) => page.file,
-        Change::Job(JobCommand::Seal(segment)) => Some(segment.file),
-        Change::Job(JobCommand::Completed { summary, .. }) => summary,
-        _ => None,
-    }
-}
-
 impl Sim {
+    /// Checks an `entry` when the first node applies it, and records which rows it drops.
+    pub fn check_job_entry(&mut self, entry: &Entry) {
+        let Payload::Command(bytes) = &entry.payload else { return };
+        let change = LogCommand::from_stored(bytes).expect("a command").change;
+        let Change::Job(command) = change else { return };
+        match command {
+            JobCommand::AddPage(page) => self.check_job_file_durability(page.file),
+            JobCommand::Completed { summary, .. } => self.check_job_file_durability(summary),
+            JobCommand::CommitPart(part) => {
+                self.check_job_file_durability(part.kind.is_in_sdfs().then_some(part.file));
+                self.pass_crash_point();
+            }
+            JobCommand::DropHeldRows { job, .. } => self.record_loss(job, "losses of held rows"),
+            JobCommand::DropRows { job, .. } => {
+                self.devices.has_dropped_part = true;
+                self.record_loss(job, "losses of a part in SDFS");
+            }
+            JobCommand::Writer { job, event: WriterEvent::Lost(_), .. } => {
+                self.record_loss(job, "losses of a staged part");
+            }
+            JobCommand::Writer { job, event: WriterEvent::Closed(table), .. }
+                if table.as_ref().is_none_or(|table| table.run.is_none()) =>
+            {
+                self.record_loss(job, "abandoned runs");
+            }
+            _ => {}
+        }
+    }
+
+    fn record_loss(&mut self, job: JobId, counter: &'static str) {
+        self.count(counter);
+        self.devices.jobs_with_losses.insert(job);
+    }
+
     /// P3: when the file of a job is first applied, half of the members must have synced it.
-    pub fn check_job_file_durability(&mut self, entry: &Entry) {
-        let Some(UploadedFile { blob, .. }) = committed_file(entry) else { return };
+    fn check_job_file_durability(&mut self, file: Option<UploadedFile>) {
+        let Some(UploadedFile { blob, .. }) = file else { return };
         self.count("files of jobs committed");
         let started = self.devices.pushed_at[&blob.id];
         if self.checker.replicas_lost_at.iter().any(|at| *at >= started) {
@@ -60,9 +85,9 @@ impl Sim {
             ResultSummary::from_stored(&self.read_stored(leader, &FileName::for_job_results(job))?)
                 .map_err(|error| format!("{job}.csv: {error}"))?;
         let mut rows = Vec::new();
-        for name in state.catalog.names_with_prefix(&segments_prefix(job), None) {
-            let segment = Vec::<Row>::from_stored(&self.read_stored(leader, name)?);
-            rows.extend(segment.map_err(|error| format!("{name}: {error}"))?);
+        for name in state.catalog.names_with_prefix(&stored_parts_prefix(job), None) {
+            let part = read_part(self.read_stored(leader, name)?, &record.spec.output);
+            rows.extend(part.map_err(|error| format!("{name}: {error}"))?);
         }
         let found = rows.len() as u64;
         let inputs = if record.spec.dataset.starts_with(shares::ROOT) {

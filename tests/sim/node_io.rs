@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::accuracy::Accuracy;
-use dlc_protocol::client::Placement;
 use dlc_protocol::listing::{ListedFile, Locator};
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::scheduler::{AssignedInput, Assignment, InputRef, LoadFailure, TaskResult};
-use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
+use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
 use dlc_protocol::stored::Stored as _;
-use dlc_protocol::types::{Blob, BlobId, Digest, JobId, NodeId, Time};
+use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, NodeId, Time};
 use dlc_raft::LogWrite;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
 use dlc_transport::push::Targets;
@@ -27,6 +26,7 @@ use crate::chain_replication::PushEvent;
 use crate::event_loop::Sim;
 use crate::host::Channel;
 use crate::network::HostId;
+use crate::parts::PlainEncoder;
 
 /// A reader abandons a holder that makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,6 +42,10 @@ pub struct Devices {
     pub failed_inputs: BTreeMap<(JobId, u32), BTreeSet<NodeId>>,
     /// When the upload of each file of a job began.
     pub pushed_at: BTreeMap<BlobId, Time>,
+    /// The jobs whose counts may fall, because the log has dropped some of their rows.
+    pub jobs_with_losses: BTreeSet<JobId>,
+    /// Whether the log has given up a part in SDFS, which its writer may have copied already.
+    pub has_dropped_part: bool,
 }
 
 /// The correct row for an input. Like real rows, many differ only in their last bytes.
@@ -203,13 +207,21 @@ impl Sim {
     }
 
     /// Models the `job-files` thread: pushes a job's file to its replicas.
-    pub fn push_job_file(
+    pub fn push_job_file(&mut self, id: HostId, upload: JobFileUpload) {
+        let content = upload.encode(&PlainEncoder, Vec::new()).expect("any row can be encoded");
+        let report = |file| NodeEvent::Pushed { file, accuracy: Accuracy::default() };
+        self.upload_job_file(id, upload.file.name(), upload.placement, content, report);
+    }
+
+    /// Pushes a file to its replicas, and then gives node `id` the event that `report` returns.
+    pub fn upload_job_file(
         &mut self,
         id: HostId,
-        JobFileUpload { file, placement, .. }: JobFileUpload,
+        name: FileName,
+        placement: Placement,
+        content: Vec<u8>,
+        report: impl Fn(UploadedFile) -> NodeEvent + 'static,
     ) {
-        let content = file.encode();
-        let name = file.name();
         self.devices.pushed_at.insert(placement.blob, self.now);
         let boot = self.boot_id(id);
         self.trace.host_event(self.now, id, "push", || format!("{name} {placement:?}"));
@@ -224,10 +236,9 @@ impl Sim {
                 let stored = acks.iter().filter(|ack| ack.has_stored);
                 let replicas = stored.map(|ack| targets[ack.index].server_id());
                 let file = UploadedFile { blob: blob.clone(), replicas: replicas.collect() };
+                let event = report(file);
                 let delay = sim.channel_delay();
-                sim.after_in_process(delay, boot, move |sim| {
-                    sim.handle_node(id, NodeEvent::Pushed { file, accuracy: Accuracy::default() })
-                });
+                sim.after_in_process(delay, boot, move |sim| sim.handle_node(id, event));
             }
         };
         self.send_blobs(

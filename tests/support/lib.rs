@@ -8,6 +8,7 @@ mod cluster;
 pub mod detectors;
 pub mod digits;
 mod disk;
+pub mod embeddings;
 pub mod forge;
 pub mod measurements;
 pub mod minio;

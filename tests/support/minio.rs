@@ -75,6 +75,20 @@ impl Minio {
         self.agent.put(url.as_str()).send(content).expect("MinIO stores the object");
     }
 
+    /// Returns the XML that lists the bucket's objects, and then its open multipart uploads.
+    pub fn listing(&self) -> String {
+        let bucket = self.bucket();
+        let credentials = credentials();
+        let objects = bucket.list_objects_v2(Some(&credentials));
+        let mut uploads = bucket.get_object(Some(&credentials), "");
+        uploads.query_mut().insert("uploads", "");
+        let replies = [objects.sign(TIMEOUT), uploads.sign(TIMEOUT)].map(|url| {
+            let mut reply = self.agent.get(url.as_str()).call().expect("MinIO lists the bucket");
+            reply.body_mut().read_to_string().expect("the listing is text")
+        });
+        replies.concat()
+    }
+
     /// Deletes an object.
     pub fn delete(&self, key: &str) {
         let url = self.bucket().delete_object(Some(&credentials()), key).sign(TIMEOUT);

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use dlc_client::Client;
+use dlc_protocol::client::NodeRequest;
 use dlc_protocol::types::{Digest, NodeId};
 use dlc_transport::{host_name, listen_on_wildcard, source_ip_for};
 use dlc_util::signals::Interruptible;
@@ -26,6 +27,8 @@ use self::meeting::{Meeting, State};
 use crate::command::Command;
 use crate::temporary_node::{Cluster, Invitation, TemporaryNode, TemporaryNodeError};
 
+/// How long an interrupted worker waits for its leader to end.
+const CLOSING_GRACE: Duration = Duration::from_secs(5);
 /// How long the other tasks leave the command to task 0, whose output users expect.
 const FIRST_TASK_GRACE: Duration = Duration::from_secs(2);
 /// Interval between looks at the meeting directory, and between checks for a signal.
@@ -242,18 +245,25 @@ impl Task {
     ) -> Result<(), SlurmError> {
         let mut is_invited = false;
         let mut node = None;
-        let is_silence = |kind| matches!(kind, ErrorKind::WouldBlock | ErrorKind::Interrupted);
-        while lifeline.read(&mut [0]).is_err_and(|error| is_silence(error.kind())) {
-            interruptible.check().map_err(|_| SlurmError::Interrupted)?;
+        while is_intact(&mut lifeline) {
+            if interruptible.check().is_err() {
+                // Only a table outlives the step.
+                if let Some((_, client)) = &mut node
+                    && command.destination().is_some()
+                {
+                    store_rows(client, &mut lifeline);
+                }
+                return Err(SlurmError::Interrupted);
+            }
             if !is_invited && let Some(invitation) = meeting.invitation(term)? {
                 is_invited = true;
                 let cluster = Cluster::Existing(&invitation);
                 match TemporaryNode::start_in(&cluster, &self.node_name(), command) {
-                    Ok((started, _)) => node = Some(started),
+                    Ok(started) => node = Some(started),
                     Err(error) => self.report(&error.to_string()),
                 }
             }
-            if node.take_if(TemporaryNode::has_exited).is_some() {
+            if node.take_if(|(node, _)| node.has_exited()).is_some() {
                 self.report("its node has exited");
             }
         }
@@ -274,6 +284,21 @@ impl Task {
         let name = format!("{:.50}-{}", host.as_str(), self.rank);
         NodeId::new(&name).expect("a host's name, a dash and ten digits at most")
     }
+}
+
+/// Waits for up to [`POLL_PERIOD`], and returns whether the leader is still there.
+fn is_intact(lifeline: &mut TcpStream) -> bool {
+    let Err(error) = lifeline.read(&mut [0]) else { return false };
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
+}
+
+/// Lets the node of an interrupted worker write the rows that it holds.
+fn store_rows(client: &mut Client, lifeline: &mut TcpStream) {
+    // If the node has got the signal too, it may have stored its rows and exited already.
+    let _ = client.request(NodeRequest::PrepareStop);
+    // Usually the leader is interrupted too, and needs this node's vote to close the table.
+    let deadline = Instant::now() + CLOSING_GRACE;
+    while is_intact(lifeline) && Instant::now() < deadline {}
 }
 
 /// Returns the address at which the other tasks reach this machine: that of its host name, or else

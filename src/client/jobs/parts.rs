@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use dlc_model::postprocess::OutputRequest;
+use dlc_model::postprocess::{self, OutputRequest};
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::SinkSpec;
+use dlc_protocol::job::{OutputSpec, SinkSpec};
 use dlc_protocol::parts::{PartFile, PartsSummary, TableChange};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
-use dlc_sink::part::{PART_BYTES_MAX, PartIndex};
-use dlc_table::{Schema, decode_parquet};
+use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, decode_part};
+use dlc_table::decode_parquet;
 
 use super::POLL_PERIOD_MIN;
 use crate::error::{ErrorKind, OperationError};
@@ -112,7 +112,7 @@ impl Parts {
     pub(super) fn read(
         &mut self,
         part: PartFile,
-        schema: &Schema,
+        output: &OutputSpec,
     ) -> Result<Vec<Row>, ClientError> {
         let job = self.job;
         let root = self.root.clone();
@@ -120,12 +120,7 @@ impl Parts {
         if content.len() as u64 != part.bytes {
             return Err(PartError::Replaced { job, root }.into());
         }
-        let path = format!("{root}/{}", part.name);
-        let damaged = |cause| PartError::Damaged { path: path.clone(), cause };
-        let index = PartIndex::of_file(&content).map_err(damaged)?;
-        let rows = decode_parquet(schema, content);
-        let rows = rows.map_err(|cause| PartError::Undecodable { path: path.clone(), cause })?;
-        Ok(index.complete(rows).map_err(damaged)?)
+        decode(&format!("{root}/{}", part.name), content, output)
     }
 
     /// Tries the nodes in turn, because one may be down or have another directory.
@@ -143,6 +138,19 @@ impl Parts {
         }
         result
     }
+}
+
+/// Decodes the part at `path`, which is in a table or in SDFS, and belongs to a job with this
+/// `output`.
+pub(super) fn decode(
+    path: &str,
+    content: Vec<u8>,
+    output: &OutputSpec,
+) -> Result<Vec<Row>, ClientError> {
+    let rows = decode_part(content, output, |columns, file| {
+        Ok(decode_parquet(&postprocess::schema(columns), file)?)
+    });
+    rows.map_err(|fault| PartError::Unreadable { path: path.into(), fault }.into())
 }
 
 /// Reads a part up to its listed size, or less if it has shrunk.
@@ -174,22 +182,25 @@ enum PartError {
         /// Its destination.
         root: String,
     },
-    /// A part is not as it was written.
-    #[error("{path} is damaged, because {cause}: delete it, and run the job again")]
-    Damaged {
-        /// Its path or address.
+    /// A part gives no rows.
+    #[error("{path} {fault}: delete it, and run the job again")]
+    Unreadable {
+        /// The path, the address or the SDFS name of the part.
         path: String,
-        /// What is wrong with it.
-        cause: dlc_sink::part::DamagedPart,
+        /// What is wrong with the part.
+        fault: PartFault,
     },
-    /// A part is intact, but no table of its job.
-    #[error("{path} cannot be decoded ({cause}): delete it, and run the job again")]
-    Undecodable {
-        /// Its path or address.
-        path: String,
-        /// What is wrong with it.
-        cause: dlc_table::DecodeError,
-    },
+}
+
+/// What is wrong with a part. Each message follows its path.
+#[derive(Debug, thiserror::Error)]
+enum PartFault {
+    /// The part is not as it was written.
+    #[error("is damaged, because {0}")]
+    Damaged(#[from] DamagedPart),
+    /// The part is intact, but is no table of its job.
+    #[error("cannot be decoded ({0})")]
+    Undecodable(#[from] dlc_table::DecodeError),
 }
 
 impl OperationError for PartError {

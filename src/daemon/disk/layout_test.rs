@@ -6,7 +6,7 @@ use dlc_protocol::log::LogCommand;
 use dlc_protocol::results::{ResultSummary, Row};
 use dlc_protocol::stored::{Stored, VERSION};
 use dlc_protocol::types::Blob;
-use dlc_sink::part::PartIndex;
+use dlc_sink::part::{PartIndex, StoredIndex};
 use dlc_table::Value;
 use test_fixtures::layout::Layout;
 
@@ -22,7 +22,8 @@ fn the_stored_types_are_those_of_the_last_release() {
         .with::<Record>("log record")
         .with::<Blob>("blob trailer")
         .with::<Vec<Value>>("row")
-        .with::<PartIndex>("part index");
+        .with::<PartIndex>("part index")
+        .with::<StoredIndex>("index of a part in SDFS");
     let stored = [
         with_stored::<LogCommand>,
         with_stored::<ReplicatedState>,

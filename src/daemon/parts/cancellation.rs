@@ -1,8 +1,9 @@
 //! Stops the Parquet encoder of a job that was cancelled.
 //!
-//! The writer of such a job still saves the rows that exist, so that the next run need not compute
-//! them again. But a stranger's dataset decides how long each row takes to encode, so that work has
-//! a limit. A writer that reaches the limit leaves the table as a killed run does.
+//! Such a job still saves the rows that exist, so that the next run need not compute them again.
+//! But a stranger's dataset decides how long each row takes to encode, so that work has a limit. A
+//! worker that reaches the limit loses its rows, and a writer leaves the table as a killed run
+//! does.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -11,20 +12,21 @@ use std::time::Duration;
 
 use dlc_util::thread_usage::Usage;
 
-/// The CPU time that a writer may use after its job was cancelled. It suffices for about 50,000
+/// The CPU time that a thread may use after its job was cancelled. It suffices for about 50,000
 /// embeddings. Time on the clock would make a slow disk or a busy machine cost rows.
 const GRACE_TIME: Duration = Duration::from_secs(4);
 
-/// The writer has used up its time.
+/// The thread has used up its time.
 #[derive(Debug, thiserror::Error)]
 #[error("the job was cancelled")]
 pub(super) struct Cancelled;
 
-/// Tells a writer that its job was cancelled, even in the middle of a step. Clones share the signal.
+/// Tells a thread that its job was cancelled, even in the middle of a step. Clones share the
+/// signal.
 #[derive(Clone, Default)]
 pub(super) struct Cancellation {
     is_requested: Arc<AtomicBool>,
-    /// The CPU time that the writer's thread had used when it noticed the request.
+    /// The CPU time that the thread had used when it noticed the request.
     noticed_at: OnceCell<Duration>,
 }
 

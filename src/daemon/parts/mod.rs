@@ -1,120 +1,21 @@
-//! The `writer` threads, one for each job whose parts this node writes.
+//! The threads that store the rows of jobs as Parquet parts.
 //!
-//! Any access to a destination can hang, so nobody waits for such a thread. One that is stopped ends
-//! when its access returns, and the lease keeps it from doing harm until then.
+//! | module | runs on | does |
+//! |---|---|---|
+//! | [`part_threads`] | every worker | encodes its own rows, and stages or uploads the part |
+//! | [`writer_threads`] | the holder of a table's lease | renames the parts, and closes the table |
+//! | [`job_files`] | the coordinator | stores pages, logged rows and summaries in SDFS |
 
 mod cancellation;
 mod decoder;
+mod encoder;
 mod environment;
+pub(crate) mod job_files;
+mod part_threads;
 pub(crate) mod reading;
+mod uploader;
+mod writer_threads;
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use dlc_node::io::NodeEvent;
-use dlc_protocol::parts::{WriterActivity, WriterStatus};
-use dlc_protocol::types::JobId;
-use dlc_sink::{Cause, Goal, Writer, WriterOrders, WriterReport};
-use dlc_source::Writable;
-
-use self::cancellation::Cancellation;
 pub use self::decoder::run_if_sandboxed;
-use self::environment::NodeEnvironment;
-use crate::channels::send_latest;
-use crate::clock::Clock;
-use crate::storage::reader::ReplicaReader;
-use crate::storage::scrub::Scrubber;
-
-/// The newest orders of a writer that it has not taken yet. Dropping it stops the writer.
-struct Mailbox {
-    sender: Sender<WriterOrders>,
-    unread: Receiver<WriterOrders>,
-    cancellation: Cancellation,
-}
-
-/// The `node` thread's handle of the writers. No method blocks.
-pub(crate) struct WriterThreads {
-    writable: Writable,
-    scrubber: Scrubber,
-    results: Sender<NodeEvent>,
-    mailboxes: BTreeMap<JobId, Mailbox>,
-}
-
-impl WriterThreads {
-    pub(crate) fn new(writable: Writable, scrubber: Scrubber, results: Sender<NodeEvent>) -> Self {
-        WriterThreads { writable, scrubber, results, mailboxes: BTreeMap::new() }
-    }
-
-    /// Passes `orders` to the writer of their job. Returns the report of one that cannot start.
-    pub(crate) fn send(&mut self, orders: WriterOrders) -> Option<NodeEvent> {
-        let WriterOrders { job, generation, .. } = orders;
-        if !self.mailboxes.contains_key(&job)
-            && let Err(cause) = self.start(orders.clone())
-        {
-            let activity =
-                WriterActivity::Denied(format!("cannot write to {}: {cause}", orders.parts.root));
-            let status = WriterStatus { generation, activity, ..Default::default() };
-            return Some(NodeEvent::Writer(WriterReport { job, status, earlier: None }));
-        }
-        let mailbox = &self.mailboxes[&job];
-        if orders.goal == Goal::Abandon {
-            mailbox.cancellation.request();
-        }
-        send_latest(&mailbox.sender, &mailbox.unread, orders);
-        None
-    }
-
-    pub(crate) fn stop(&mut self, job: JobId) {
-        if let Some(mailbox) = self.mailboxes.remove(&job) {
-            mailbox.cancellation.request();
-        }
-    }
-
-    fn start(&mut self, orders: WriterOrders) -> Result<(), Cause> {
-        let job = orders.job;
-        let cancellation = Cancellation::default();
-        let environment = NodeEnvironment {
-            cancellation: cancellation.clone(),
-            writable: self.writable.clone(),
-            root: orders.parts.root.clone(),
-            storage: self.writable.destination(&orders.parts.root)?,
-            reader: ReplicaReader::new(&self.scrubber),
-        };
-        let (sender, unread) = bounded(1);
-        let thread = WriterThread {
-            writer: Writer::new(orders),
-            environment,
-            clock: self.scrubber.shared.clock,
-            results: self.results.clone(),
-        };
-        let mailbox = unread.clone();
-        std::thread::Builder::new().name("writer".into()).spawn(move || thread.run(&mailbox))?;
-        self.mailboxes.insert(job, Mailbox { sender, unread, cancellation });
-        Ok(())
-    }
-}
-
-struct WriterThread {
-    writer: Writer,
-    environment: NodeEnvironment,
-    clock: Clock,
-    results: Sender<NodeEvent>,
-}
-
-impl WriterThread {
-    fn run(mut self, mailbox: &Receiver<WriterOrders>) {
-        loop {
-            let due = self.writer.step(self.clock.now(), &mut self.environment);
-            if let Some(report) = self.writer.poll_report(self.clock.now()) {
-                // Fails only during shutdown.
-                let _ = self.results.send(NodeEvent::Writer(report));
-            }
-            match mailbox.recv_timeout(self.clock.until(Some(due), Duration::MAX)) {
-                Ok(orders) => self.writer.handle_orders(orders),
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
-            }
-        }
-    }
-}
+pub(crate) use self::part_threads::PartThreads;
+pub(crate) use self::writer_threads::WriterThreads;

@@ -3,7 +3,6 @@
 
 pub(crate) mod fetch;
 pub(crate) mod incoming;
-pub(crate) mod job_files;
 pub(crate) mod reader;
 pub(crate) mod scrub;
 pub(crate) mod throttle;

@@ -150,6 +150,7 @@ mod tests {
     fn assignment(inputs: std::ops::Range<u64>) -> Assignment {
         let id = AssignmentId { term: Term(1), counter: 1 };
         Assignment {
+            hold: None,
             id,
             token: 0,
             job: JobId(0),

@@ -178,6 +178,12 @@ impl Coordinator {
         if let Err(refusal) = self.validate_change(ctx, &request) {
             return send_reply(ctx, to, Reply::Refused(refusal));
         }
+        // A cancelled job takes no more rows, so the rows that are computed already go first.
+        if let Change::Job(JobCommand::Control { .. } | JobCommand::CancelAll) = request {
+            while let Some(tasks) = self.scheduler.take_proposal() {
+                ctx.propose(None, JobCommand::TasksFinished(tasks));
+            }
+        }
         if request.uploads().is_empty() {
             propose_change(ctx, id, request.clone());
         } else {
@@ -216,7 +222,7 @@ impl Coordinator {
                 self.uploads.commit(ctx.now, files)
             }
             Change::Catalog(Delete(names)) => {
-                // A job's pages and segments go only with its result file.
+                // A job's pages and parts go only with its result file.
                 check_not_reserved(
                     names.iter().filter(|name| matches!(name.role(), FileRole::JobPart(_))),
                 )?;
@@ -248,8 +254,9 @@ impl Coordinator {
             | Change::Job(
                 TasksFinished(_)
                 | JobCommand::DropRows { .. }
+                | DropHeldRows { .. }
                 | AddPage(_)
-                | Seal(_)
+                | CommitPart(_)
                 | Fail { .. }
                 | Writer { .. }
                 | Completed { .. },

@@ -1,4 +1,4 @@
-//! Stores and loads the files of jobs for the scheduler: pages of inputs, segments of rows, and
+//! Stores and loads the files of jobs for the scheduler: pages of inputs, logged rows, and
 //! `JOB.csv`.
 //!
 //! The coordinator's node uploads a file as a client would, and it gets its replicas like any other
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dlc_protocol::accuracy::Accuracy;
-use dlc_protocol::client::{Placement, Refusal};
+use dlc_protocol::client::Refusal;
 use dlc_protocol::downloads::DownloadReport;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
@@ -17,9 +17,10 @@ use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
 use dlc_protocol::parts::LookupReply;
 use dlc_protocol::peer::ForwardId;
 use dlc_protocol::results::page_name;
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{BlobId, Index, JobId, NodeId};
+use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
+use dlc_protocol::types::{BlobId, FileName, Index, JobId, NodeId, ServerId};
 use dlc_scheduler::job_file::JobFile;
+use dlc_scheduler::jobs::Job;
 use dlc_sdfs::Candidates;
 
 use super::{CommitOwner, Coordinator};
@@ -41,33 +42,41 @@ impl Coordinator {
     /// Starts uploading `file`.
     pub(super) fn store(&mut self, ctx: &mut Context, file: JobFile) {
         let Some(job) = ctx.state.jobs.job(file.job) else { return };
-        let placement = match self.place(ctx, &file) {
+        let placement = match self.place(ctx, file.name(), ctx.me.clone()) {
             Ok(placement) => placement,
             Err(refusal) => return self.scheduler.handle_stored(ctx.now, &file, Err(refusal)),
         };
-        let output = job.spec.output.clone();
-        // A job can end without the names of its labels.
-        let description = if self.scheduler.has_lost_model(ctx.now, job) {
-            None
-        } else {
-            ctx.locate_file(output.parameters.as_ref().unwrap_or(&job.model.manifest))
-        };
+        let format = job.part_format();
+        let labels = self.locate_labels(ctx, job);
         let file = Arc::new(file);
         self.job_files.files.insert(placement.blob, (file.clone(), Accuracy::default()));
-        ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, output, description }));
+        ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, format, labels }));
     }
 
-    fn place(&mut self, ctx: &Context, file: &JobFile) -> Result<Placement, Refusal> {
+    /// Locates the file that names the labels of `job`. A job can end without those names.
+    pub(super) fn locate_labels(&self, ctx: &Context, job: &Job) -> Option<LocatedBlob> {
+        if self.scheduler.has_lost_model(ctx.now, job) {
+            return None;
+        }
+        ctx.locate_file(job.spec.output.parameters.as_ref().unwrap_or(&job.model.manifest))
+    }
+
+    /// Chooses the id and the targets of the file `name`, which `uploader` will send.
+    pub(super) fn place(
+        &mut self,
+        ctx: &Context,
+        name: FileName,
+        uploader: ServerId,
+    ) -> Result<Placement, Refusal> {
         // An interrupted `rebuild` resumes after the newest blob in the catalog, and a new file
         // would make it skip the rest.
         if ctx.state.is_rebuilding {
             return Err(Refusal::Rebuilding);
         }
         self.job_files.token += 1;
-        let from = ForwardId { server: ctx.me.clone(), token: self.job_files.token };
+        let from = ForwardId { server: uploader, token: self.job_files.token };
         let members = Candidates::new(&ctx.view, &self.unreachable);
-        let placements =
-            self.uploads.begin(ctx.now, vec![file.name()], Vec::new(), &from, &members);
+        let placements = self.uploads.begin(ctx.now, vec![name], Vec::new(), &from, &members);
         let mut placement = placements?.remove(0);
         if failpoints::is_active(Failpoint::SealBeforeReplication) {
             placement.replicas = 1;

@@ -8,7 +8,8 @@
 //! | this one | drives scheduling, uploads, repair and voter changes |
 //! | [`commands`] | validates and proposes client requests, and replies once that is safe |
 //! | [`reads`] | builds replies from the replicated state |
-//! | [`job_files`] | stores and loads the pages, segments and result files of jobs |
+//! | [`job_files`] | stores and loads the pages, parts and result files of jobs |
+//! | [`worker_parts`] | orders the parts that workers write, and commits them |
 //! | [`lost_models`] | has the lost files of models restored from model directories |
 //! | [`expiry`] | ends abandoned publications of models, and abandoned temporary datasets |
 //! | [`voters`] | chooses the voters |
@@ -23,6 +24,7 @@ mod job_files;
 mod lost_models;
 mod reads;
 mod voters;
+mod worker_parts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -44,6 +46,7 @@ use dlc_sdfs::{Candidates, Ring};
 use self::commands::PendingRequests;
 use self::expiry::Deadlines;
 use self::job_files::PendingFiles;
+use self::worker_parts::WorkerPart;
 use crate::context::Context;
 use crate::state::{AppliedRequest, ApplyOutcome, ReplicatedState};
 
@@ -57,6 +60,8 @@ enum CommitOwner {
     Upload(RequestId),
     /// A job, for this blob.
     Job(BlobId),
+    /// A worker, for this part.
+    Worker(BlobId),
 }
 
 /// The volatile state of the leader of one term.
@@ -81,6 +86,8 @@ pub(crate) struct Coordinator {
     /// When to next look for model files without a replica.
     check_models_at: Time,
     job_files: PendingFiles,
+    /// The parts that are ordered, and whose entries are not applied yet.
+    worker_parts: BTreeMap<BlobId, WorkerPart>,
     pending: PendingRequests,
     deadlines: Deadlines,
 }
@@ -101,6 +108,7 @@ impl Coordinator {
             voter_barrier: None,
             check_models_at: ctx.now,
             job_files: PendingFiles::default(),
+            worker_parts: BTreeMap::new(),
             pending: PendingRequests::default(),
             deadlines: Deadlines::default(),
         };
@@ -133,6 +141,7 @@ impl Coordinator {
         self.planner.handle_timeout(ctx.now);
         self.commit_new_files(ctx);
         self.deadlines.advance(ctx);
+        self.resend_part_orders(ctx);
         self.schedule(ctx);
         self.repair(ctx);
         self.restore_lost_models(ctx);
@@ -151,6 +160,7 @@ impl Coordinator {
             self.new_files.values().map(NewFiles::poll_timeout).min(),
             self.planner.poll_timeout(self.replica_changes_applied(ctx)),
             self.deadlines.poll_timeout(),
+            self.worker_parts.values().filter_map(WorkerPart::poll_timeout).min(),
             Some(self.check_models_at),
         ];
         times.into_iter().flatten().min()
@@ -204,6 +214,7 @@ impl Coordinator {
                     // Nothing was logged, so the reply waits for no entry.
                     self.handle_outcome(ctx, id, Index(0), ApplyOutcome::Refused(refusal))
                 }
+                (CommitOwner::Worker(id), result) => self.handle_part_replicated(ctx, id, result),
                 (CommitOwner::Job(blob), result) => self.handle_replicated(ctx, blob, result),
             }
         }
@@ -359,6 +370,7 @@ impl Coordinator {
         }
         self.scheduler.handle_applied(&ctx.state.jobs);
         self.finish_applied_file(ctx, entry.index);
+        self.finish_applied_part(ctx, entry.index);
         if let Some(AppliedRequest { id, outcome }) = request {
             self.handle_outcome(ctx, id, entry.index, outcome);
         }
@@ -405,6 +417,8 @@ impl Coordinator {
             SchedulerOutput::Log(command) => ctx.propose(None, command),
             SchedulerOutput::LoadPage(job, first) => self.load_page(ctx, job, first),
             SchedulerOutput::Store(file) => self.store(ctx, file),
+            SchedulerOutput::WritePart(request) => self.order_part(ctx, request),
+            SchedulerOutput::Drained(to) => send_to_worker(ctx, &to, SchedulerMessage::Drained),
         }
     }
 

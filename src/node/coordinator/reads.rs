@@ -11,7 +11,7 @@ use dlc_protocol::datasets::{DatasetFile, DatasetPage};
 use dlc_protocol::log::Change;
 use dlc_protocol::omissions::Omissions;
 use dlc_protocol::patterns::{Pattern, PatternError};
-use dlc_protocol::results::segments_prefix;
+use dlc_protocol::results::{RowSpan, stored_parts_prefix};
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
 use dlc_protocol::selection::split_root;
@@ -66,19 +66,20 @@ impl Coordinator {
                 self.check_model_loadable(ctx, job(id)?)?;
                 self.scheduler.unsealed_rows(job(id)?, *from).map_or(Reply::Pending, Reply::Rows)
             }
-            ReadRequest::Segments { job, after } => {
-                let prefix = segments_prefix(*job);
+            ReadRequest::StoredParts { job, after } => {
+                let prefix = stored_parts_prefix(*job);
                 let names = catalog.names_with_prefix(&prefix, after.as_ref());
-                Reply::Segments(names.take(LOCATED_MAX).cloned().collect())
+                Reply::StoredParts(names.take(LOCATED_MAX).cloned().collect())
             }
-            ReadRequest::LostSegments(job) => {
+            ReadRequest::RowHolders(id) => Reply::RowHolders(row_holders(ctx, job(id)?)),
+            ReadRequest::LostParts(job) => {
                 let is_lost = |name: &&FileName| {
                     let mut record = catalog.newest(name).into_iter();
                     record.all(|record| self.locate_readable(ctx, record).file.holders.is_empty())
                 };
-                let prefix = segments_prefix(*job);
+                let prefix = stored_parts_prefix(*job);
                 let lost = catalog.names_with_prefix(&prefix, None).filter(is_lost);
-                Reply::Segments(lost.cloned().collect())
+                Reply::StoredParts(lost.cloned().collect())
             }
             ReadRequest::Progress(id) => {
                 let job = job(id)?;
@@ -226,6 +227,7 @@ impl Coordinator {
             stats: self.scheduler.stats(job, ctx.now, ctx.uptime()),
             task_times: job.task_times.clone(),
             stages: job.stages.clone(),
+            has_unstored_rows: self.scheduler.has_unstored_rows(job),
             omissions: Omissions::default(),
             location: None,
         }
@@ -258,6 +260,16 @@ impl Coordinator {
             (ApplyOutcome::Done, _) => Reply::Done,
         }
     }
+}
+
+/// Returns the address of each live member that holds rows of `job`, with the span of those rows.
+fn row_holders(ctx: &Context, job: &Job) -> Vec<(SocketAddr, RowSpan)> {
+    let mut holders = Vec::new();
+    for (node, held) in &job.held {
+        let Some(member) = ctx.view.members.get(node) else { continue };
+        holders.push((member.addr, RowSpan::of(&Vec::from_iter(held.inputs.iter().cloned()))));
+    }
+    holders
 }
 
 fn published_models(ctx: &Context) -> Vec<PublishedModel> {

@@ -107,6 +107,15 @@ impl Identity {
         Identity { revision: hash(&(self.revision, &stamp)), content: hash(&stamp), ..self }
     }
 
+    /// Places the input below the root with this index in its table. An entry has an absolute
+    /// address, and needs no root.
+    pub fn below_root(self, root_index: u64) -> Identity {
+        if self.kind == IdentityKind::Entry {
+            return self;
+        }
+        Identity { variant: root_index, ..self }
+    }
+
     /// Returns the number of its row in the table. A newer row with the same serial replaces it.
     ///
     /// The members of one revision of a shard count up from a hash, so a single range describes all

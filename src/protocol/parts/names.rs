@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::RunId;
+use crate::types::{BlobId, Term};
 
 /// A larger number in a name is not ours, so that no epoch overflows.
 const NUMBER_MAX: u32 = 1 << 30;
@@ -16,15 +17,15 @@ pub struct SettingsTag(pub u64);
 /// The name of a part, which is never used for another one. Older parts sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartName {
-    /// The lease under which it was first written.
+    /// The first lease of its run, or the later lease under which the run's writer has made it.
     pub epoch: u32,
-    /// Counts the parts of that lease.
+    /// Counts the parts that the run's log has committed, and then the writer's own parts.
     pub sequence: u32,
     /// That of its table.
     pub tag: SettingsTag,
 }
 
-/// A file that a writer makes.
+/// A file that a job makes in its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DestinationFile {
     /// A part of the table.
@@ -40,11 +41,18 @@ pub enum DestinationFile {
         /// Counts the staged files of that lease.
         sequence: u32,
     },
+    /// A part that a worker has written, and that the writer has not renamed yet.
+    StagedPart {
+        /// The lease that the writer had then.
+        epoch: u32,
+        /// The id of the worker's order.
+        id: BlobId,
+    },
     /// Rows that have no result of their own, and wait for the end of their run.
     Notes {
-        /// The lease of its writer.
+        /// The first lease of its run.
         epoch: u32,
-        /// Counts the parts and notes of that lease.
+        /// See [`PartName::sequence`].
         sequence: u32,
     },
     /// Results that have left the table. It is the only file in a subdirectory.
@@ -81,6 +89,10 @@ impl DestinationFile {
             ["_staged", epoch, sequence, "tmp"] => {
                 DestinationFile::Staged { epoch: number(epoch)?, sequence: number(sequence)? }
             }
+            ["_staged", epoch, term, counter, "tmp"] => DestinationFile::StagedPart {
+                epoch: number(epoch)?,
+                id: BlobId { term: Term(term.parse().ok()?), counter: counter.parse().ok()? },
+            },
             ["_notes", epoch, sequence, "tmp"] => {
                 DestinationFile::Notes { epoch: number(epoch)?, sequence: number(sequence)? }
             }
@@ -114,6 +126,9 @@ impl fmt::Display for DestinationFile {
             DestinationFile::Lease(epoch) => write!(f, "{}{epoch:05}.json", Self::LEASE_PREFIX),
             DestinationFile::Staged { epoch, sequence } => {
                 write!(f, "_staged-{epoch:05}-{sequence:05}.tmp")
+            }
+            DestinationFile::StagedPart { epoch, id } => {
+                write!(f, "_staged-{epoch:05}-{}-{}.tmp", id.term.0, id.counter)
             }
             DestinationFile::Notes { epoch, sequence } => {
                 write!(f, "_notes-{epoch:05}-{sequence:05}.tmp")

@@ -27,7 +27,7 @@ pub enum FileRole {
     User,
     /// The result file of this job, `JOB.csv`. The coordinator writes it once.
     JobResult(JobId),
-    /// A page of this job's inputs or a segment of its rows: `JOB.csv/…`.
+    /// A page of this job's inputs or a part of its rows: `JOB.csv/…`.
     JobPart(JobId),
     /// A manifest or weights, `models/DIGEST.EXTENSION`. Only a
     /// [publication](crate::publication) writes it, and it is deleted once nothing needs it.
@@ -124,7 +124,7 @@ impl FileName {
         FileName { text: format!("{job}.csv").into(), role: FileRole::JobResult(job) }
     }
 
-    /// Returns the name of a page or a segment of `job`, or with a shorter `part` a prefix of such
+    /// Returns the name of a file that belongs to `job` and ends with `part`, or a prefix of such
     /// names.
     pub(crate) fn for_job_part(job: JobId, part: &str) -> FileName {
         FileName { text: format!("{job}.csv/{part}").into(), role: FileRole::JobPart(job) }

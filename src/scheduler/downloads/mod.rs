@@ -8,7 +8,7 @@
 mod loans;
 mod queue;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +50,19 @@ pub(crate) struct Downloads {
 impl Downloads {
     pub(crate) fn add(&mut self, index: u32, url: Arc<str>) {
         self.queue.push(UrlInput::new(index, url));
+    }
+
+    /// Drops what is left of the earlier downloads of `inputs`, whose rows were lost.
+    pub(crate) fn forget(&mut self, inputs: &BTreeSet<u32>) {
+        for borrower in self.borrowers.values_mut() {
+            borrower.loans.retain(|index, _| !inputs.contains(index));
+        }
+        let mut earlier = std::mem::take(&mut self.queue);
+        while let Some(input) = earlier.pop(0, |_| true) {
+            if !inputs.contains(&input.index) {
+                self.queue.push(input);
+            }
+        }
     }
 
     /// Says what the downloads wait for.
@@ -237,12 +250,12 @@ impl ActiveJob {
         node: &NodeId,
         ready: &[NodeId],
     ) -> Option<DownloadOrder> {
-        let is_held = self.is_held();
+        let is_throttled = self.is_throttled();
         let Downloads { queue, borrowers, candidates, order_count } = &mut self.downloads;
         let borrower = borrowers.get_mut(node).filter(|borrower| borrower.next_order_at <= now)?;
         if borrower.unanswered.is_none() {
             borrower.loans.retain(|index, _| self.backlog.needs_row(job, *index));
-            let may_borrow = !is_held && ready.contains(node);
+            let may_borrow = !is_throttled && ready.contains(node);
             let urls =
                 if may_borrow { borrower.borrow(queue, node, candidates) } else { Vec::new() };
             if borrower.loans.is_empty() && borrower.ordered == 0 {

@@ -1,7 +1,7 @@
 //! Where the inputs of a job come from, and how they are divided into pages.
 //!
 //! A *page* is a range of at most [`PAGE_INPUTS_MAX`] inputs. It is the unit in which a shared
-//! directory is listed, and no segment of rows spans two pages.
+//! directory is listed.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -12,9 +12,10 @@ use dlc_protocol::datasets::Original;
 use dlc_protocol::kept;
 use dlc_protocol::listing::{Cursor, CursorId, Findings, PAGE_INPUTS_MAX, Source};
 use dlc_protocol::omissions::Skipped;
-use dlc_protocol::parts::Identity;
+use dlc_protocol::parts::{Identity, ReplacedRows};
 use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::selection::Selection;
+use dlc_protocol::stored::since_v3;
 use dlc_protocol::types::{Blob, BlobId, Digest};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
@@ -47,6 +48,9 @@ pub struct StoredInputs {
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that their upload has skipped.
     pub skipped: Skipped,
+    /// See [`Opened::replaced`](dlc_protocol::parts::Opened::replaced).
+    #[serde(deserialize_with = "since_v3")]
+    pub replaced: Vec<ReplacedRows>,
 }
 
 impl StoredInputs {
@@ -74,6 +78,14 @@ impl StoredInputs {
 
     pub(crate) fn truth(&self, index: usize) -> Option<&str> {
         self.truths.get(index)?.as_deref()
+    }
+
+    /// Returns the serial of the row that an earlier run has left for `input`, if there is such a
+    /// row.
+    pub(crate) fn earlier_serial(&self, input: u32) -> Option<u64> {
+        let position = self.replaced.partition_point(|rows| rows.inputs.end <= input);
+        let rows = self.replaced.get(position)?;
+        Some(rows.first_serial + u64::from(input.checked_sub(rows.inputs.start)?))
     }
 
     /// Returns the identity of an input.

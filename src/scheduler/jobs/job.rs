@@ -1,7 +1,4 @@
-//! The replicated state of one job.
-//!
-//! An input is *done* once its row is logged or sealed. It is *sealed* once its row is in
-//! a segment in SDFS, and no member then holds the row in memory.
+//! The replicated state of one job. The module `rows` has the life of its rows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -9,20 +6,21 @@ use std::time::Duration;
 
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobStats, JobStatus};
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::held::{PartFormat, TableFormat};
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::Model;
 use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{ControlInput, FinishedTask, LoggedPage, LoggedRow, LoggedSegment};
+use dlc_protocol::results::LoggedPart;
+use dlc_protocol::scheduler::{ControlInput, FinishedTask, LoggedPage};
 use dlc_protocol::stages::JobStages;
+use dlc_protocol::stored::since_v3;
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, CONTROLS_MAX, Inputs, PageRecord, WEIGHT_MAX, Writing};
+use super::{BATCH_MAX, HeldRows, Inputs, PageRecord, WEIGHT_MAX, Writing};
 use crate::latency::LatencyHistogram;
 use crate::prefixes::Prefixes;
 
@@ -57,12 +55,13 @@ pub struct Job {
     /// Number of inputs. It grows while they are listed.
     pub total: u64,
     /// The inputs that have a row. Empty once the job has ended.
-    done: RangeSet<u32>,
-    /// The inputs whose rows are in a segment. Empty once the job has ended.
-    sealed: RangeSet<u32>,
-    /// Those segments, until they are written as parts. Empty once the job has ended.
-    pub segments: BTreeMap<BlobId, LoggedSegment>,
-    /// Set if the job writes parts.
+    pub(super) done: RangeSet<u32>,
+    /// The inputs whose rows are in a part. Empty once the job has ended.
+    pub(super) sealed: RangeSet<u32>,
+    /// The committed parts, until the job's writer has put them into its table.
+    /// Empty once the job has ended.
+    pub parts: BTreeMap<BlobId, LoggedPart>,
+    /// Set if the job writes a table.
     pub writing: Option<Writing>,
     /// How often rows were dropped, because they were lost.
     pub(crate) drop_count: u32,
@@ -77,13 +76,13 @@ pub struct Job {
     pub row_count: u64,
     /// Number of error rows.
     pub(crate) errors: u64,
-    /// The error rows that are no longer in `segments`.
+    /// The error rows that are no longer in `parts`.
     pub(super) error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
     submitted_uptime: Duration,
     /// The same at the newest row.
     pub(super) last_row_uptime: Duration,
-    /// The same at the newest row, page or segment, or when a user last resumed the job.
+    /// The same at the newest row, page or part, or when a user last resumed the job.
     pub(crate) progress_uptime: Duration,
     latency: LatencyHistogram,
     /// The durations of the tasks that have added rows.
@@ -95,6 +94,9 @@ pub struct Job {
     throughput: SlidingWindowRate,
     /// What the upload of its dataset has skipped. Unlike the list of inputs, it outlives the job.
     skipped_by_upload: Skipped,
+    /// The rows that each worker holds. No entry is empty.
+    #[serde(deserialize_with = "since_v3")]
+    pub held: BTreeMap<NodeId, HeldRows>,
 }
 
 impl Job {
@@ -125,7 +127,22 @@ impl Job {
 
     /// Returns whether the job is final, and none of its rows remains to be sealed or written.
     pub fn may_end(&self) -> bool {
-        self.is_final() && self.rows.is_empty() && !self.is_writing()
+        self.is_final() && !self.has_unsealed_rows() && !self.is_writing()
+    }
+
+    /// Returns whether some rows are logged or held, and so must still become parts.
+    pub fn has_unsealed_rows(&self) -> bool {
+        !self.rows.is_empty() || !self.held.is_empty()
+    }
+
+    /// Returns how a part of the job is encoded now. The types of kept columns may still widen.
+    pub fn part_format(&self) -> PartFormat {
+        let listing = self.inputs.listing();
+        let table = self.spec.parts().map(|parts| TableFormat {
+            input_column: listing.and_then(|listing| listing.source.selection.column.clone()),
+            embedding_length: parts.embedding_length,
+        });
+        PartFormat { model: self.spec.model.clone(), output: self.spec.output.clone(), table }
     }
 
     /// Returns the page of an existing input.
@@ -133,11 +150,13 @@ impl Job {
         self.inputs.page_of(input, self.total as u32)
     }
 
-    /// Iterates over the pages that are not completely sealed, in order.
+    /// Iterates over the pages that the leader still needs, in order. Such a page has an input
+    /// without a row, or a logged row, which gets its name from the page.
     pub(crate) fn open_pages(&self) -> impl Iterator<Item = Range<u32>> {
         let page_from = |input: u32| {
-            let unsealed = self.sealed.get(&input).map_or(input, |sealed| sealed.end);
-            (u64::from(unsealed) < self.total).then(|| self.page_of(unsealed))
+            let logged = self.first_logged_row(input).unwrap_or(u32::MAX);
+            let needed = self.next_without_row(input).min(logged);
+            (u64::from(needed) < self.total).then(|| self.page_of(needed))
         };
         std::iter::successors(page_from(0), move |page| page_from(page.end))
     }
@@ -170,6 +189,11 @@ impl Job {
         until.saturating_sub(self.submitted_uptime)
     }
 
+    /// Returns the time from the job's submission to `uptime`.
+    pub(crate) fn age(&self, uptime: Duration) -> Duration {
+        uptime.saturating_sub(self.submitted_uptime)
+    }
+
     /// Returns for how long the job has made no progress at `uptime`.
     pub(crate) fn idle_time(&self, uptime: Duration) -> Duration {
         uptime.saturating_sub(self.progress_uptime)
@@ -189,7 +213,7 @@ impl Job {
     /// Returns what the job has left out so far.
     pub fn omissions(&self) -> Omissions {
         let mut errors = self.error_causes.clone();
-        self.segments.values().for_each(|segment| errors.merge(&segment.errors));
+        self.parts.values().for_each(|part| errors.merge(&part.errors));
         Omissions { errors, skipped: self.skipped().clone() }
     }
 
@@ -258,7 +282,8 @@ impl Job {
             inputs,
             done: RangeSet::new(),
             sealed: RangeSet::new(),
-            segments: BTreeMap::new(),
+            parts: BTreeMap::new(),
+            held: BTreeMap::new(),
             drop_count: 0,
             controls: VecDeque::new(),
             rows: BTreeMap::new(),
@@ -307,109 +332,18 @@ impl Job {
         true
     }
 
-    pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
-        // Tasks still finish after a cancellation. Their rows would change a result that is already
-        // being sealed.
-        if self.cancelled || self.completed.is_some() {
-            return 0;
-        }
-        let mut added = 0;
-        let mut buffered = 0;
-        for (input, row) in &task.rows {
-            // Only the leader has this row, and may die with it. So it counts for the statistics
-            // now, but its input is done only when it is sealed.
-            if *row == LoggedRow::Buffered {
-                buffered += 1;
-                continue;
-            }
-            // Every member applies this rule, so an input has one row however often it was computed
-            // or proposed (guarantee P7).
-            let is_repeated = self.has_row(*input) && !failpoints::is_active(Failpoint::RowTwice);
-            if is_repeated || u64::from(*input) >= self.total {
-                continue;
-            }
-            self.done.insert(*input..*input + 1);
-            self.rows.extend(self.prefixes.apply(row).map(|outcome| (*input, outcome)));
-            self.errors += u64::from(row.is_error());
-            added += 1;
-        }
-        self.row_count += added;
-        task.controls.iter().for_each(|control| self.controls.push_front(control.clone()));
-        self.controls.truncate(CONTROLS_MAX);
-        if added + buffered > 0 {
-            self.last_row_uptime = uptime;
-            self.progress_uptime = uptime;
-            self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
-            self.allocated.insert(task.node.clone(), uptime);
-            self.warnings.merge(&task.warnings);
-            self.latency.add(task.elapsed, added + buffered);
-            self.task_times.add(Duration::from_nanos(task.elapsed));
-            self.stages.add(&task.node, added + buffered, &task.stages);
-            self.largest_task = self.largest_task.max((added + buffered) as u32);
-            self.throughput.add(uptime.as_millis() as u64, added + buffered);
-        }
-        added
-    }
-
-    /// Logged rows only move into the segment. Large rows are new, so a cancelled job refuses them.
-    pub(super) fn seal(&mut self, segment: &LoggedSegment, uptime: Duration) -> bool {
-        let are_new = !self.spec.logs_rows();
-        let is_valid = |inputs: &Range<u32>| {
-            u64::from(inputs.end) <= self.total
-                && !inputs.is_empty()
-                && !self.sealed.overlaps(inputs)
-        };
-        // A segment is read as a whole, so one row that is sealed already rules out all of it.
-        if are_new && self.cancelled || !segment.inputs.iter().all(is_valid) {
-            return false;
-        }
-        for inputs in &segment.inputs {
-            self.sealed.insert(inputs.clone());
-            self.done.insert(inputs.clone());
-            self.rows.extract_if(inputs.clone(), |_, _| true).for_each(drop);
-        }
-        if are_new {
-            self.row_count += segment.inputs.iter().map(|inputs| inputs.len() as u64).sum::<u64>();
-            self.errors += segment.errors.total();
-            self.last_row_uptime = uptime;
-        }
-        // The time in which the writer had nothing to write must not count as its delay.
-        if let Some(writing) = &mut self.writing
-            && self.segments.is_empty()
-        {
-            writing.caught_up = uptime;
-        }
-        self.accuracy.merge(&segment.accuracy);
-        self.segments.insert(segment.file.blob.id, segment.clone());
-        true
-    }
-
-    pub(super) fn drop_rows(&mut self, file: BlobId) -> bool {
-        let mut pages = self.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
-        if let Some(page) = pages.find(|page| page.blob == file) {
-            // The names of these rows are lost with their page, so they could never be sealed, and
-            // would keep the job from ending.
-            let page = self.page_of(page.first);
-            for (input, outcome) in self.rows.extract_if(page, |_, _| true) {
-                self.done.remove(input..input + 1);
-                self.row_count -= 1;
-                self.errors -= u64::from(outcome.is_error());
-            }
-        } else if let Some(segment) = self.segments.remove(&file) {
-            for inputs in segment.inputs {
-                self.row_count -= inputs.len() as u64;
-                self.sealed.remove(inputs.clone());
-                self.done.remove(inputs);
-            }
-            self.errors -= segment.errors.total();
-            self.accuracy.correct -= segment.accuracy.correct;
-            self.accuracy.labelled -= segment.accuracy.labelled;
-        } else {
-            return false;
-        }
-        // The leader's backlog has moved past these inputs. This makes it start afresh.
-        self.drop_count += 1;
-        true
+    /// Counts a `task` that has added this many `rows`.
+    pub(super) fn record_statistics(&mut self, task: &FinishedTask, rows: u64, uptime: Duration) {
+        self.last_row_uptime = uptime;
+        self.progress_uptime = uptime;
+        self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
+        self.allocated.insert(task.node.clone(), uptime);
+        self.warnings.merge(&task.warnings);
+        self.latency.add(task.elapsed, rows);
+        self.task_times.add(Duration::from_nanos(task.elapsed));
+        self.stages.add(&task.node, rows, &task.stages);
+        self.largest_task = self.largest_task.max(rows as u32);
+        self.throughput.add(uptime.as_millis() as u64, rows);
     }
 
     pub(super) fn fail(&mut self, reason: String) -> bool {
@@ -430,7 +364,7 @@ impl Job {
         self.completed = Some(at);
         self.error_causes = self.omissions().errors;
         // The job stays in the history, and thus in every snapshot.
-        self.segments.clear();
+        self.parts.clear();
         self.controls.clear();
         self.inputs.clear();
         self.done.clear();

@@ -1,17 +1,19 @@
-//! The replicated state of a job that writes parts. See [`dlc_protocol::parts`].
+//! The replicated state of a job that writes a table. See [`dlc_protocol::parts`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::parts::{Opened, PartsProgress, PartsSummary, WriterEvent};
 use dlc_protocol::selection::{Format, Run, Selection};
-use dlc_protocol::types::NodeId;
+use dlc_protocol::stored::since_v3;
+use dlc_protocol::types::{BlobId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{Inputs, Job, StoredInputs};
 
-/// A job gets no tasks while its segments have this many bytes, or have waited this long for their
-/// writer (backpressure).
+/// A job gets no tasks while its writer must copy this many bytes from SDFS, or has left parts
+/// waiting for this long (backpressure).
 const UNWRITTEN_BYTES_MAX: u64 = 256 << 20;
 const UNWRITTEN_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -30,12 +32,33 @@ pub struct Writing {
     pub(crate) table: Option<PartsSummary>,
     /// See [`PartsProgress::unchanged`].
     pub unchanged: u64,
-    /// The uptime at which the writer last had no segment, or wrote some.
-    pub(super) caught_up: Duration,
+    /// The uptime at which the writer last had no part, or wrote some.
+    caught_up: Duration,
+    /// See [`Opened::root_index`].
+    #[serde(deserialize_with = "since_v3")]
+    pub(crate) root_index: u64,
+    /// The number of parts that were ever committed.
+    #[serde(deserialize_with = "since_v3")]
+    part_count: u32,
+    /// For each of [`Job::parts`], the number in the name that it gets in the table. The log fixes
+    /// that name, so that a new writer can see what its predecessor has renamed.
+    #[serde(deserialize_with = "since_v3")]
+    pub sequences: BTreeMap<BlobId, u32>,
+}
+
+impl Writing {
+    pub(super) fn add_part(&mut self, id: BlobId, uptime: Duration) {
+        // The time in which the writer had nothing to write must not count as its delay.
+        if self.sequences.is_empty() {
+            self.caught_up = uptime;
+        }
+        self.sequences.insert(id, self.part_count);
+        self.part_count += 1;
+    }
 }
 
 impl Job {
-    /// Returns whether the job writes parts, and has not closed them.
+    /// Returns whether the job writes a table, and has not closed it.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.as_ref().is_some_and(|writing| !writing.is_closed)
     }
@@ -48,12 +71,24 @@ impl Job {
     /// Returns whether the job must wait for its writer before it computes more rows.
     pub(crate) fn is_ahead_of_writer(&self) -> bool {
         let Some(writing) = &self.writing else { return false };
-        let bytes: u64 = self.segments.values().map(|segment| segment.file.blob.bytes).sum();
+        let stored = self.parts.values().filter(|part| part.kind.is_in_sdfs());
+        let bytes: u64 = stored.map(|part| part.file.blob.bytes).sum();
         let wait = self.last_row_uptime.saturating_sub(writing.caught_up);
-        // Small rows would take hours to reach the limit in bytes, and only rows in parts outlive
-        // the cluster.
-        let is_behind = bytes >= UNWRITTEN_BYTES_MAX || bytes > 0 && wait >= UNWRITTEN_TIME_MAX;
+        // Small rows would take hours to reach the limit in bytes, and only rows in the table
+        // outlive the cluster.
+        let is_behind =
+            bytes >= UNWRITTEN_BYTES_MAX || !self.parts.is_empty() && wait >= UNWRITTEN_TIME_MAX;
         self.awaits_destination() || is_behind
+    }
+
+    /// Returns whether some parts wait in the destination for the job's writer.
+    pub(crate) fn has_staged_parts(&self) -> bool {
+        self.parts.values().any(|part| !part.kind.is_in_sdfs())
+    }
+
+    /// Returns whether every input has a row, and the job's writer has put all rows into the table.
+    pub fn has_written_all_rows(&self) -> bool {
+        self.is_final() && !self.has_unsealed_rows() && self.parts.is_empty()
     }
 
     pub(crate) fn parts_progress(&self) -> Option<PartsProgress> {
@@ -68,8 +103,8 @@ impl Job {
         event: &WriterEvent,
         uptime: Duration,
     ) -> bool {
-        // Closing deletes the remaining segments, whose rows only a cancelled job may lose.
-        let may_close = self.cancelled || self.is_final() && self.segments.is_empty();
+        // Closing deletes the remaining parts, whose rows only a cancelled job may lose.
+        let may_close = self.cancelled || self.has_written_all_rows();
         // An event may be committed after its writer was replaced, or be proposed twice.
         let is_current =
             |writing: &&mut Writing| writing.generation == generation && !writing.is_closed;
@@ -81,30 +116,35 @@ impl Job {
             }
             WriterEvent::Opened(opened) if writing.first_epoch.is_none() => {
                 writing.first_epoch = Some(opened.first_epoch);
+                writing.root_index = opened.root_index;
                 writing.unchanged = self.inputs.begin_run(opened);
                 self.total -= writing.unchanged;
                 if let Some(columns) = &opened.earlier_columns {
                     self.spec.output.kept = columns.kept.clone();
                 }
             }
-            WriterEvent::Written(segments) => {
+            WriterEvent::Written(parts) => {
                 writing.caught_up = uptime;
-                for segment in segments.iter().filter_map(|id| self.segments.remove(id)) {
-                    self.error_causes.merge(&segment.errors);
+                for id in parts {
+                    let Some(part) = self.remove_part(*id) else { continue };
+                    self.error_causes.merge(&part.errors);
+                }
+            }
+            WriterEvent::Lost(parts) => {
+                for id in parts {
+                    self.drop_rows(*id);
                 }
             }
             WriterEvent::Closed(table) if may_close => {
                 writing.is_closed = true;
                 writing.table = table.clone();
-                for segment in std::mem::take(&mut self.segments).into_values() {
-                    self.error_causes.merge(&segment.errors);
-                }
                 // Only the writer knows which unreadable inputs have kept a result.
                 if let Some(run) = table.as_ref().and_then(|table| table.run.as_ref()) {
                     writing.unchanged = run.unchanged;
                     self.errors = run.errors.total();
                     self.error_causes = run.errors.clone();
                 }
+                self.drop_unwritten_rows();
                 // A run that could read nothing has kept the table, but must not look like a
                 // success.
                 if !self.cancelled {
@@ -157,6 +197,7 @@ impl Inputs {
                     originals: list.originals.clone(),
                     skipped: list.skipped.clone(),
                     retained: retained.map(|(input, _)| input..input + 1).collect(),
+                    replaced: opened.replaced.clone(),
                     claimed: opened.claimed.iter().cloned().collect(),
                 });
                 (before - list.files.len()) as u64

@@ -1,6 +1,7 @@
 //! Tests of guarantee P19: who is blamed for a failed read, lost files, and the reasons for a wait.
 
 use dlc_protocol::client::Refusal;
+use dlc_protocol::held::PartFailure;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::Access;
 use dlc_protocol::outcome::Outcome;
@@ -81,12 +82,12 @@ impl Leader {
     }
 
     #[track_caller]
-    fn assert_problem(&self, text: &str) {
+    pub(super) fn assert_problem(&self, text: &str) {
         let problem = self.info().problem;
         assert!(problem.as_ref().is_some_and(|problem| problem.contains(text)), "{problem:?}");
     }
 
-    fn apply_logged(&mut self) {
+    pub(super) fn apply_logged(&mut self) {
         let Some(SchedulerOutput::Log(command)) = self.file_outputs.pop() else {
             panic!("nothing to log");
         };
@@ -195,26 +196,6 @@ fn failures_are_batched_before_any_task_is_timed() {
 }
 
 #[test]
-fn a_lost_segment_is_computed_again_before_the_job_ends() {
-    let mut leader = leader(inputs(2).into(), OutputSpec::embedding(), "a", 1);
-    leader.succeed('a');
-    leader.wait(2_000);
-    assert_eq!(leader.commit_segment(), [0]);
-    leader.lost.push(blob(9, 1));
-    leader.succeed('a');
-    assert_eq!(leader.commit_segment(), [1]);
-    leader.wait(10_000);
-    assert_eq!(leader.file_outputs, [], "it neither ends nor gives up on the holders");
-    leader.wait(8_000);
-    leader.apply_logged();
-    assert_eq!((leader.job().row_count, leader.inputs('a')), (1, vec![0]));
-    leader.succeed('a');
-    assert_eq!(leader.commit_segment(), [0]);
-    leader.commit_file();
-    assert!(leader.job().completed.is_some() && leader.job().row_count == 2);
-}
-
-#[test]
 fn a_lost_page_is_listed_again_and_must_be_the_same() {
     for names in [["x", "y"], ["x", "z"]] {
         let mut leader = listed(&["x", "y"]);
@@ -255,11 +236,14 @@ fn a_job_without_progress_has_a_problem_unless_it_is_paused() {
     leader.wait(1_000);
     leader.assert_problem("a task takes long");
     leader.succeed('a');
+    for task in leader.proposals.concat() {
+        super::finish(&mut leader.jobs, &task, leader.now.millis());
+    }
     assert_eq!(leader.info().problem, None, "a row has just arrived");
     leader.wait(20_000);
-    leader.assert_problem("no progress for over 20 s");
-    let Some(SchedulerOutput::Store(file)) = leader.file_outputs.pop() else { panic!() };
-    leader.scheduler.handle_stored(leader.now, &file, Err(Refusal::Rebuilding));
+    leader.assert_problem("no progress for over 20 s: a is still writing its rows");
+    let failure = Err(PartFailure::Placement(Refusal::Rebuilding.to_string()));
+    leader.scheduler.handle_part(leader.now, &leader.jobs, JOB, &super::node_id('a'), failure);
     leader.assert_problem(&Refusal::Rebuilding.to_string());
     leader.jobs.control(JOB, JobControl::Pause).unwrap();
     assert_eq!(leader.info().problem, None);

@@ -10,7 +10,7 @@ use dlc_protocol::scheduler::{FinishedTask, JobControl};
 use dlc_protocol::types::{JobId, WallTime};
 use test_fixtures::{inputs, model, model_name, node};
 
-use super::sealing::logged_segment;
+use super::sealing::logged_part;
 use super::{finish, finished, one_job, prediction, spec, start};
 use crate::jobs::{Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX};
 
@@ -144,7 +144,7 @@ fn a_job_is_queued_then_in_progress_then_completed() {
     assert_eq!(status(&jobs, false), JobStatus::InProgress);
     assert_eq!(jobs.pinned_blobs(JobId(0)).count(), 1);
     assert!(!jobs.complete(JobId(0), WallTime(1)), "the row is not sealed");
-    assert!(jobs.seal(&logged_segment(0..1)));
+    assert!(jobs.commit_part(&logged_part(0..1)));
     assert!(jobs.complete(JobId(0), WallTime(2)));
     assert!(!jobs.complete(JobId(0), WallTime(3)));
     let ended = jobs.job(JobId(0)).unwrap();
@@ -178,7 +178,7 @@ fn a_job_is_paused_resumed_and_cancelled() {
         let task = finished(0, Duration::ZERO, vec![(input, prediction("0"))]);
         assert_eq!(finish(&mut jobs, &task, 1), rows, "after {control:?}");
     }
-    assert!(jobs.seal(&logged_segment(0..4)));
+    assert!(jobs.commit_part(&logged_part(0..4)));
     assert!(jobs.complete(job, WallTime(3)));
     assert_eq!(jobs.job(job).unwrap().status(true), JobStatus::Cancelled);
 }
@@ -249,7 +249,7 @@ fn republishing_a_model_does_not_affect_running_jobs() {
     assert_eq!(jobs.model(&model_name("resnet50")).unwrap().model, newer);
     assert_eq!(jobs.unfinished().next().unwrap().model, old);
     finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, prediction("0"))]), 0);
-    jobs.seal(&logged_segment(0..1));
+    jobs.commit_part(&logged_part(0..1));
     jobs.complete(JobId(0), WallTime(0));
     assert_eq!(jobs.unfinished().count(), 0);
     assert!(jobs.model(&model_name("alexnet")).is_none());

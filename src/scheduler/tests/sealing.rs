@@ -1,4 +1,4 @@
-//! Tests of segments, of open pages, and of listing a shared directory.
+//! Tests of parts, of open pages, and of listing a shared directory.
 
 use std::ops::Range;
 
@@ -10,10 +10,11 @@ use dlc_protocol::listing::{
     PAGE_INPUTS_MAX, RelativePath, Survey, Witness,
 };
 use dlc_protocol::omissions::Tally;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{JobCommand, JobControl, LoggedSegment, WorkerStatus};
+use dlc_protocol::results::{LoggedPart, PartKind};
+use dlc_protocol::scheduler::{JobCommand, JobControl, WorkerStatus};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::selection::Selection;
+use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Digest, JobId, Time, WallTime};
 use test_fixtures::inputs;
 
@@ -28,14 +29,15 @@ fn uploaded() -> UploadedFile {
     UploadedFile { blob: inputs(1).remove(0), replicas: Vec::new() }
 }
 
-pub(super) fn logged_segment(inputs: Range<u32>) -> LoggedSegment {
+pub(super) fn logged_part(inputs: Range<u32>) -> LoggedPart {
     let accuracy = Accuracy::default();
-    LoggedSegment {
+    LoggedPart {
         job: JOB,
         file: uploaded(),
         inputs: vec![inputs],
         errors: Tally::default(),
         accuracy,
+        kind: PartKind::Stored,
     }
 }
 
@@ -47,10 +49,6 @@ pub(super) fn leader(inputs: Inputs, output: OutputSpec, nodes: &str, batch: u16
     leader.parallelism = batch;
     nodes.chars().for_each(|name| leader.report(name, leader.status(0), None));
     leader
-}
-
-fn embedding() -> Outcome {
-    test_fixtures::row([7; 1_536])
 }
 
 impl Leader {
@@ -65,8 +63,11 @@ impl Leader {
     pub(super) fn apply(&mut self, command: JobCommand) {
         match command {
             JobCommand::AddPage(page) => assert!(self.jobs.add_page(&page)),
-            JobCommand::Seal(segment) => assert!(self.jobs.seal(&segment)),
+            JobCommand::CommitPart(part) => assert!(self.jobs.commit_part(&part)),
             JobCommand::DropRows { job, file } => assert!(self.jobs.drop_rows(job, file)),
+            JobCommand::DropHeldRows { job, node, inputs } => {
+                self.jobs.drop_held_rows(job, &node, &inputs)
+            }
             JobCommand::Fail { job, reason } => self.jobs.fail(job, reason),
             JobCommand::Completed { job, at, .. } => assert!(self.jobs.complete(job, at)),
             other => panic!("{other:?}"),
@@ -81,16 +82,18 @@ impl Leader {
         self.stored_count += 1;
         let mut uploaded = uploaded();
         uploaded.blob.id = test_fixtures::blob(9, self.stored_count);
-        uploaded.blob.digest = Digest::of(&file.encode());
+        if let JobFileContent::Page { files, .. } = &file.content {
+            uploaded.blob.digest = Digest::of(&files.to_stored());
+        }
         self.apply(file.command(uploaded, Accuracy::default(), WallTime(0)));
         self.scheduler.handle_stored(self.now, &file, Ok(()));
         self.drain();
         file
     }
 
-    pub(super) fn commit_segment(&mut self) -> Vec<u32> {
+    pub(super) fn commit_part(&mut self) -> Vec<u32> {
         match self.commit_file().content {
-            JobFileContent::Segment { rows, .. } => rows.iter().map(|row| row.index).collect(),
+            JobFileContent::Part(rows) => rows.iter().map(|row| row.index).collect(),
             other => panic!("{other:?}"),
         }
     }
@@ -152,50 +155,17 @@ pub(super) fn page(names: &[&str], is_last: bool) -> ListedPage {
 }
 
 #[test]
-fn large_rows_are_done_only_when_sealed() {
-    let mut leader = leader(inputs(3).into(), OutputSpec::embedding(), "a", 1);
-    leader.finish_task('a', embedding());
-    leader.wait(1_000);
-    for task in leader.proposals.concat() {
-        leader.jobs.record_rows(&task);
-    }
-    assert!(leader.file_outputs.is_empty() && leader.job().row_count == 0);
-    leader.wait(1_000);
-    leader.finish_task('a', embedding());
-    assert_eq!(leader.commit_segment(), [0]);
-    leader.finish_task('a', embedding());
-    assert_eq!(leader.commit_segment(), [1, 2], "the last rows do not wait");
-    assert!(
-        matches!(leader.commit_file().content, JobFileContent::Summary(summary) if summary.rows == 3)
-    );
-    assert_eq!(leader.job().status(true), JobStatus::Completed);
-}
-
-#[test]
-fn a_job_is_not_stalled_while_it_collects_rows_for_a_segment() {
-    let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 1);
-    let mut problems = Vec::new();
-    for _ in 0..20 {
-        leader.wait(5_000);
-        leader.finish_task('a', embedding());
-        problems.push(leader.info().problem);
-    }
-    assert!(problems[..12].iter().all(Option::is_none), "{problems:?}");
-    assert!(problems[19].is_some(), "no segment was stored for 100 s");
-}
-
-#[test]
-fn an_overlapping_segment_is_refused_whole_and_a_cancelled_job_takes_no_new_rows() {
+fn an_overlapping_part_is_refused_whole_and_a_cancelled_job_takes_no_new_rows() {
     let mut jobs = leader(inputs(9).into(), OutputSpec::embedding(), "a", 1).jobs;
-    assert!(jobs.seal(&logged_segment(0..3)));
-    assert!(!jobs.seal(&logged_segment(2..5)) && !jobs.seal(&logged_segment(8..10)));
+    assert!(jobs.commit_part(&logged_part(0..3)));
+    assert!(!jobs.commit_part(&logged_part(2..5)) && !jobs.commit_part(&logged_part(8..10)));
     jobs.control(JOB, JobControl::Cancel).unwrap();
-    assert!(!jobs.seal(&logged_segment(3..5)));
+    assert!(!jobs.commit_part(&logged_part(3..5)));
     assert_eq!(jobs.job(JOB).unwrap().row_count, 3);
 }
 
 #[test]
-fn a_job_stops_while_its_segments_cannot_be_stored() {
+fn a_job_stops_while_its_parts_cannot_be_stored() {
     let page = PAGE_INPUTS_MAX as u32;
     let mut leader = leader(inputs(9 * page).into(), OutputSpec::default(), "a", 1_000);
     let mut tasks = 1;
@@ -208,7 +178,7 @@ fn a_job_stops_while_its_segments_cannot_be_stored() {
         leader.jobs.record_rows(&task);
     }
     leader.drain();
-    assert_eq!(leader.commit_segment(), Vec::from_iter(0..page));
+    assert_eq!(leader.commit_part(), Vec::from_iter(0..page));
     assert_eq!(leader.job().first_logged_row(0), Some(page), "sealed rows leave the state");
     assert_eq!(leader.inputs('a')[0], 8 * page);
 }

@@ -1,4 +1,4 @@
-//! Tests of the limits in bytes: of a row, a task, a segment and a buffer.
+//! Tests of the limits in bytes: of a row and of a task.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
@@ -7,9 +7,8 @@ use dlc_protocol::types::{FileName, JobId, Term};
 use test_fixtures::{inputs, row};
 
 use super::sealing::leader;
-use super::{Leader, NO_INPUTS, node_id, one_job, spec};
+use super::{Leader, node_id, one_job, spec};
 use crate::backlog::Backlog;
-use crate::buffer::BUFFER_BYTES_MAX;
 use crate::jobs::BATCH_MAX;
 
 const MIB: usize = 1 << 20;
@@ -43,19 +42,6 @@ fn tasks_shrink_to_the_rows_that_fit_into_a_result() {
     let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 16);
     assert_eq!(leader.inputs('a').len(), 16);
     assert_eq!(leader.finish_task('a', row(vec![1; MIB])).len(), RESULT_BYTES_MAX / MIB);
-}
-
-#[test]
-fn a_job_waits_while_its_buffer_is_full() {
-    let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 1);
-    let large = row(vec![1; RESULT_BYTES_MAX]);
-    for _ in 1..BUFFER_BYTES_MAX / RESULT_BYTES_MAX {
-        assert_eq!(leader.finish_task('a', large.clone()).len(), 1);
-    }
-    assert_eq!(leader.finish_task('a', large), NO_INPUTS);
-    assert_eq!(leader.commit_segment(), Vec::from_iter(0..8), "a quarter of the buffer");
-    assert_eq!(leader.inputs('a'), [32]);
-    assert_eq!(leader.commit_segment(), Vec::from_iter(8..16));
 }
 
 #[test]

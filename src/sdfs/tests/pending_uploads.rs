@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal};
+use dlc_protocol::client::{PUT_FILES_MAX, Refusal};
 use dlc_protocol::peer::ForwardId;
-use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::sdfs::{Placement, UploadedFile};
 use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View};
 use test_fixtures::{blob, content, name, server, servers, view};
 

@@ -6,10 +6,14 @@ use std::sync::Arc;
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;
-use dlc_sink::{Listing, Storage, StorageError, StoredFile};
+use dlc_sink::{Listing, Rename, Storage, StorageError, StoredFile};
 
 use super::Prefix;
 use crate::s3::{Client, Download, ListedObject, Pagination, S3Error};
+
+/// How many parts are renamed at once. If the copy of a full part takes a second, this allows 1.3
+/// GB/s.
+const CONCURRENCY: usize = 32;
 
 pub(crate) struct BucketDestination(Prefix);
 
@@ -77,6 +81,39 @@ impl Storage for BucketDestination {
             result => result,
         }
     }
+
+    fn concurrency(&self) -> usize {
+        CONCURRENCY
+    }
+
+    fn read_all(
+        &self,
+        ranges: &[(DestinationFile, ByteRange)],
+    ) -> Vec<Result<Vec<u8>, StorageError>> {
+        in_parallel(ranges, |(file, range)| self.read(*file, *range))
+    }
+
+    fn rename_all(&self, renames: &[Rename]) -> Result<(), StorageError> {
+        in_parallel(renames, |rename| self.rename(rename.from, rename.to)).into_iter().collect()
+    }
+}
+
+/// Calls `access` for each of `items` on a thread of its own, and returns the results in order.
+fn in_parallel<T: Sync, R: Send>(
+    items: &[T],
+    access: impl Fn(&T) -> Result<R, StorageError> + Sync,
+) -> Vec<Result<R, StorageError>> {
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for item in items {
+            threads.push(std::thread::Builder::new().spawn_scoped(scope, || access(item)));
+        }
+        let results = threads.into_iter().map(|thread| match thread {
+            Ok(thread) => thread.join().expect("an access to a bucket does not panic"),
+            Err(cause) => Err(StorageError::Failed(cause.into())),
+        });
+        results.collect()
+    })
 }
 
 fn of_s3(error: S3Error) -> StorageError {

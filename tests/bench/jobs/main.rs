@@ -7,6 +7,7 @@
 //! - `large-node`: the same for 96 cores, 8 GPUs and a bucket;
 //! - `fairness`: the rates of two concurrent jobs;
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;
+//! - `lease-holder`: the CPU time that the holder of a table's lease needs per embedding;
 //! - `rerun`: the same command again over a million inputs, with 1 % new ones;
 //! - `many-rows`: the memory of a job over 20 million rows of shards, and of its second run.
 
@@ -14,6 +15,7 @@ mod accuracy;
 mod fairness;
 mod feed;
 mod large_node;
+mod lease_holder;
 mod linked_images;
 mod reruns;
 mod shards;
@@ -30,6 +32,7 @@ fn main() -> ExitCode {
         ("large-node", large_node::measure),
         ("fairness", fairness::measure),
         ("shards", shards::measure),
+        ("lease-holder", lease_holder::measure),
         ("rerun", reruns::measure_rerun),
         ("many-rows", reruns::measure_many_rows),
     ])

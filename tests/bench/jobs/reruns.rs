@@ -103,7 +103,7 @@ pub fn measure_many_rows(dir: &Path) {
     record("jobs.many_rows.memory", (peak * 1_024 / 1_000_000) as f64, "MB");
 }
 
-fn tar_of<'a>(images: impl Iterator<Item = &'a PathBuf>) -> Vec<u8> {
+pub fn tar_of<'a>(images: impl Iterator<Item = &'a PathBuf>) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (number, path) in images.enumerate() {
         builder.append_path_with_name(path, format!("{number}.jpg")).expect("read the image");

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::parts::{DestinationFile, Identity};
-use dlc_protocol::results::{Row, segments_prefix};
+use dlc_protocol::results::Row;
+use dlc_protocol::types::FileName;
 use dlc_scheduler::jobs::Job;
 use serde_json::Value;
 
@@ -231,7 +232,14 @@ fn check_counts(
         match earlier.map(|at| results.remove(at)) {
             _ if is_ambiguous || is_poison && !input.is_readable() => return Ok(()),
             Some(row) if is_current(row) => unchanged += 1,
-            Some(_) if !input.is_readable() => stale += 1,
+            Some(row) if !input.is_readable() => {
+                stale += 1;
+                // The row is written again with its new label. If the version of its image is not
+                // known, nothing shows that the result is the same, so `--append` saves a copy.
+                let is_unknown = row.identity.is_some_and(|old| old.content == Identity::UNKNOWN);
+                removed +=
+                    usize::from(night.is_appending() && is_unknown && row.truth != input.truth);
+            }
             Some(_) => {
                 computed += 1;
                 removed += usize::from(night.is_appending());
@@ -254,12 +262,24 @@ fn check_counts(
     Ok(())
 }
 
+/// P7: while a run adds parts, a reader finds no row of that run twice.
+pub fn check_written_once(storage: &MemoryStorage, first_epoch: u32) -> Result<(), String> {
+    let mut inputs = BTreeSet::new();
+    for row in storage.rows_of_epoch(first_epoch) {
+        if !inputs.insert(row.index) {
+            return Err(format!("two parts of one run have the row of {}", row.file));
+        }
+    }
+    Ok(())
+}
+
 impl Sim {
     /// Checks an ended job with parts, as the `leader` has it.
     pub fn find_parts_error(&self, leader: HostId, job: &Job) -> Result<(), String> {
         let id = job.id;
         let catalog = &self.hosts[leader].process().expect("the leader runs").node.state().catalog;
-        if let Some(name) = catalog.names_with_prefix(&segments_prefix(id), None).next() {
+        let prefix = FileName::new(&format!("{id}.csv/pending-")).expect("a name");
+        if let Some(name) = catalog.names_with_prefix(&prefix, None).next() {
             return Err(format!("{name} stays in SDFS, although job {id} writes parts"));
         }
         let night = Night::of_dataset(&job.spec.dataset).expect("a night");

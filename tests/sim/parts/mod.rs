@@ -2,25 +2,32 @@
 //! changes in between, while writers are paused and their storage fails.
 //!
 //! `dataset` has the inputs, `storage` the destination, and `checks` what must hold for it.
-//! `takeovers` runs writers without a cluster, and stops one at every step.
+//! `takeovers` runs writers without a cluster, and stops one at every step. `staging` has the
+//! threads that write the parts of workers, and `crash_points` stops a node at each step of such a
+//! part.
 
 mod checks;
+mod crash_points;
 mod dataset;
+mod staging;
 mod storage;
 mod takeovers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
 use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
-use dlc_protocol::types::{JobId, Rng, Time};
-use dlc_sink::{Writer, WriterOrders};
+use dlc_protocol::types::{BlobId, JobId, Rng, Time};
+use dlc_sink::{Goal, Writer, WriterOrders};
 
 use self::checks::History;
+use self::crash_points::CrashPoint;
 pub use self::dataset::{Night, outcome_of};
 use self::storage::{MemoryEnvironment, MemoryStorage, Mishap};
+pub use self::storage::{PlainEncoder, read_part};
 use crate::clients::model_key;
 use crate::event_loop::{BootId, Sim};
 use crate::faults::Fault;
@@ -42,6 +49,12 @@ pub struct Parts {
     mailboxes: BTreeMap<(BootId, JobId), u64>,
     /// The threads whose next step is scheduled without delay.
     busy: BTreeSet<u64>,
+    /// Set in a scenario, which has this fault and no random ones.
+    crash_point: Option<CrashPoint>,
+    /// The node that has last worked on a part of its own.
+    last_worker: HostId,
+    /// The node whose writer has made the last step.
+    last_writer: HostId,
 }
 
 struct WriterThread {
@@ -136,24 +149,47 @@ impl Sim {
         });
     }
 
-    fn step_writer(&mut self, boot: BootId, key: u64) {
-        let id = boot.0;
-        let segments = self.parts.threads[&key].orders.segments.clone();
-        let (_, contents) = self.read_blobs(id, &segments);
-        let segments = segments.iter().zip(contents);
-        let segments =
-            segments.filter_map(|(segment, content)| Some((segment.blob.id, content?))).collect();
-        let may_fail = self.now < Time(0) + HEAL_AT;
+    /// Decides whether the next change of the destination fails.
+    fn plan_mishap(&mut self) {
+        let may_fail = self.now < Time(0) + HEAL_AT && self.parts.crash_point.is_none();
         self.parts.storage.plan(match self.streams.devices.below(200) {
             0 if may_fail => Mishap::Fails,
             1 if may_fail => Mishap::FailsAfterwards,
             _ => Mishap::None,
         });
+    }
+
+    /// Sometimes pauses node `id` for so long that it is removed.
+    fn maybe_pause(&mut self, id: HostId, counter: &'static str) {
+        let may_pause = self.now + Duration::from_secs(10) < Time(0) + HEAL_AT
+            && self.parts.crash_point.is_none();
+        if may_pause && self.streams.devices.below(100) == 0 {
+            self.count(counter);
+            let pause = Duration::from_secs(4 + self.streams.devices.below(6));
+            self.inject(Fault::Pause(id, pause));
+        }
+    }
+
+    /// Returns the pending parts in SDFS that node `id` can read now.
+    fn read_pending(&mut self, id: HostId, orders: &WriterOrders) -> BTreeMap<BlobId, Arc<[u8]>> {
+        let stored = orders.pending.iter().filter(|part| part.kind.is_in_sdfs());
+        let files = Vec::from_iter(stored.map(|part| part.file.clone()));
+        let (_, contents) = self.read_blobs(id, &files);
+        let read = files.iter().zip(contents);
+        read.filter_map(|(file, content)| Some((file.blob.id, content?))).collect()
+    }
+
+    fn step_writer(&mut self, boot: BootId, key: u64) {
+        let id = boot.0;
+        let orders = self.parts.threads[&key].orders.clone();
+        let stored = self.read_pending(id, &orders);
+        self.plan_mishap();
+        self.parts.last_writer = id;
         let now = self.now;
         let Parts { storage, threads, history, .. } = &mut self.parts;
-        let WriterThread { writer, orders, .. } = threads.get_mut(&key).expect("it runs");
+        let WriterThread { writer, .. } = threads.get_mut(&key).expect("it runs");
         let night = Night::of_dataset(&orders.spec.dataset).expect("a night");
-        let due = writer.step(now, &mut MemoryEnvironment { storage, segments });
+        let due = writer.step(now, &mut MemoryEnvironment { storage, stored });
         let report = writer.poll_report(now);
         let change = storage.take_change();
         let completed = history.completed_count();
@@ -165,6 +201,13 @@ impl Sim {
         self.check_ok("P20", checked);
         if let Some(change) = change {
             self.count("changes of a destination");
+            if let Some(first_epoch) = orders.first_epoch
+                && orders.goal == Goal::Collect
+                && change.ends_with(".parquet")
+                && !self.devices.has_dropped_part
+            {
+                self.check_ok("P7", checks::check_written_once(&self.parts.storage, first_epoch));
+            }
             self.trace.host_event(now, id, "writer", || change);
         }
         if let Some(report) = report {
@@ -174,11 +217,9 @@ impl Sim {
         if !self.parts.busy.contains(&key) {
             self.schedule_step(boot, key, due.since(now));
         }
-        if now + Duration::from_secs(10) < Time(0) + HEAL_AT && self.streams.devices.below(100) == 0
-        {
-            self.count("pauses of a writer");
-            let pause = Duration::from_secs(4 + self.streams.devices.below(6));
-            self.inject(Fault::Pause(id, pause));
+        self.maybe_pause(id, "pauses of a writer");
+        if !orders.pending.is_empty() {
+            self.pass_crash_point();
         }
     }
 }

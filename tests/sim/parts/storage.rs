@@ -9,10 +9,12 @@ use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::BlobId;
 use dlc_protocol::{decode, encode};
-use dlc_sink::{Cause, Environment, Listing, Storage, StorageError, StoredFile, TableLayout};
+use dlc_sink::part::{DamagedPart, decode_part};
+use dlc_sink::{
+    Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout,
+};
 
 /// What happens to the next change.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -48,6 +50,19 @@ impl MemoryStorage {
         let files = self.files.borrow();
         let parts = files.iter().filter(|(file, _)| matches!(file, DestinationFile::Part(_)));
         parts.flat_map(|(_, content)| decode_rows(content)).collect()
+    }
+
+    /// Returns the rows of the parts whose names have this `epoch`.
+    pub fn rows_of_epoch(&self, epoch: u32) -> Vec<Row> {
+        let files = self.files.borrow();
+        let parts = files
+            .iter()
+            .filter(|(file, _)| matches!(file, DestinationFile::Part(name) if name.epoch == epoch));
+        parts.flat_map(|(_, content)| decode_rows(content)).collect()
+    }
+
+    pub fn has_staged_files(&self) -> bool {
+        self.files.borrow().keys().any(|file| file.to_string().starts_with("_staged"))
     }
 
     pub fn removed_rows(&self) -> Vec<Row> {
@@ -122,8 +137,8 @@ impl Storage for MemoryStorage {
 
 pub struct MemoryEnvironment<'a> {
     pub storage: &'a MemoryStorage,
-    /// The segments that can be read now.
-    pub segments: BTreeMap<BlobId, Arc<[u8]>>,
+    /// The files in SDFS that can be read now.
+    pub stored: BTreeMap<BlobId, Arc<[u8]>>,
 }
 
 /// A file ends with its encoded rows, and their size.
@@ -141,10 +156,23 @@ impl Environment for MemoryEnvironment<'_> {
         Vec::new()
     }
 
-    fn read_segment(&mut self, segment: &LocatedBlob) -> Option<Vec<Row>> {
-        Some(Vec::from_stored(self.segments.get(&segment.blob.id)?).expect("a segment"))
+    fn encoder(&self) -> &dyn Encoder {
+        &PlainEncoder
     }
 
+    fn read_stored(&mut self, file: &LocatedBlob) -> Option<Vec<u8>> {
+        Some(self.stored.get(&file.blob.id)?.to_vec())
+    }
+
+    fn decode(&mut self, _: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
+        Ok(decode_rows(file))
+    }
+}
+
+/// Stands in for Parquet.
+pub struct PlainEncoder;
+
+impl Encoder for PlainEncoder {
     fn embedding_length(&self, _: &OutputSpec, row: &Row) -> Option<u32> {
         row.outcome.row().ok().map(|values| values.0.len() as u32)
     }
@@ -153,8 +181,9 @@ impl Environment for MemoryEnvironment<'_> {
         let rows = encode(&rows);
         Ok([b"PAR1", preamble, &rows, &rows.len().to_le_bytes()].concat())
     }
+}
 
-    fn decode(&mut self, _: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
-        Ok(decode_rows(file))
-    }
+/// Reads a part as a client does.
+pub fn read_part(file: Vec<u8>, output: &OutputSpec) -> Result<Vec<Row>, DamagedPart> {
+    decode_part(file, output, |_, file| Ok(decode_rows(&file)))
 }

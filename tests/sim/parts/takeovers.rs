@@ -5,30 +5,38 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_protocol::held::{PartFormat, PartOrder, PartTarget, StagingArea, TableFormat};
 use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::listing::{ListedFile, ListedPage};
-use dlc_protocol::parts::{DestinationFile, SourceColumns, WriterActivity};
-use dlc_protocol::results::Row;
-use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::parts::{DestinationFile, Identity, Opened, SourceColumns, WriterActivity};
+use dlc_protocol::results::{PartKind, Row};
+use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::selection::Format;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
 use dlc_scheduler::lookup::apply_verdicts;
-use dlc_sink::{Completion, EarlierRows, Goal, Writer, WriterOrders};
+use dlc_sink::part::encode_part;
+use dlc_sink::{Completion, EarlierRows, Goal, PendingPart, Staging, Writer, WriterOrders};
 
+use super::ROOT;
 use super::checks::History;
 use super::dataset::{Night, outcome_of};
 use super::job_spec;
-use super::storage::{MemoryEnvironment, MemoryStorage};
+use super::storage::{MemoryEnvironment, MemoryStorage, PlainEncoder};
 
-const SEGMENT_ROWS: usize = 3;
+const PART_ROWS: usize = 3;
 
-/// The state of a job, which gives its writer one segment at a time.
+/// The state of a job, which gives its writer one part at a time.
 #[derive(Clone)]
 struct Coordinator {
     orders: WriterOrders,
     night: Night,
-    unwritten: Vec<Arc<[u8]>>,
+    /// The rows of each part that is not in the table yet. The last of them is next.
+    unwritten: Vec<Vec<Row>>,
+    /// The committed parts that are in SDFS.
+    stored: BTreeMap<BlobId, Arc<[u8]>>,
+    part_count: u32,
     counts: Completion,
 }
 
@@ -37,6 +45,8 @@ struct Run {
     writer: Writer,
     now: Time,
     activity: WriterActivity,
+    /// See [`WriterStatus::staging_epoch`].
+    staging_epoch: Option<u32>,
 }
 
 impl Coordinator {
@@ -51,53 +61,121 @@ impl Coordinator {
             spec,
             columns: SourceColumns::default(),
             first_epoch: None,
-            segments: Vec::new(),
+            pending: Vec::new(),
+            node_count: 1,
             goal: Goal::Collect,
         };
-        Coordinator { orders, night, unwritten: Vec::new(), counts: Completion::default() }
+        Coordinator {
+            orders,
+            night,
+            unwritten: Vec::new(),
+            stored: BTreeMap::new(),
+            part_count: 0,
+            counts: Completion::default(),
+        }
     }
 
-    fn compute(&mut self, earlier: &EarlierRows) {
+    fn compute(&mut self, opened: &Opened, earlier: &EarlierRows) {
         let files = self.night.list_all();
         let inputs = Vec::from_iter(files.iter().filter_map(ListedFile::named_identity));
         let verdicts = earlier.lookup(&inputs, &Default::default());
         let mut page = ListedPage { files, ..ListedPage::default() };
-        apply_verdicts(JobId(0), &verdicts, &mut page);
-        let rows = Vec::from_iter((0..).zip(page.files).map(|(index, file)| row(index, file)));
+        apply_verdicts(JobId(0), opened.root_index, &verdicts, &mut page);
+        let rows =
+            Vec::from_iter((0..).zip(page.files).map(|(index, file)| row(opened, index, file)));
         self.counts.rows = rows.len() as u64;
         self.counts.unchanged = page.findings.unchanged;
         self.counts.claimed = page.findings.claimed.into_iter().collect();
+        let (notes, held): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(is_note);
         self.unwritten =
-            rows.chunks(SEGMENT_ROWS).map(|rows| rows.to_vec().to_stored().into()).collect();
+            notes.chunks(PART_ROWS).chain(held.chunks(PART_ROWS)).map(Vec::from).collect();
     }
 
-    fn segment_id(&self) -> BlobId {
-        BlobId { term: Term(1), counter: self.unwritten.len() as u64 }
-    }
-
-    fn update_orders(&mut self) {
-        let name = FileName::for_job_results(JobId(0));
-        let blob = Blob { id: self.segment_id(), name, bytes: 0, digest: Digest::of(b"") };
-        let segment = LocatedBlob { blob, holders: Vec::new() };
-        self.orders.segments = self.unwritten.last().map(|_| segment).into_iter().collect();
-        self.orders.goal = if self.unwritten.is_empty() {
-            Goal::Complete(self.counts.clone())
-        } else {
-            Goal::Flush
+    /// Commits the next part unless one is pending, or else completes the job.
+    fn update_orders(&mut self, storage: &MemoryStorage, staging_epoch: Option<u32>) {
+        if self.orders.first_epoch.is_none() || !self.orders.pending.is_empty() {
+            return;
+        }
+        let Some(rows) = self.unwritten.last() else {
+            self.orders.goal = Goal::Complete(self.counts.clone());
+            return;
         };
+        let sequence = self.part_count;
+        self.part_count += 1;
+        let area = StagingArea {
+            root: ROOT.into(),
+            run: self.orders.parts.run,
+            epoch: staging_epoch.unwrap_or(0),
+        };
+        let order = self.part_order(sequence, area.clone());
+        let mut blob =
+            Blob { id: order.id, name: order.name.clone(), bytes: 0, digest: Digest::of(b"") };
+        let mut kind = PartKind::Notes;
+        let mut content = rows.to_stored();
+        if !is_note(&rows[0]) {
+            kind = PartKind::Stored;
+            content =
+                encode_part(&PlainEncoder, &order.format, rows).expect("any row can be encoded");
+            // Every third part comes from a worker that cannot write to the destination.
+            if sequence % 3 != 2
+                && let Some(staged) = stage(Staging::new(&order, area, content.clone()), storage)
+            {
+                blob = staged.0.blob;
+                kind = staged.1;
+            }
+        }
+        self.stored = BTreeMap::from_iter(kind.is_in_sdfs().then(|| (blob.id, content.into())));
+        let file = LocatedBlob { blob, holders: Vec::new() };
+        self.orders.pending = vec![PendingPart { file, kind, sequence }];
+    }
+
+    fn part_order(&self, sequence: u32, area: StagingArea) -> PartOrder {
+        let JobSpec { model, output, .. } = self.orders.spec.clone();
+        PartOrder {
+            job: JobId(0),
+            id: BlobId { term: Term(self.orders.generation.into()), counter: sequence.into() },
+            name: FileName::for_job_results(JobId(0)),
+            inputs: Vec::new(),
+            errors: Vec::new(),
+            format: PartFormat { model, output, table: Some(TableFormat::default()) },
+            labels: None,
+            target: PartTarget::Destination(area),
+            is_cancelled: false,
+        }
     }
 }
 
-fn row(index: u32, file: ListedFile) -> Row {
+fn stage(mut staging: Staging, storage: &MemoryStorage) -> Option<(UploadedFile, PartKind)> {
+    loop {
+        if let Some(staged) = staging.step(storage).ok()? {
+            return Some(staged);
+        }
+    }
+}
+
+fn is_note(row: &Row) -> bool {
+    matches!(row.outcome, Outcome::Retained | Outcome::Unavailable(_))
+}
+
+fn row(opened: &Opened, index: u32, file: ListedFile) -> Row {
     let outcome = file.settled_outcome().or_else(|| outcome_of(file.locator.as_ref().ok()?));
-    let ListedFile { key, truth, kept, identity, .. } = file;
+    let ListedFile { key, truth, kept, mut identity, .. } = file;
+    if let Some(identity) = identity.as_mut().filter(|identity| identity.lacks_serial()) {
+        *identity = identity.with_serial(Identity::new_serial(opened.first_epoch, index));
+    }
     Row { index, file: key, truth, kept, outcome: outcome.expect("an input"), identity }
 }
 
 impl Run {
     fn new(coordinator: Coordinator) -> Run {
         let writer = Writer::new(coordinator.orders.clone());
-        Run { coordinator, writer, now: Time(0), activity: WriterActivity::Working }
+        Run {
+            coordinator,
+            writer,
+            now: Time(0),
+            activity: WriterActivity::Working,
+            staging_epoch: None,
+        }
     }
 
     fn has_ended(&self) -> bool {
@@ -106,9 +184,9 @@ impl Run {
 
     fn step(&mut self, storage: &MemoryStorage, history: &mut History) {
         let coordinator = &mut self.coordinator;
-        let next =
-            coordinator.unwritten.last().map(|rows| (coordinator.segment_id(), rows.clone()));
-        let mut environment = MemoryEnvironment { storage, segments: BTreeMap::from_iter(next) };
+        coordinator.update_orders(storage, self.staging_epoch);
+        self.writer.handle_orders(coordinator.orders.clone());
+        let mut environment = MemoryEnvironment { storage, stored: coordinator.stored.clone() };
         self.now = self.writer.step(self.now, &mut environment) + Duration::from_millis(100);
         if let Some(change) = storage.take_change() {
             history
@@ -117,18 +195,18 @@ impl Run {
         }
         let Some(report) = self.writer.poll_report(self.now) else { return };
         self.activity = report.status.activity;
+        self.staging_epoch = report.status.staging_epoch;
         if let Some((opened, earlier)) = report.status.opened.zip(report.earlier)
             && coordinator.orders.first_epoch.is_none()
         {
             coordinator.orders.first_epoch = Some(opened.first_epoch);
-            coordinator.compute(&earlier);
-        } else if report.status.written.contains(&coordinator.segment_id()) {
+            coordinator.compute(&opened, &earlier);
+        } else if !report.status.written.is_empty() {
             coordinator.unwritten.pop();
-        } else {
-            return;
+            coordinator.orders.pending.clear();
+        } else if !report.status.lost.is_empty() {
+            coordinator.orders.pending.clear();
         }
-        coordinator.update_orders();
-        self.writer.handle_orders(coordinator.orders.clone());
     }
 
     /// Makes up to `steps` steps.
@@ -181,7 +259,7 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
             // A job that has not begun simply becomes the next run.
             if !is_other_run || paused.coordinator.orders.first_epoch.is_some() {
                 let completed = storage.files.borrow().clone();
-                paused.advance(30, &storage, &mut history);
+                paused.advance(100, &storage, &mut history);
                 assert!(
                     *storage.files.borrow() == completed,
                     "a deposed writer has changed the table: seed {seed}, step {steps}"
@@ -270,7 +348,7 @@ fn a_writer_that_is_cut_off_from_the_log_does_not_block_the_next_job() {
     for steps_before_pause in 2..20 {
         let storage = MemoryStorage::default();
         let mut history = History::default();
-        let mut environment = MemoryEnvironment { storage: &storage, segments: BTreeMap::new() };
+        let mut environment = MemoryEnvironment { storage: &storage, stored: BTreeMap::new() };
         let mut stale = Writer::new(Coordinator::new(Night::new(0, 0)).orders);
         for _ in 0..steps_before_pause {
             stale.step(Time(0), &mut environment);
@@ -321,6 +399,74 @@ fn a_second_job_is_refused_while_the_lease_is_renewed() {
     second.advance(2, &storage, &mut history);
     assert!(matches!(second.activity, WriterActivity::Refused(_)), "{:?}", second.activity);
     first.complete(&storage, &mut history);
-    let is_staged = |file: &DestinationFile| matches!(file, DestinationFile::Staged { .. });
-    assert!(!storage.files.borrow().keys().any(is_staged));
+    assert!(!storage.has_staged_files());
+}
+
+/// A worker stages a part while the successor builds its fence, and the deposed writer learns of
+/// it.
+#[test]
+fn a_deposed_writer_renames_no_part_that_was_staged_later() {
+    for successor_steps in 2..8 {
+        let storage = MemoryStorage::default();
+        let mut history = History::default();
+        let mut first = Run::new(Coordinator::new(Night::new(0, 0)));
+        while first.coordinator.orders.first_epoch.is_none() {
+            first.step(&storage, &mut history);
+        }
+        let orders = WriterOrders { generation: 2, ..first.coordinator.orders.clone() };
+        let mut successor = Run::new(Coordinator { orders, ..first.coordinator.clone() });
+        successor.advance(successor_steps, &storage, &mut history);
+        first.advance(30, &storage, &mut history);
+        assert_eq!(count_parts(&storage), 0, "a part was renamed after the lease was lost");
+        successor.complete(&storage, &mut history);
+        assert!(!storage.has_staged_files());
+    }
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+#[should_panic(expected = "renamed after the lease was lost")]
+fn renaming_failpoints_are_caught() {
+    use dlc_protocol::failpoints::{Failpoint, activate};
+
+    activate(Some(Failpoint::RenameAfterLeaseLost));
+    a_deposed_writer_renames_no_part_that_was_staged_later();
+}
+
+#[test]
+fn small_parts_are_merged_only_if_there_are_more_than_ten_per_node() {
+    let storage = MemoryStorage::default();
+    let mut history = History::default();
+    let mut counts = Vec::new();
+    for number in 0..20 {
+        let mut coordinator = Coordinator::new(Night::new(3, number));
+        coordinator.orders.node_count = 2;
+        Run::new(coordinator).complete(&storage, &mut history);
+        counts.push(count_parts(&storage));
+    }
+    assert!((11..=20).contains(counts.iter().max().expect("a night")), "{counts:?}");
+}
+
+/// Without this, a writer that cannot read the files of its workers would lose every part.
+#[test]
+fn workers_stop_staging_once_a_staged_part_has_vanished() {
+    let storage = MemoryStorage::default();
+    let mut history = History::default();
+    let mut run = Run::new(Coordinator::new(Night::new(0, 0)));
+    let mut vanished = 0;
+    for _ in 0..1_000 {
+        run.coordinator.update_orders(&storage, run.staging_epoch);
+        let is_staged =
+            |file: &DestinationFile, _: &mut _| matches!(file, DestinationFile::StagedPart { .. });
+        vanished += storage.files.borrow_mut().extract_if(.., is_staged).count();
+        run.advance(1, &storage, &mut history);
+    }
+    assert_eq!(vanished, 1);
+    run.complete(&storage, &mut history);
+}
+
+/// Seed 502 of the cluster has found this night.
+#[test]
+fn a_stale_result_of_an_unknown_version_gets_its_new_label() {
+    complete_nights_before(Night::new(167, 6), &MemoryStorage::default());
 }

@@ -1,0 +1,287 @@
+//! Streams the rows of a job from its parts, and from the workers that have not written theirs yet.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use dlc_model::postprocess::{self, embedding};
+use dlc_protocol::client::{NodeRequest, ReadRequest, Reply};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::results::{FileLocation, Row, RowSpan};
+use dlc_protocol::types::{FileName, JobId};
+use dlc_protocol::v2;
+use dlc_table::Schema;
+
+use super::error::ResultsError;
+use super::merge::Merge;
+use super::parts::{Parts, decode};
+use crate::failover::Failover;
+use crate::{Client, ClientError, ask, transfer};
+
+/// How many rows are searched for an embedding, and held in memory meanwhile.
+const PEEKED_ROWS_MAX: usize = 1_000_000;
+/// How long to wait for each reply of a worker.
+const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The rows of a job in input order. A part is read only when its first row is due.
+///
+/// If the job has a destination, these are all rows of its table, numbered in the order of the
+/// parts.
+pub struct Rows<'a> {
+    /// The model that computed the rows.
+    pub model: ModelKey,
+    /// The columns of the rows.
+    pub schema: Schema,
+    /// What the job has asked for.
+    pub output: OutputSpec,
+    /// Where the files of the rows are, if that is known.
+    pub location: Option<FileLocation>,
+    /// The number of rows that the summary of an ended job promises.
+    pub(super) expected: Option<u64>,
+    client: &'a mut Client,
+    failover: Failover,
+    job: JobId,
+    /// Rows that were read ahead. They come before all others.
+    peeked: VecDeque<Row>,
+    /// The unread parts of the job's table. They come before the rows of the workers.
+    table: Option<Parts>,
+    /// The rows of the table's current part that were not returned yet.
+    decoded: VecDeque<Row>,
+    /// The workers of a running job that hold rows. They are asked before any part is read.
+    holders: Vec<(SocketAddr, RowSpan)>,
+    /// The unread parts in SDFS, by their first rows.
+    stored: BTreeSet<(RowSpan, FileName)>,
+    /// The rows from the log, the workers and SDFS that were read, and not returned yet.
+    merge: Merge,
+    returned: u64,
+}
+
+impl<'a> Rows<'a> {
+    /// Opens the `table` of `job`, or else lists its parts in SDFS.
+    pub(super) fn new(
+        client: &'a mut Client,
+        job: JobId,
+        model: ModelKey,
+        output: &OutputSpec,
+        table: Option<Parts>,
+    ) -> Result<Rows<'a>, ClientError> {
+        Ok(Rows {
+            model,
+            schema: postprocess::schema(output),
+            output: output.clone(),
+            location: None,
+            expected: None,
+            holders: Vec::new(),
+            stored: list_stored(client, job)?,
+            failover: Failover::discover(client)?,
+            client,
+            job,
+            peeked: VecDeque::new(),
+            table,
+            decoded: VecDeque::new(),
+            merge: Merge::default(),
+            returned: 0,
+        })
+    }
+
+    /// Adds the rows of a running job that are `logged`, or on their `holders`.
+    pub(super) fn add_unsealed(
+        &mut self,
+        logged: Vec<Row>,
+        holders: Vec<(SocketAddr, RowSpan)>,
+    ) -> Result<(), ClientError> {
+        self.holders = holders;
+        Ok(self.merge.add(logged).map_err(ResultsError::TemporaryFile)?)
+    }
+
+    /// Returns the columns of their table, whose embeddings have the length of the first one.
+    ///
+    /// # Errors
+    /// A part has no readable replica, or no node is reachable.
+    pub fn table_schema(&mut self) -> Result<Schema, ClientError> {
+        let mut schema = self.schema.clone();
+        while embedding::is_included(&self.output)
+            && self.peeked.len() < PEEKED_ROWS_MAX
+            && let Some(row) = self.read_next()?
+        {
+            let length = embedding::length(&self.output, &row.outcome);
+            self.peeked.push_back(row);
+            if let Some(length) = length {
+                embedding::fix_length(&mut schema, length);
+                break;
+            }
+        }
+        Ok(schema)
+    }
+
+    /// Returns whether their job had ended, and stored all of them.
+    pub fn is_final(&self) -> bool {
+        self.expected.is_some()
+    }
+
+    /// Returns the last `count` rows. It reads only the parts that may have them.
+    ///
+    /// # Errors
+    /// A part has no readable replica, or no node is reachable.
+    pub fn last_rows(mut self, count: usize) -> Result<Vec<Row>, ClientError> {
+        self.read_holders(count)?;
+        let mut last = BTreeMap::new();
+        while let Some(row) = self.merge.pop().map_err(ResultsError::TemporaryFile)? {
+            last.insert(row.index, row);
+        }
+        let mut stored = Vec::from_iter(std::mem::take(&mut self.stored));
+        stored.sort_by_key(|(span, _)| span.last);
+        while let Some((span, name)) = stored.pop() {
+            if last.range(span.last..).count() >= count {
+                break;
+            }
+            last.extend(self.read_stored(&name)?.into_iter().map(|row| (row.index, row)));
+            while last.len() > count {
+                last.pop_first();
+            }
+        }
+        let mut rows = Vec::from_iter(last.into_values());
+        while rows.len() < count
+            && let Some(table) = &mut self.table
+            && let Some(file) = table.files.pop_back()
+        {
+            rows.splice(..0, table.read(file, &self.output)?);
+        }
+        Ok(rows.split_off(rows.len().saturating_sub(count)))
+    }
+
+    /// Forgets the parts that have no live replica, and returns how many rows they had.
+    pub(super) fn drop_lost_parts(&mut self) -> Result<u64, ClientError> {
+        let client = &mut *self.client;
+        let lost = ask!(client.request(ReadRequest::LostParts(self.job)), Reply::StoredParts)?;
+        let lost = BTreeSet::from_iter(lost);
+        let dropped = self.stored.extract_if(.., |(_, name)| lost.contains(name));
+        Ok(dropped.map(|(span, _)| u64::from(span.rows)).sum())
+    }
+
+    /// Reads at least the last `count` of the rows that workers hold, unless that has happened.
+    fn read_holders(&mut self, count: usize) -> Result<(), ClientError> {
+        if self.holders.is_empty() {
+            return Ok(());
+        }
+        self.holders.sort_by_key(|(_, span)| span.last);
+        // No row before this input is among the last rows.
+        let mut wanted_from = 0;
+        while let Some((addr, span)) = self.holders.pop() {
+            if span.last < wanted_from {
+                continue;
+            }
+            let rows = self.read_held(addr, span, count);
+            if rows.len() >= count
+                && let Some(first) = rows.first()
+            {
+                wanted_from = wanted_from.max(first.index);
+            }
+            self.merge.add(rows).map_err(ResultsError::TemporaryFile)?;
+        }
+        // A worker may have written a part before it was asked.
+        self.stored = list_stored(self.client, self.job)?;
+        Ok(())
+    }
+
+    fn read_stored(&mut self, name: &FileName) -> Result<Vec<Row>, ClientError> {
+        let content = self.failover.run(self.client, |client| read_file(client, name))?;
+        match v2::decode_segment(&content) {
+            Some(rows) => Ok(rows.map_err(|cause| ResultsError::InvalidFile(name.clone(), cause))?),
+            None => decode(name.as_str(), content, &self.output),
+        }
+    }
+
+    /// Reads the last `count` rows within `span` from a worker. A worker that does not answer has
+    /// probably lost its rows, so they are no longer among the job's rows so far.
+    fn read_held(&self, addr: SocketAddr, span: RowSpan, count: usize) -> Vec<Row> {
+        let mut rows: Vec<Row> = Vec::new();
+        let Some(mut worker) = self.client.of_member(addr, WORKER_TIMEOUT) else { return rows };
+        while rows.len() < count {
+            let before = rows.first().map_or(span.last + 1, |row| row.index);
+            let count = u32::try_from(count - rows.len()).unwrap_or(u32::MAX);
+            match worker.request(NodeRequest::HeldRows { job: self.job, before, count }) {
+                Ok(Reply::Rows(earlier)) if !earlier.is_empty() => drop(rows.splice(..0, earlier)),
+                _ => break,
+            }
+        }
+        rows
+    }
+
+    fn read_next(&mut self) -> Result<Option<Row>, ClientError> {
+        self.read_holders(usize::MAX)?;
+        let row = match self.next_in_table()? {
+            Some(row) => Some(row),
+            None => self.next_in_order()?,
+        };
+        if row.is_some() {
+            self.returned += 1;
+            return Ok(row);
+        }
+        match self.expected.take() {
+            Some(expected) if expected != self.returned => {
+                Err(ResultsError::RowsMissing { job: self.job, found: self.returned, expected }
+                    .into())
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn next_in_table(&mut self) -> Result<Option<Row>, ClientError> {
+        while self.decoded.is_empty()
+            && let Some(table) = &mut self.table
+            && let Some(file) = table.files.pop_front()
+        {
+            self.decoded = table.read(file, &self.output)?.into();
+        }
+        Ok(self.decoded.pop_front().map(|row| Row { index: self.returned as u32, ..row }))
+    }
+
+    fn next_in_order(&mut self) -> Result<Option<Row>, ClientError> {
+        while let Some((span, _)) = self.stored.first()
+            && self.merge.next_index().is_none_or(|next| span.first <= next)
+        {
+            let (_, name) = self.stored.pop_first().expect("there is a part");
+            let rows = self.read_stored(&name)?;
+            self.merge.add(rows).map_err(ResultsError::TemporaryFile)?;
+        }
+        Ok(self.merge.pop().map_err(ResultsError::TemporaryFile)?)
+    }
+}
+
+impl Iterator for Rows<'_> {
+    type Item = Result<Row, ClientError>;
+
+    fn next(&mut self) -> Option<Result<Row, ClientError>> {
+        self.peeked.pop_front().map(Ok).or_else(|| self.read_next().transpose())
+    }
+}
+
+/// Lists the parts of `job` in SDFS.
+fn list_stored(
+    client: &mut Client,
+    job: JobId,
+) -> Result<BTreeSet<(RowSpan, FileName)>, ClientError> {
+    let mut parts = BTreeSet::new();
+    let mut after = None;
+    loop {
+        let names =
+            ask!(client.request(ReadRequest::StoredParts { job, after }), Reply::StoredParts)?;
+        if names.is_empty() {
+            return Ok(parts);
+        }
+        after = names.last().cloned();
+        for name in names {
+            let span = RowSpan::parse(&name).ok_or_else(|| client.unexpected())?;
+            parts.insert((span, name));
+        }
+    }
+}
+
+/// Reads the newest version of a file of a job.
+pub(super) fn read_file(client: &mut Client, name: &FileName) -> Result<Vec<u8>, ClientError> {
+    let newest = transfer::locate(client, name, 1)?.pop();
+    let file = newest.ok_or_else(|| client.unexpected())?.file;
+    transfer::read(client, &file)
+}

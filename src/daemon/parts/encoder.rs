@@ -1,0 +1,33 @@
+//! Encodes the rows of a part as Parquet.
+
+use dlc_model::postprocess::{self, embedding};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::results::Row;
+use dlc_sink::{Cause, Encoder, TableLayout};
+use dlc_table::TableWriter;
+
+use super::cancellation::Cancellation;
+
+#[derive(Default)]
+pub(super) struct PartEncoder {
+    pub(super) cancellation: Cancellation,
+}
+
+impl Encoder for PartEncoder {
+    fn embedding_length(&self, output: &OutputSpec, row: &Row) -> Option<u32> {
+        embedding::length(output, &row.outcome)
+    }
+
+    fn encode(&self, layout: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause> {
+        let mut schema = postprocess::schema(layout.output);
+        if let Some(length) = layout.embedding_length {
+            embedding::fix_length(&mut schema, length);
+        }
+        let mut table = TableWriter::with_preamble(Vec::new(), schema, layout.model, preamble);
+        for row in rows {
+            self.cancellation.check()?;
+            table.write_row(row)?;
+        }
+        Ok(table.finish()?)
+    }
+}

@@ -1,0 +1,89 @@
+//! The `job-files` thread: on the coordinator, uploads the pages, the logged rows and the summaries
+//! of jobs to their replica holders, and reads pages back.
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, Sender};
+use dlc_node::io::{JobFileUpload, NodeEvent};
+use dlc_protocol::accuracy::Accuracy;
+use dlc_protocol::listing::ListedFile;
+use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
+use dlc_protocol::stored::Stored as _;
+use dlc_protocol::types::{Blob, Digest, JobId};
+use dlc_scheduler::job_file::JobFileContent;
+
+use super::encoder::PartEncoder;
+use super::uploader::Uploader;
+use crate::storage::scrub::Scrubber;
+
+pub(crate) enum JobFileCommand {
+    Push(Box<JobFileUpload>),
+    ReadPage { job: JobId, first: u32, file: LocatedBlob },
+}
+
+pub(crate) struct JobFileThread {
+    uploader: Uploader,
+    results: Sender<NodeEvent>,
+}
+
+impl JobFileThread {
+    pub(crate) fn new(scrubber: &Scrubber, results: Sender<NodeEvent>) -> JobFileThread {
+        JobFileThread { uploader: Uploader::new(scrubber), results }
+    }
+
+    pub(crate) fn run(mut self, commands: Receiver<JobFileCommand>) {
+        for command in commands {
+            let event = match command {
+                JobFileCommand::Push(upload) => self.store(&upload),
+                JobFileCommand::ReadPage { job, first, file } => {
+                    NodeEvent::PageRead { job, first, files: self.read_page(&file) }
+                }
+            };
+            // Fails only during shutdown.
+            let _ = self.results.send(event);
+        }
+    }
+
+    fn store(&mut self, upload: &JobFileUpload) -> NodeEvent {
+        let JobFileUpload { file, placement, format, labels } = upload;
+        let accuracy = match &file.content {
+            JobFileContent::Part(rows) | JobFileContent::Notes(rows) => {
+                self.uploader.accuracy(&format.output, labels.as_ref(), rows)
+            }
+            JobFileContent::Page { .. } | JobFileContent::Summary(_) => Accuracy::default(),
+        };
+        let name = file.name();
+        let file = match self.encode(upload) {
+            Some(content) => self.uploader.upload(name, placement, content),
+            // The coordinator tries a file without replicas again.
+            None => {
+                let blob = Blob { id: placement.blob, name, bytes: 0, digest: Digest::of(&[]) };
+                UploadedFile { blob, replicas: Vec::new() }
+            }
+        };
+        NodeEvent::Pushed { file, accuracy }
+    }
+
+    fn encode(&mut self, upload: &JobFileUpload) -> Option<Vec<u8>> {
+        let mut labels = Vec::new();
+        if let JobFileContent::Summary(summary) = &upload.file.content
+            && let Some(file) = &upload.labels
+        {
+            match self.uploader.read_labels(&upload.format.output, file) {
+                Some(names) => labels = names,
+                None if summary.is_complete => return None,
+                // A job that was cancelled because its model is lost must still be able to end.
+                None => {}
+            }
+        }
+        let content = upload.encode(&PartEncoder::default(), labels);
+        content
+            .inspect_err(|error| log::error!("cannot encode {}: {error}", upload.file.name()))
+            .ok()
+    }
+
+    fn read_page(&mut self, file: &LocatedBlob) -> Option<Arc<[ListedFile]>> {
+        let files = Vec::<ListedFile>::from_stored(&self.uploader.read(file)?).map(Arc::from);
+        files.inspect_err(|error| log::warn!("cannot decode {}: {error}", file.blob.name)).ok()
+    }
+}

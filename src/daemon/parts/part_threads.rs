@@ -1,0 +1,116 @@
+//! The `part` threads, each of which encodes and stores one part of the rows that this node holds.
+//!
+//! Any access to a destination can hang, so nobody waits for such a thread. The state machine
+//! limits their number: see [`dlc_scheduler::row_store`].
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::thread::JoinHandle;
+
+use crossbeam_channel::Sender;
+use dlc_node::io::NodeEvent;
+use dlc_protocol::held::{PartFailure, PartOrder, PartReport, PartTarget, StagingArea};
+use dlc_protocol::results::{LoggedPart, PartKind, Row};
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::types::BlobId;
+use dlc_sink::part::encode_part;
+use dlc_sink::{Staging, StagingError};
+use dlc_source::Writable;
+
+use super::cancellation::Cancellation;
+use super::encoder::PartEncoder;
+use super::uploader::Uploader;
+use crate::storage::scrub::Scrubber;
+
+/// The `node` thread's handle of the `part` threads. No method blocks.
+pub(crate) struct PartThreads {
+    writable: Writable,
+    scrubber: Scrubber,
+    results: Sender<NodeEvent>,
+    running: BTreeMap<BlobId, (JoinHandle<()>, Cancellation)>,
+}
+
+impl PartThreads {
+    pub(crate) fn new(writable: Writable, scrubber: Scrubber, results: Sender<NodeEvent>) -> Self {
+        PartThreads { writable, scrubber, results, running: BTreeMap::new() }
+    }
+
+    /// Starts writing a part. Returns its report if no thread can be started.
+    pub(crate) fn start(&mut self, order: PartOrder, rows: Vec<Row>) -> Option<NodeEvent> {
+        self.running.retain(|_, (thread, _)| !thread.is_finished());
+        let PartOrder { job, id, .. } = order;
+        let report = move |result| {
+            NodeEvent::PartWritten(PartReport { job, id, result: Some(result) }.into())
+        };
+        let cancellation = Cancellation::default();
+        let part = PartThread {
+            order,
+            writable: self.writable.clone(),
+            uploader: Uploader::new(&self.scrubber),
+            encoder: PartEncoder { cancellation: cancellation.clone() },
+        };
+        let results = self.results.clone();
+        let spawned = std::thread::Builder::new().name("part".into()).spawn(move || {
+            // Kept values come from outside. If they cause a panic, the job must not wait forever.
+            let result = catch_unwind(AssertUnwindSafe(|| part.write(rows)));
+            let panicked = PartFailure::Encoding("the encoder has panicked".into());
+            // Fails only during shutdown.
+            let _ = results.send(report(result.unwrap_or(Err(panicked))));
+        });
+        match spawned {
+            Ok(thread) => {
+                self.running.insert(id, (thread, cancellation));
+                None
+            }
+            Err(cause) => {
+                Some(report(Err(PartFailure::Upload(format!("cannot start a thread: {cause}")))))
+            }
+        }
+    }
+
+    /// Limits the time for encoding the part `id`, if that is being written.
+    pub(crate) fn limit(&self, id: BlobId) {
+        if let Some((_, cancellation)) = self.running.get(&id) {
+            cancellation.request();
+        }
+    }
+}
+
+struct PartThread {
+    order: PartOrder,
+    writable: Writable,
+    uploader: Uploader,
+    encoder: PartEncoder,
+}
+
+impl PartThread {
+    fn write(mut self, rows: Vec<Row>) -> Result<LoggedPart, PartFailure> {
+        let order = &self.order;
+        let accuracy = self.uploader.accuracy(&order.format.output, order.labels.as_ref(), &rows);
+        let content = encode_part(&self.encoder, &order.format, &rows)
+            .map_err(|cause| PartFailure::Encoding(cause.to_string()))?;
+        let (file, kind) = match &order.target {
+            PartTarget::Sdfs(placement) => {
+                (self.uploader.upload(order.name.clone(), placement, content), PartKind::Stored)
+            }
+            PartTarget::Destination(area) => self.stage(area, content).map_err(|cause| {
+                PartFailure::Destination(format!("cannot write to {}: {cause}", area.root))
+            })?,
+        };
+        Ok(LoggedPart { accuracy, ..order.record(&rows, file, kind) })
+    }
+
+    fn stage(
+        &self,
+        area: &StagingArea,
+        content: Vec<u8>,
+    ) -> Result<(UploadedFile, PartKind), StagingError> {
+        let storage = self.writable.destination(&area.root)?;
+        let mut staging = Staging::new(&self.order, area.clone(), content);
+        loop {
+            if let Some(staged) = staging.step(&*storage)? {
+                return Ok(staged);
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The accesses to SDFS that the files of a job need, on the coordinator and on its workers.
+
+use std::collections::BTreeSet;
+
+use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::classification::{self, LabelSet};
+use dlc_protocol::accuracy::Accuracy;
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::peer::BlobHeader;
+use dlc_protocol::results::Row;
+use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
+use dlc_protocol::types::{Blob, Digest, FileName};
+use dlc_transport::Dialer;
+use dlc_transport::push::{BlobSource, PushSink, StreamError, Targets, push};
+
+use crate::storage::reader::ReplicaReader;
+use crate::storage::scrub::Scrubber;
+
+/// Size limit of a page or a manifest, in bytes.
+const READ_BYTES_MAX: u64 = 1 << 30;
+
+struct EncodedFile {
+    content: Vec<u8>,
+    digest: Digest,
+}
+
+impl BlobSource for EncodedFile {
+    type Error = std::convert::Infallible;
+
+    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<Self::Error>> {
+        sink(&self.content)?;
+        Ok(vec![self.digest])
+    }
+}
+
+/// Stores the files of jobs, and reads what they need. All methods may block.
+pub(super) struct Uploader {
+    dialer: Dialer,
+    reader: ReplicaReader,
+    /// The labels that were read last, with the digest of their file. The thread `job-files`
+    /// needs them for each page of a job.
+    labels: Option<(Digest, Vec<String>)>,
+}
+
+impl Uploader {
+    pub(super) fn new(scrubber: &Scrubber) -> Uploader {
+        let dialer = Dialer::for_member(scrubber.shared.keyring.clone());
+        Uploader { dialer, reader: ReplicaReader::new(scrubber), labels: None }
+    }
+
+    /// Returns the file with the targets that have stored it, which may be none.
+    pub(super) fn upload(
+        &self,
+        name: FileName,
+        placement: &Placement,
+        content: Vec<u8>,
+    ) -> UploadedFile {
+        let digest = Digest::of(&content);
+        let blob = Blob { id: placement.blob, name, bytes: content.len() as u64, digest };
+        let header = BlobHeader { blob: blob.id, name: blob.name.clone(), bytes: blob.bytes };
+        let addresses = Vec::from_iter(placement.targets.iter().map(|target| target.addr));
+        let targets = Targets { addresses: &addresses, replicas: placement.replicas.into() };
+        let file = EncodedFile { content, digest };
+        let Ok(acks) = push(&self.dialer, &[header], targets, &file, &mut |_| true);
+        let stored = acks.iter().filter(|ack| ack.has_stored);
+        let replicas = stored.map(|ack| placement.targets[ack.index].server_id()).collect();
+        UploadedFile { blob, replicas }
+    }
+
+    pub(super) fn read(&mut self, file: &LocatedBlob) -> Option<Vec<u8>> {
+        let content = self.reader.read(file, READ_BYTES_MAX);
+        content.inspect_err(|error| log::warn!("cannot read {}: {error}", file.blob.name)).ok()
+    }
+
+    /// Compares `rows` with their true labels. `labels` is the file that names the model's labels.
+    pub(super) fn accuracy(
+        &mut self,
+        output: &OutputSpec,
+        labels: Option<&LocatedBlob>,
+        rows: &[Row],
+    ) -> Accuracy {
+        let mut accuracy = classification::accuracy(output, rows);
+        if accuracy.labelled > 0
+            && let Some(labels) = labels.and_then(|file| self.read_labels(output, file))
+        {
+            let is_known = classification::can_predict(&labels);
+            let truths = rows.iter().filter_map(|row| row.truth.as_deref());
+            for truth in BTreeSet::from_iter(truths) {
+                accuracy.classes.add(truth, is_known(truth));
+            }
+        }
+        accuracy
+    }
+
+    /// A file that cannot be parsed has no labels, and no node has computed a row with it.
+    pub(super) fn read_labels(
+        &mut self,
+        output: &OutputSpec,
+        file: &LocatedBlob,
+    ) -> Option<Vec<String>> {
+        if let Some((digest, labels)) = &self.labels
+            && *digest == file.blob.digest
+        {
+            return Some(labels.clone());
+        }
+        let content = self.read(file)?;
+        let labels = match output.parameters {
+            Some(_) => LabelSet::parse(&content).map(|set| set.labels),
+            None => Manifest::parse(&content, "").ok().map(|manifest| manifest.labels),
+        };
+        let labels = labels.unwrap_or_default();
+        self.labels = Some((file.blob.digest, labels.clone()));
+        Some(labels)
+    }
+}

@@ -1,0 +1,191 @@
+//! Carries out the scheduler's requests for [parts that workers write](dlc_protocol::held).
+//!
+//! The coordinator sends the order until the worker reports the part. A part in SDFS then gets its
+//! missing replicas (guarantee P3). One log entry commits the part. If a takeover interrupts this,
+//! the worker still holds the rows, and the next coordinator orders another part.
+
+use std::time::Duration;
+
+use dlc_protocol::client::Refusal;
+use dlc_protocol::held::{PartFailure, PartOrder, PartReport, PartTarget};
+use dlc_protocol::results::{LoggedPart, RowSpan};
+use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::types::{BlobId, DiskState, Index, JobId, NodeId, Time};
+use dlc_scheduler::part_orders::PartRequest;
+
+use super::{CommitOwner, Coordinator, send_to_worker};
+use crate::context::Context;
+
+/// Retransmission interval of an order. The worker answers each copy, even while it writes.
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
+/// The rows of a worker count as lost once this many copies in a row have had no answer. The
+/// failure detector may never remove a worker that only the coordinator cannot reach.
+const UNANSWERED_MAX: u32 = 15;
+
+/// A part on its way from its order to the log.
+pub(super) struct WorkerPart {
+    job: JobId,
+    node: NodeId,
+    stage: Stage,
+}
+
+enum Stage {
+    Ordered {
+        order: Box<PartOrder>,
+        resend_at: Time,
+        unanswered: u32,
+    },
+    Replicating(Box<LoggedPart>),
+    /// With the index of its log entry.
+    Proposed(Index),
+}
+
+impl WorkerPart {
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        if let Stage::Ordered { resend_at, .. } = self.stage { Some(resend_at) } else { None }
+    }
+}
+
+impl Coordinator {
+    pub(super) fn order_part(&mut self, ctx: &mut Context, request: PartRequest) {
+        let job = request.job;
+        let node = request.node.clone();
+        let order = match self.build_order(ctx, request) {
+            Ok(order) => Box::new(order),
+            Err(refusal) => {
+                let failure = PartFailure::Placement(refusal.to_string());
+                return self.scheduler.handle_part(
+                    ctx.now,
+                    &ctx.state.jobs,
+                    job,
+                    &node,
+                    Err(failure),
+                );
+            }
+        };
+        let id = order.id;
+        send_to_worker(ctx, &node, SchedulerMessage::WritePart(order.clone()));
+        let stage = Stage::Ordered { order, resend_at: ctx.now + RESEND_INTERVAL, unanswered: 1 };
+        self.worker_parts.insert(id, WorkerPart { job, node, stage });
+    }
+
+    fn build_order(&mut self, ctx: &Context, request: PartRequest) -> Result<PartOrder, Refusal> {
+        let PartRequest { job, node, inputs, errors, staging } = request;
+        let job = ctx.state.jobs.job(job).ok_or(Refusal::UnknownJob(job))?;
+        let worker = ctx.view.members.get(&node).ok_or(Refusal::Busy)?;
+        let span = RowSpan::of(&inputs);
+        let name =
+            if job.writing.is_some() { span.pending_name(job.id) } else { span.part_name(job.id) };
+        let (id, target) = match staging {
+            Some(area) => (self.uploads.issue_id(), PartTarget::Destination(area)),
+            None => {
+                let placement = self.place(ctx, name.clone(), worker.server_id())?;
+                (placement.blob, PartTarget::Sdfs(placement))
+            }
+        };
+        Ok(PartOrder {
+            job: job.id,
+            id,
+            name,
+            inputs,
+            errors,
+            format: job.part_format(),
+            // The worker would look on its own disk first. The labels only refine a statistic.
+            labels: self
+                .locate_labels(ctx, job)
+                .filter(|_| worker.health.disk != DiskState::Hanging),
+            target,
+            is_cancelled: job.cancelled,
+        })
+    }
+
+    /// Repeats the orders that have no result yet, and gives up on workers that are gone or silent.
+    pub(super) fn resend_part_orders(&mut self, ctx: &mut Context) {
+        let mut lost = Vec::new();
+        for (id, WorkerPart { job, node, stage }) in &mut self.worker_parts {
+            let Stage::Ordered { order, resend_at, unanswered } = stage else { continue };
+            if ctx.now < *resend_at {
+                continue;
+            }
+            if *unanswered >= UNANSWERED_MAX || !ctx.view.members.contains_key(node) {
+                lost.push((*id, PartFailure::RowsLost(order.inputs.clone())));
+                continue;
+            }
+            *resend_at = ctx.now + RESEND_INTERVAL;
+            *unanswered += 1;
+            order.is_cancelled = ctx.state.jobs.job(*job).is_none_or(|job| job.cancelled);
+            send_to_worker(ctx, node, SchedulerMessage::WritePart(order.clone()));
+        }
+        for (id, failure) in lost {
+            self.finish_part(ctx, id, Err(failure));
+        }
+    }
+
+    /// Handles a worker's reply to an order.
+    pub(crate) fn handle_part_report(&mut self, ctx: &mut Context, report: PartReport) {
+        let id = report.id;
+        // A report may be repeated, or answer the order of an earlier coordinator.
+        let Some(pending) = self.worker_parts.get_mut(&id) else { return };
+        let Stage::Ordered { unanswered, .. } = &mut pending.stage else { return };
+        *unanswered = 0;
+        let part = match report.result {
+            None => return,
+            Some(Err(failure)) => return self.finish_part(ctx, id, Err(failure)),
+            Some(Ok(part)) => part,
+        };
+        if !part.kind.is_in_sdfs() {
+            pending.stage = propose(ctx, part);
+            return;
+        }
+        let files = [part.file.clone()];
+        pending.stage = Stage::Replicating(part.into());
+        if let Err(refusal) = self.uploads.commit(ctx.now, &files) {
+            return self.finish_part(ctx, id, Err(PartFailure::Upload(refusal.to_string())));
+        }
+        self.new_files.insert(CommitOwner::Worker(id), self.planner.add_new_files(&files));
+    }
+
+    /// Proposes a part that has enough replicas, or gives up on it.
+    pub(super) fn handle_part_replicated(
+        &mut self,
+        ctx: &mut Context,
+        id: BlobId,
+        result: Result<Vec<UploadedFile>, Refusal>,
+    ) {
+        let file = match result {
+            Ok(mut files) => files.remove(0),
+            Err(refusal) => {
+                return self.finish_part(ctx, id, Err(PartFailure::Upload(refusal.to_string())));
+            }
+        };
+        let pending = self.worker_parts.get_mut(&id).expect("the part is pending");
+        let Stage::Replicating(part) = &pending.stage else {
+            unreachable!("a part is replicated only once")
+        };
+        pending.stage = propose(ctx, LoggedPart { file, ..*part.clone() });
+    }
+
+    /// Finishes the part whose entry has this `index`, if there is such a part. Before the entry is
+    /// applied, the scheduler would order the same rows again.
+    pub(super) fn finish_applied_part(&mut self, ctx: &Context, index: Index) {
+        let mut parts = self.worker_parts.iter();
+        let applied =
+            parts.find(|(_, part)| matches!(part.stage, Stage::Proposed(at) if at == index));
+        if let Some((&id, _)) = applied {
+            self.finish_part(ctx, id, Ok(id));
+        }
+    }
+
+    fn finish_part(&mut self, ctx: &Context, id: BlobId, result: Result<BlobId, PartFailure>) {
+        self.uploads.finish(&[id]);
+        let WorkerPart { job, node, .. } =
+            self.worker_parts.remove(&id).expect("the part is pending");
+        self.scheduler.handle_part(ctx.now, &ctx.state.jobs, job, &node, result);
+    }
+}
+
+fn propose(ctx: &mut Context, part: LoggedPart) -> Stage {
+    ctx.propose(None, JobCommand::CommitPart(part));
+    Stage::Proposed(ctx.raft.last_index())
+}

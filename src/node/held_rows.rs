@@ -1,0 +1,113 @@
+//! This node's side of [holding rows](dlc_protocol::held): it writes parts on the coordinator's
+//! orders, shows its rows to clients, and *drains* before it stops or leaves.
+
+use std::time::Duration;
+
+use dlc_protocol::client::Reply;
+use dlc_protocol::held::{PartOrder, PartReport};
+use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::scheduler::SchedulerMessage;
+use dlc_protocol::types::{JobId, ServerId, Time};
+use dlc_scheduler::row_store::OrderAction;
+
+use crate::Node;
+use crate::io::Output;
+
+/// A node goes after this time even if its rows are not stored. Kubernetes and Slurm kill a process
+/// 30 s after SIGTERM.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// A node also goes once it has known no coordinator for this long, which suffices for an election.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How far a node has come in getting rid of its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Drain {
+    /// The node stays.
+    NotBegun,
+    /// The node waits for the coordinator's permission.
+    Waiting { since: Time, leader_seen_at: Time },
+    /// The node may go.
+    Ended,
+}
+
+impl Node {
+    pub(super) fn handle_part_order(&mut self, from: ServerId, order: Box<PartOrder>) {
+        // A deposed coordinator could not commit the part (guarantee P10).
+        if order.id.term < self.ctx.raft.term() {
+            return;
+        }
+        let PartOrder { id, is_cancelled, .. } = *order;
+        match self.worker.rows.handle_order(self.ctx.now, &order) {
+            OrderAction::Write(rows) => {
+                self.ctx.outputs.push_back(Output::WritePart { order, rows })
+            }
+            OrderAction::Reply(report) => {
+                self.ctx.send(from, PeerMessage::Scheduler(SchedulerMessage::PartReport(report)));
+            }
+        }
+        if is_cancelled {
+            self.ctx.outputs.push_back(Output::LimitPart(id));
+        }
+    }
+
+    pub(super) fn handle_part_written(&mut self, report: Box<PartReport>) {
+        self.worker.rows.handle_written(&report);
+        self.send_to_leader(SchedulerMessage::PartReport(report));
+    }
+
+    pub(super) fn held_rows(&self, job: JobId, before: u32, count: u32) -> Reply {
+        let Some(job) = self.ctx.state.jobs.job(job) else { return Reply::Rows(Vec::new()) };
+        Reply::Rows(self.worker.rows.last_rows(job, &self.ctx.me.node, before, count))
+    }
+
+    /// Asks the coordinator to have this node's rows stored, because the node is about to go.
+    pub(super) fn begin_drain(&mut self) {
+        if self.drain != Drain::NotBegun {
+            return;
+        }
+        // Even a node without rows waits, because the parts of other nodes may need its vote.
+        let may_lose_rows = self.ctx.state.jobs.unfinished().any(|job| !job.spec.logs_rows());
+        let must_wait = may_lose_rows && self.joining.member.is_some();
+        let now = self.ctx.now;
+        self.drain = if must_wait {
+            Drain::Waiting { since: now, leader_seen_at: now }
+        } else {
+            Drain::Ended
+        };
+        self.worker.is_draining = true;
+        self.worker.report_now();
+    }
+
+    pub(super) fn handle_drained(&mut self) {
+        if let Drain::Waiting { .. } = self.drain {
+            self.drain = Drain::Ended;
+        }
+    }
+
+    /// Returns when a draining node stops waiting.
+    pub(super) fn drain_deadline(&self) -> Option<Time> {
+        let Drain::Waiting { since, leader_seen_at } = self.drain else { return None };
+        Some((since + DRAIN_TIMEOUT).min(leader_seen_at + LEADERLESS_TIMEOUT))
+    }
+
+    /// Frees the rows that are no longer needed, and ends a drain that takes too long.
+    pub(super) fn advance_held_rows(&mut self) {
+        let ctx = &self.ctx;
+        self.worker.rows.prune(ctx.now, &ctx.state.jobs, &ctx.me.node);
+        if let Drain::Waiting { leader_seen_at, .. } = &mut self.drain
+            && ctx.raft.leader().is_some()
+        {
+            *leader_seen_at = ctx.now;
+        }
+        if self.drain_deadline().is_none_or(|deadline| ctx.now < deadline) {
+            return;
+        }
+        self.drain = Drain::Ended;
+        for job in ctx.state.jobs.unfinished().filter(|job| job.held.contains_key(&ctx.me.node)) {
+            log::warn!(
+                "the last rows of job {} are not stored, and will be computed again",
+                job.id
+            );
+        }
+    }
+}

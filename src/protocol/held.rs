@@ -1,0 +1,181 @@
+//! Rows that stay on the worker that has computed them, until that worker writes them as a part.
+//!
+//! ```text
+//! coordinator ── Assign: the inputs, and the head of each row ─────► a worker
+//!             ◄── WorkerReport: the outcomes, without their values ──
+//!    logs that the worker *holds* the rows that it has accepted
+//!             ── WritePart: these inputs, to this place ───────────► ──► the destination, or SDFS
+//!             ◄── PartReport: the name and the digest ───────────────
+//!    logs the part, or refuses it as a whole
+//! ```
+//!
+//! The log says who holds each row, so a new coordinator loses none. If the worker is lost, its
+//! rows leave the job's count, and are computed again.
+//!
+//! An input for which no model runs has no worker. The coordinator passes its row, which has no
+//! values, to the job's writer: see [`PartKind::Notes`].
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use crate::accuracy::Accuracy;
+use crate::job::OutputSpec;
+use crate::model::ModelKey;
+use crate::outcome::{Outcome, RowBytes};
+use crate::parts::{Identity, RunId};
+use crate::results::{LoggedPart, PartKind, Row, count_errors};
+use crate::sdfs::{LocatedBlob, Placement, UploadedFile};
+use crate::types::{BlobId, FileName, JobId, WallTime};
+
+/// A part is full once it has this many rows.
+pub const PART_ROWS: u64 = 100_000;
+/// A part is also full once its rows take this many bytes in memory.
+pub const PART_BYTES: u64 = 40 << 20;
+
+/// Returns whether a part with `rows` that take `bytes` should get no more.
+pub fn is_full(rows: u64, bytes: u64) -> bool {
+    rows >= PART_ROWS || bytes >= PART_BYTES
+}
+
+/// What the listing knows about a [`Row`], which is everything but the model's values.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RowHead {
+    /// See [`Row::index`].
+    pub index: u32,
+    /// See [`Row::file`].
+    pub file: String,
+    /// See [`Row::truth`].
+    pub truth: Option<String>,
+    /// See [`Row::kept`].
+    pub kept: Option<RowBytes>,
+    /// The identity of the row in its table, with its final serial.
+    pub identity: Option<Identity>,
+    /// Why the client could not upload the input. The worker sees only an empty file in its place.
+    pub upload_error: Option<String>,
+}
+
+impl RowHead {
+    /// Returns the row that has this `outcome`.
+    pub fn complete(self, outcome: Outcome) -> Row {
+        let RowHead { index, file, truth, kept, identity, upload_error } = self;
+        let outcome = upload_error.map_or(outcome, Outcome::Error);
+        Row { index, file, truth, kept, outcome, identity }
+    }
+}
+
+/// Tells a worker to hold the rows of a task, instead of reporting their values.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct HoldOrder {
+    /// When the job was submitted. After a `rebuild`, another job may get the same id.
+    pub submitted: WallTime,
+    /// How often the job has dropped rows. While the worker's log has a lower count, that log may
+    /// show rows for the task's inputs that no longer exist.
+    pub drop_count: u32,
+    /// The head of each input of the task that needs a row.
+    pub heads: Vec<RowHead>,
+}
+
+/// What decides the columns of a job's parts.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PartFormat {
+    /// The model that has computed the rows.
+    pub model: ModelKey,
+    /// The columns of the rows.
+    pub output: OutputSpec,
+    /// Set if the parts belong to a table in a destination.
+    pub table: Option<TableFormat>,
+}
+
+/// What a part of a table records beside its columns.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TableFormat {
+    /// See [`SourceColumns::input`](crate::parts::SourceColumns::input).
+    pub input_column: Option<String>,
+    /// The length of the model's embeddings, for a part that has only error rows.
+    pub embedding_length: Option<u32>,
+}
+
+/// Tells a worker to write rows that it holds as one part.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PartOrder {
+    /// The job that the rows belong to.
+    pub job: JobId,
+    /// Identifies the order and its part. Later orders have higher ids.
+    pub id: BlobId,
+    /// The name that the part has if it is in SDFS.
+    pub name: FileName,
+    /// The inputs whose rows the part must have, in order.
+    pub inputs: Vec<Range<u32>>,
+    /// The inputs that may have error rows, because the coordinator has accepted their errors.
+    pub errors: Vec<Range<u32>>,
+    /// How to encode the rows.
+    pub format: PartFormat,
+    /// The file that names the labels: the job's parameters, or else its model's manifest.
+    pub labels: Option<LocatedBlob>,
+    /// Where the part goes.
+    pub target: PartTarget,
+    /// Whether the job was cancelled, so that encoding must not take long.
+    pub is_cancelled: bool,
+}
+
+impl PartOrder {
+    /// Returns the log's record of the ordered part, which has these `rows` and is stored as
+    /// `file`.
+    pub fn record(&self, rows: &[Row], file: UploadedFile, kind: PartKind) -> LoggedPart {
+        LoggedPart {
+            job: self.job,
+            file,
+            inputs: self.inputs.clone(),
+            errors: count_errors(rows),
+            accuracy: Accuracy::default(),
+            kind,
+        }
+    }
+}
+
+/// Where a worker stores a part.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum PartTarget {
+    /// In the job's destination, under a staged name.
+    Destination(StagingArea),
+    /// In SDFS, on these nodes.
+    Sdfs(Placement),
+}
+
+/// A destination whose writer holds the lease, and is ready to rename staged parts.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct StagingArea {
+    /// See [`PartsSpec::root`](crate::parts::PartsSpec::root).
+    pub root: String,
+    /// The run that the lease must belong to.
+    pub run: RunId,
+    /// The epoch of the lease.
+    pub epoch: u32,
+}
+
+/// A worker's reply to a [`PartOrder`], and to each retransmission of it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PartReport {
+    /// Echoed from the order.
+    pub job: JobId,
+    /// Echoed from the order.
+    pub id: BlobId,
+    /// `None` while the worker is still at work.
+    pub result: Option<Result<LoggedPart, PartFailure>>,
+}
+
+/// Why a [`PartOrder`] has led to no part.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum PartFailure {
+    /// The rows of these inputs are lost, because their worker has restarted or does not answer.
+    RowsLost(Vec<Range<u32>>),
+    /// The rows do not fit their columns, or took too long after the job was cancelled.
+    Encoding(String),
+    /// The worker cannot write to the destination.
+    Destination(String),
+    /// SDFS accepts no file at the moment, from any node.
+    Placement(String),
+    /// The worker's upload to SDFS has failed.
+    Upload(String),
+}

@@ -1,0 +1,74 @@
+//! Lets a node stop or leave without losing the rows that it holds.
+//!
+//! A *draining* node gets no further task, and [writes](crate::part_orders) its rows at once. Often
+//! all nodes get SIGTERM together, and each part needs the log and the job's writer. So no draining
+//! node may go until the rows of all draining nodes are stored.
+
+use dlc_protocol::types::NodeId;
+
+use crate::jobs::{Job, Jobs};
+use crate::{Scheduler, SchedulerOutput, WorkerRecord};
+
+impl WorkerRecord {
+    pub(crate) fn is_draining(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.is_draining)
+    }
+}
+
+impl Scheduler {
+    /// Tells the draining nodes when they may go. Each of their reports repeats this.
+    pub(crate) fn plan_drains(&mut self, jobs: &Jobs) {
+        let draining = Vec::from_iter(self.nodes.iter().filter(|(_, node)| node.is_draining()));
+        for (name, node) in &draining {
+            if self.has_unlogged_rows(node) || jobs.unfinished().any(|job| self.needs(job, name)) {
+                return;
+            }
+        }
+        for (name, _) in draining {
+            self.outputs.push_back(SchedulerOutput::Drained(name.clone()));
+        }
+    }
+
+    /// Returns whether `job` could lose rows if `node` went now.
+    fn needs(&self, job: &Job, node: &NodeId) -> bool {
+        if job.spec.logs_rows() {
+            return false;
+        }
+        let task = self.nodes[node].task.as_ref();
+        if job.held.contains_key(node) || task.is_some_and(|task| task.job == job.id && !task.late)
+        {
+            return true;
+        }
+        let Some(writing) = &job.writing else { return false };
+        // The job is about to release its lease, so that the next run need not wait.
+        if job.cancelled {
+            return true;
+        }
+        let orders = &self.files[&job.id].part_orders;
+        // The next writer would delete the staged parts.
+        if writing.writer.as_ref() == Some(node) && (job.has_staged_parts() || orders.is_staging())
+        {
+            return true;
+        }
+        // SDFS may end with this node, as it does in a Slurm step. Only the table outlives it.
+        orders.last_part(node).is_some_and(|id| job.parts.contains_key(&id))
+    }
+
+    /// Returns whether the log has yet to apply the last rows that were accepted from `node`.
+    pub(crate) fn has_unlogged_rows(&self, node: &WorkerRecord) -> bool {
+        let Some((job, input)) = node.last_row else { return false };
+        self.jobs.get(&job).is_some_and(|active| active.backlog.is_computed(input))
+    }
+
+    /// See [`JobSummary::has_unstored_rows`](dlc_protocol::client::JobSummary::has_unstored_rows).
+    pub fn has_unstored_rows(&self, job: &Job) -> bool {
+        if job.spec.logs_rows() {
+            return false;
+        }
+        let is_computing = self.jobs.get(&job.id).is_some_and(|active| {
+            active.backlog.computed_count() > 0 || self.tasks_on_time(job.id).next().is_some()
+        });
+        let awaits_writer = job.writing.is_some() && !job.parts.is_empty();
+        is_computing || !job.held.is_empty() || awaits_writer
+    }
+}

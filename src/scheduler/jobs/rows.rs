@@ -1,0 +1,196 @@
+//! The rows of a job in the replicated state, from a finished task to a part.
+//!
+//! | a row is | its values are | it is lost with |
+//! |---|---|---|
+//! | logged | in the memory of every member | its page, which has its name |
+//! | [held](dlc_protocol::held) | in the memory of its worker | that worker |
+//! | sealed | in a committed part | that part, until the job's writer has put it into the table |
+//!
+//! An input with any such row is *done*, and counts in [`Job::row_count`]. A row that is lost is
+//! dropped from the count, and computed again.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::results::LoggedPart;
+use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
+use dlc_protocol::types::{BlobId, NodeId};
+
+use super::{CONTROLS_MAX, HeldRows, Job};
+
+impl Job {
+    /// Returns how many rows of `task` are new.
+    pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
+        // Tasks still finish after a cancellation. Their rows would change a result that is already
+        // being sealed.
+        if self.cancelled || self.completed.is_some() {
+            return 0;
+        }
+        let row_bytes = task.held_bytes / task.rows.len().max(1) as u64;
+        let mut added = 0;
+        for (input, row) in &task.rows {
+            // Every member applies this rule, so an input has one row however often it was computed
+            // or proposed (guarantee P7).
+            let is_repeated = self.has_row(*input) && !failpoints::is_active(Failpoint::RowTwice);
+            match row {
+                LoggedRow::Buffered => continue,
+                _ if is_repeated || u64::from(*input) >= self.total => continue,
+                LoggedRow::Small(_) | LoggedRow::Compressed { .. } => {
+                    self.rows.extend(self.prefixes.apply(row).map(|outcome| (*input, outcome)));
+                }
+                LoggedRow::Held | LoggedRow::HeldError => {
+                    let held = self.held.entry(task.node.clone());
+                    held.or_insert_with(|| HeldRows::new(uptime)).add(*input, row, row_bytes);
+                }
+            }
+            self.done.insert(*input..*input + 1);
+            self.errors += u64::from(row.is_error());
+            added += 1;
+        }
+        self.row_count += added;
+        task.controls.iter().for_each(|control| self.controls.push_front(control.clone()));
+        self.controls.truncate(CONTROLS_MAX);
+        let computed = added + super::v2::buffered_rows(task);
+        if computed > 0 {
+            self.record_statistics(task, computed, uptime);
+        }
+        added
+    }
+
+    /// Seals the rows of `part`. Returns `false` if the job refuses the part.
+    pub(super) fn commit_part(&mut self, part: &LoggedPart, uptime: Duration) -> bool {
+        // The rows are new if the listing has settled them, or if they were dropped while the part
+        // was on its way.
+        let mut new_rows = 0;
+        for inputs in &part.inputs {
+            // A part is read as a whole, so one row that is sealed already rules out all of it.
+            let is_sealed = self.sealed.overlaps(inputs)
+                && !failpoints::is_active(Failpoint::PartCommittedTwice);
+            if is_sealed || inputs.is_empty() || u64::from(inputs.end) > self.total {
+                return false;
+            }
+            new_rows += self.done.gaps(inputs).map(|gap| gap.len() as u64).sum::<u64>();
+        }
+        // The table of a cancelled job may be closed as soon as the job's known rows are in it.
+        if self.cancelled && new_rows > 0 {
+            return false;
+        }
+
+        // The part has the final word on which of its rows are errors.
+        if !self.plants_second_commit() {
+            self.errors -= self.forget_unsealed(&part.inputs, uptime);
+        }
+        self.errors += part.errors.total();
+        self.sealed.extend(part.inputs.iter().cloned());
+        self.done.extend(part.inputs.iter().cloned());
+        if new_rows > 0 {
+            self.row_count += new_rows;
+            self.last_row_uptime = uptime;
+        }
+        self.accuracy.merge(&part.accuracy);
+        if let Some(writing) = &mut self.writing {
+            writing.add_part(part.file.blob.id, uptime);
+        }
+        self.parts.insert(part.file.blob.id, part.clone());
+        true
+    }
+
+    /// See [`Failpoint::PartCommittedTwice`]. The rows of a table's first part stay with their
+    /// worker, which writes them again.
+    fn plants_second_commit(&self) -> bool {
+        failpoints::is_active(Failpoint::PartCommittedTwice)
+            && self.writing.is_some()
+            && self.sealed.is_empty()
+    }
+
+    /// Forgets the logged and held rows of `inputs`, and returns how many of them were errors.
+    fn forget_unsealed(&mut self, inputs: &[Range<u32>], uptime: Duration) -> u64 {
+        let mut errors = 0;
+        for range in inputs {
+            let logged = self.rows.extract_if(range.clone(), |_, _| true);
+            errors += logged.filter(|(_, outcome)| outcome.is_error()).count() as u64;
+        }
+        for held in self.held.values_mut() {
+            let sealed = held.take(inputs);
+            if sealed.count > 0 {
+                errors += sealed.error_count();
+                // The remaining rows were computed while the part was written.
+                held.since = uptime;
+            }
+        }
+        self.held.retain(|_, held| held.count > 0);
+        errors
+    }
+
+    /// Drops the rows of `inputs` that `node` holds. Returns whether there were any.
+    pub(super) fn drop_held_rows(&mut self, node: &NodeId, inputs: &[Range<u32>]) -> bool {
+        let Some(held) = self.held.get_mut(node) else { return false };
+        let lost = held.take(inputs);
+        if held.count == 0 {
+            self.held.remove(node);
+        }
+        if lost.count == 0 {
+            return false;
+        }
+        self.errors -= lost.error_count();
+        self.reopen(lost.inputs);
+        true
+    }
+
+    /// Drops the rows that are lost with `file`. Returns whether it is a page or a part of the job.
+    pub(super) fn drop_rows(&mut self, file: BlobId) -> bool {
+        if let Some(part) = self.remove_part(file) {
+            self.errors -= part.errors.total();
+            self.accuracy.correct -= part.accuracy.correct;
+            self.accuracy.labelled -= part.accuracy.labelled;
+            self.reopen(part.inputs);
+            return true;
+        }
+        let mut pages = self.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
+        let Some(page) = pages.find(|page| page.blob == file) else { return false };
+        // The names of these rows are lost with their page, so they could never be sealed, and
+        // would keep the job from ending.
+        self.drop_logged_rows(self.page_of(page.first));
+        true
+    }
+
+    /// Drops all rows that are not in the job's table, because its writer has finished.
+    pub(super) fn drop_unwritten_rows(&mut self) {
+        self.forget_segments();
+        while let Some(part) = self.parts.keys().next() {
+            self.drop_rows(*part);
+        }
+        for held in std::mem::take(&mut self.held).into_values() {
+            self.errors -= held.error_count();
+            self.reopen(held.inputs);
+        }
+        if !self.rows.is_empty() {
+            self.drop_logged_rows(0..u32::MAX);
+        }
+    }
+
+    pub(super) fn remove_part(&mut self, id: BlobId) -> Option<LoggedPart> {
+        if let Some(writing) = &mut self.writing {
+            writing.sequences.remove(&id);
+        }
+        self.parts.remove(&id)
+    }
+
+    fn drop_logged_rows(&mut self, inputs: Range<u32>) {
+        let lost = Vec::from_iter(self.rows.extract_if(inputs, |_, _| true));
+        self.errors -= lost.iter().filter(|(_, outcome)| outcome.is_error()).count() as u64;
+        self.reopen(lost.into_iter().map(|(input, _)| input..input + 1));
+    }
+
+    /// Records that `inputs`, which were done, have no rows any more.
+    fn reopen(&mut self, inputs: impl IntoIterator<Item = Range<u32>>) {
+        for range in inputs {
+            self.row_count -= range.len() as u64;
+            self.sealed.remove(range.clone());
+            self.done.remove(range);
+        }
+        // The leader's backlog has moved past these inputs. This makes it look for them.
+        self.drop_count += 1;
+    }
+}

@@ -1,0 +1,269 @@
+//! The rows that this node [holds](dlc_protocol::held), and the parts that it is told to make of
+//! them.
+//!
+//! The node keeps every outcome of its tasks, but a part gets only the rows that its order names.
+//! So the row of a speculative task that has lost is never encoded. A row stays until the log shows
+//! that it is sealed or was never needed, because its part may fail or be refused.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::held::{HoldOrder, PartFailure, PartOrder, PartReport, PartTarget, RowHead};
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
+use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::TaskResult;
+use dlc_protocol::types::{BlobId, JobId, NodeId, Time, WallTime};
+use rangemap::RangeSet;
+
+use crate::jobs::{Job, Jobs};
+
+/// How often the rows are compared with the log.
+const PRUNING_INTERVAL: Duration = Duration::from_secs(1);
+/// A destination counts as hanging if a part takes this long, and a second more for each MiB. The
+/// same holds for an upload once its job is cancelled.
+const STAGING_TIME_MAX: Duration = Duration::from_secs(45);
+/// Any other upload gets this many times as long. Giving it up costs its rows, and its link may
+/// only be slow.
+const UPLOAD_TIME_FACTOR: u32 = 12;
+
+/// The rows that this node holds, of all jobs.
+#[derive(Clone, Debug, Default)]
+pub struct RowStore {
+    jobs: BTreeMap<JobId, JobRows>,
+    /// Set while a task runs whose rows are to be held: the heads of those rows, by input.
+    heads: Option<BTreeMap<u32, RowHead>>,
+    prune_at: Time,
+}
+
+#[derive(Clone, Debug)]
+struct JobRows {
+    /// See [`HoldOrder::submitted`].
+    submitted: WallTime,
+    /// The latest [`HoldOrder::drop_count`].
+    drop_count: u32,
+    rows: BTreeMap<u32, Row>,
+    /// The reply to the latest order that the node has begun.
+    report: Option<PartReport>,
+    /// The inputs of that order.
+    ordered: Vec<Range<u32>>,
+    /// The part that is being staged. There is at most one, so a destination that hangs costs one
+    /// thread.
+    staging: Option<RunningWrite>,
+    /// The part that is being uploaded to SDFS. There is at most one.
+    uploading: Option<RunningWrite>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RunningWrite {
+    id: BlobId,
+    started: Time,
+    mebibytes: u64,
+}
+
+impl RunningWrite {
+    /// Returns the failure of `order`, which has the same kind of target, if this write hangs.
+    fn failure(self, now: Time, order: &PartOrder) -> Option<PartFailure> {
+        let elapsed = now.since(self.started);
+        let limit = STAGING_TIME_MAX + Duration::from_secs(self.mebibytes);
+        let cause = format!("a part is still not written after {} s", elapsed.as_secs());
+        match order.target {
+            _ if elapsed < limit => None,
+            PartTarget::Destination(_) => Some(PartFailure::Destination(cause)),
+            PartTarget::Sdfs(_) if !order.is_cancelled && elapsed < UPLOAD_TIME_FACTOR * limit => {
+                None
+            }
+            PartTarget::Sdfs(_) => Some(PartFailure::Upload(cause)),
+        }
+    }
+}
+
+/// What a node does about a [`PartOrder`].
+#[derive(Debug, PartialEq)]
+pub enum OrderAction {
+    /// Write these rows, and then call [`RowStore::handle_written`].
+    Write(Vec<Row>),
+    /// Send this report to the leader.
+    Reply(Box<PartReport>),
+}
+
+impl RowStore {
+    /// Prepares for the result of a task of `job`. `hold` is `None` if the job logs its rows.
+    pub(crate) fn begin_task(&mut self, job: JobId, hold: Option<&HoldOrder>) {
+        self.heads = None;
+        let Some(hold) = hold else { return };
+        let own = self.jobs.entry(job).or_insert_with(|| JobRows::new(hold.submitted));
+        if own.submitted != hold.submitted {
+            *own = JobRows::new(hold.submitted);
+        }
+        // The task may compute the rows of the last part again, and those must stay.
+        if own.drop_count != hold.drop_count {
+            own.ordered.clear();
+        }
+        own.drop_count = hold.drop_count;
+        self.heads = Some(hold.heads.iter().map(|head| (head.index, head.clone())).collect());
+    }
+
+    /// Moves the values out of the `result` of a task of `job`, if its rows are to be held.
+    pub(crate) fn end_task(&mut self, job: JobId, result: &mut TaskResult) {
+        let Some(mut heads) = self.heads.take() else { return };
+        for (input, reported) in &mut result.rows {
+            let outcome = match reported {
+                Outcome::Row(values) => {
+                    Outcome::Row(std::mem::replace(values, RowBytes(Arc::default())))
+                }
+                // Only the leader knows whether a failure is final, and so becomes an error row.
+                Outcome::Error(reason)
+                | Outcome::Unavailable(reason)
+                | Outcome::Unreadable(reason) => Outcome::Error(reason.clone()),
+                Outcome::Postponed(_) | Outcome::Retained => continue,
+            };
+            // A control has no head, and the job may have ended during the task.
+            let Some(head) = heads.remove(input) else { continue };
+            let Some(own) = self.jobs.get_mut(&job) else { continue };
+            let row = head.complete(outcome);
+            result.held_bytes += row.bytes() as u64;
+            // The leader may have accepted the result of an earlier task.
+            let has_result = own.rows.get(input).is_some_and(|old| !old.outcome.is_error());
+            if !has_result {
+                own.rows.insert(*input, row);
+            }
+        }
+    }
+
+    /// Handles an order, which may be a retransmission.
+    pub fn handle_order(&mut self, now: Time, order: &PartOrder) -> OrderAction {
+        let Some(own) = self.jobs.get_mut(&order.job) else {
+            return reply(order, Some(PartFailure::RowsLost(order.inputs.clone())));
+        };
+        // The running write belongs to this order, or to an order that a leader has given up.
+        if let Some(write) = own.running(&order.target) {
+            return reply(order, write.failure(now, order));
+        }
+        // No order is carried out twice. If this order is older, its sender ignores the reply.
+        if let Some(report) = &own.report
+            && order.id <= report.id
+        {
+            return OrderAction::Reply(report.clone().into());
+        }
+        match own.begin_part(now, order) {
+            Ok(rows) => OrderAction::Write(rows),
+            Err(failure) => reply(order, Some(failure)),
+        }
+    }
+
+    /// Completes an [`OrderAction::Write`].
+    pub fn handle_written(&mut self, report: &PartReport) {
+        let Some(own) = self.jobs.get_mut(&report.job) else { return };
+        own.staging.take_if(|write| write.id == report.id);
+        own.uploading.take_if(|write| write.id == report.id);
+        if own.report.as_ref().is_some_and(|latest| latest.id == report.id) {
+            own.report = Some(report.clone());
+        }
+    }
+
+    /// Frees the rows that no order will name, because they are sealed or another node has won.
+    pub fn prune(&mut self, now: Time, jobs: &Jobs, me: &NodeId) {
+        if now < self.prune_at {
+            return;
+        }
+        self.prune_at = now + PRUNING_INTERVAL;
+        self.jobs.retain(|job, _| !jobs.has_ended(*job));
+        for (job, own) in &mut self.jobs {
+            // This node's log may be behind its tasks.
+            let Some(job) = jobs.job(*job) else { continue };
+            if job.drop_count < own.drop_count {
+                continue;
+            }
+            let held = job.held.get(me);
+            own.rows.retain(|input, _| {
+                !job.has_row(*input) || held.is_some_and(|held| held.inputs.contains(input))
+            });
+        }
+    }
+
+    /// Returns the last `count` rows of `job` before the input `before`, or as many as fit into a
+    /// reply. A row counts only once the log has accepted it.
+    pub fn last_rows(&self, job: &Job, me: &NodeId, before: u32, count: u32) -> Vec<Row> {
+        let Some(own) = self.jobs.get(&job.id) else { return Vec::new() };
+        let Some(held) = job.held.get(me) else { return Vec::new() };
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for (input, row) in own.rows.range(..before).rev() {
+            if rows.len() >= count as usize || bytes >= RESULT_BYTES_MAX as u64 {
+                break;
+            }
+            if held.inputs.contains(input) {
+                bytes += dlc_protocol::encode(row).len() as u64;
+                rows.push(row.clone());
+            }
+        }
+        rows.reverse();
+        rows
+    }
+
+    /// See [`WorkerStatus::held_jobs`](dlc_protocol::scheduler::WorkerStatus::held_jobs).
+    pub(crate) fn jobs(&self) -> BTreeSet<JobId> {
+        self.jobs.keys().copied().collect()
+    }
+}
+
+impl JobRows {
+    fn new(submitted: WallTime) -> JobRows {
+        JobRows {
+            submitted,
+            drop_count: 0,
+            rows: BTreeMap::new(),
+            report: None,
+            ordered: Vec::new(),
+            staging: None,
+            uploading: None,
+        }
+    }
+
+    /// Records that the node carries out `order`, and returns the rows of its part.
+    fn begin_part(&mut self, now: Time, order: &PartOrder) -> Result<Vec<Row>, PartFailure> {
+        let errors = RangeSet::from_iter(order.errors.iter().cloned());
+        let mut rows = Vec::new();
+        let mut lost = RangeSet::new();
+        for input in order.inputs.iter().cloned().flatten() {
+            match self.rows.get(&input) {
+                Some(row) if !row.outcome.is_error() || errors.contains(&input) => {
+                    rows.push(row.clone());
+                }
+                // After a restart, a later failure must not stand in for the accepted result.
+                _ => lost.insert(input..input + 1),
+            }
+        }
+        if !lost.is_empty() {
+            return Err(PartFailure::RowsLost(lost.into_iter().collect()));
+        }
+        self.free_previous_part(order);
+        self.report = Some(PartReport { job: order.job, id: order.id, result: None });
+        let mebibytes = rows.iter().map(|row| row.bytes() as u64).sum::<u64>() >> 20;
+        *self.running(&order.target) = Some(RunningWrite { id: order.id, started: now, mebibytes });
+        Ok(rows)
+    }
+
+    fn running(&mut self, target: &PartTarget) -> &mut Option<RunningWrite> {
+        match target {
+            PartTarget::Destination(_) => &mut self.staging,
+            PartTarget::Sdfs(_) => &mut self.uploading,
+        }
+    }
+
+    /// Frees the rows of the previous order that `order` does not name again. This bounds the
+    /// memory of a node whose log stands still, because its disk hangs.
+    fn free_previous_part(&mut self, order: &PartOrder) {
+        let named = RangeSet::from_iter(order.inputs.iter().cloned());
+        for inputs in std::mem::replace(&mut self.ordered, order.inputs.clone()) {
+            self.rows.extract_if(inputs, |input, _| !named.contains(input)).for_each(drop);
+        }
+    }
+}
+
+/// Reports the `failure` of `order`, or else that the node is at work.
+fn reply(order: &PartOrder, failure: Option<PartFailure>) -> OrderAction {
+    OrderAction::Reply(PartReport { job: order.job, id: order.id, result: failure.map(Err) }.into())
+}

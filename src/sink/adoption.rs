@@ -1,0 +1,138 @@
+//! Puts the parts that the job's log has committed into the table.
+//!
+//! The writer reads only the index of a part, and never decodes its rows. It renames a staged part,
+//! and copies a part from SDFS. The log fixes the name of each part, so a new writer adopts no part
+//! a second time. Its new lease has deleted the other staged parts, whose rows are computed again.
+
+use dlc_protocol::listing::ByteRange;
+use dlc_protocol::parts::{DestinationFile, PartFile, PartName};
+use dlc_protocol::results::{PartKind, Row};
+use dlc_protocol::stored::Stored as _;
+use dlc_protocol::types::{Blob, BlobId, Digest};
+
+use crate::destination::Editor;
+use crate::earlier::EarlierRows;
+use crate::environment::{Rename, StorageError};
+use crate::error::WriteError;
+use crate::index::PartIndex;
+use crate::notes::Notes;
+use crate::orders::PendingPart;
+
+/// What has become of some pending parts, once the queued changes are made.
+#[derive(Default)]
+pub(crate) struct Adopted {
+    /// The parts that are in the table.
+    pub(crate) written: Vec<BlobId>,
+    /// The staged parts that are gone, or cannot be read.
+    pub(crate) lost: Vec<BlobId>,
+    /// Whether no new lease explains such a loss. The writer may then be unable to read any
+    /// worker's files, for example because the workers run as another user.
+    pub(crate) is_staging_broken: bool,
+}
+
+/// A pending part in the destination.
+struct StagedPart<'a> {
+    blob: &'a Blob,
+    epoch: u32,
+    head_bytes: u64,
+    name: PartName,
+}
+
+impl StagedPart<'_> {
+    fn file(&self) -> DestinationFile {
+        DestinationFile::StagedPart { epoch: self.epoch, id: self.blob.id }
+    }
+}
+
+/// Queues the changes for some of the `pending` parts. Returns `None` if none can be read now.
+pub(crate) fn adopt(
+    editor: &mut Editor,
+    earlier: &EarlierRows,
+    pending: &[&PendingPart],
+) -> Result<Option<Adopted>, WriteError> {
+    let mut staged = Vec::new();
+    for part in pending {
+        let blob = &part.file.blob;
+        let name = editor.destination.committed_name(part.sequence);
+        let written = Adopted { written: vec![blob.id], ..Adopted::default() };
+        // A previous writer has published the part, and has died before the log knew.
+        if editor.destination.table.contains(name) {
+            return Ok(Some(written));
+        }
+        if let PartKind::Staged { epoch, head_bytes } = part.kind {
+            staged.push(StagedPart { blob, epoch, head_bytes, name });
+            continue;
+        }
+        // Older parts go first. But a part without a live replica holds up no other part.
+        if staged.is_empty()
+            && let Some(content) = editor.environment.read_stored(&part.file)
+        {
+            match part.kind {
+                PartKind::Notes => write_notes(editor, earlier, name, &content)?,
+                _ => copy(editor, name, content)?,
+            }
+            return Ok(Some(written));
+        }
+    }
+    if staged.is_empty() {
+        return Ok(None);
+    }
+    staged.truncate(editor.environment.storage().concurrency());
+    rename(editor, &staged).map(Some)
+}
+
+fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteError> {
+    let ranges =
+        parts.iter().map(|part| (part.file(), ByteRange { offset: 0, length: part.head_bytes }));
+    let heads = editor.environment.storage().read_all(&Vec::from_iter(ranges));
+    let mut adopted = Adopted::default();
+    let mut renames = Vec::new();
+    for (part, head) in parts.iter().zip(heads) {
+        let StagedPart { blob, name, .. } = *part;
+        let head = match head {
+            Ok(head) if Digest::of(&head) == blob.digest => head,
+            Ok(_) | Err(StorageError::Missing | StorageError::Denied(_)) => {
+                adopted.lost.push(blob.id);
+                adopted.is_staging_broken |= part.epoch == editor.destination.lease.epoch;
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let index = PartIndex::of_head(&head, blob.bytes);
+        let index = index.map_err(|cause| WriteError::Damaged(name, cause))?;
+        editor.destination.insert(PartFile { name, bytes: blob.bytes }, index)?;
+        renames.push(Rename { from: part.file(), to: DestinationFile::Part(name) });
+        adopted.written.push(blob.id);
+    }
+    // Even without renames the lease is checked, because a successor may have taken the lost parts.
+    editor.destination.lease.publish_staged(renames);
+    Ok(adopted)
+}
+
+fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), WriteError> {
+    let index = PartIndex::of_file(&content).map_err(|cause| WriteError::Damaged(name, cause))?;
+    editor.destination.insert(PartFile { name, bytes: content.len() as u64 }, index)?;
+    editor.destination.lease.publish(DestinationFile::Part(name), content);
+    Ok(())
+}
+
+/// Divides the rows of a [`PartKind::Notes`] into notes and error rows.
+fn write_notes(
+    editor: &mut Editor,
+    earlier: &EarlierRows,
+    name: PartName,
+    content: &[u8],
+) -> Result<(), WriteError> {
+    let rows =
+        Vec::<Row>::from_stored(content).map_err(|cause| WriteError::Encode(cause.into()))?;
+    let mut notes = Notes::default();
+    let errors = Vec::from_iter(rows.into_iter().filter_map(|row| notes.sift(row, earlier)));
+    if notes.rows().next().is_some() {
+        editor.publish_notes(name, &notes);
+    }
+    // The part comes last, because a successor that finds it does not look for the notes.
+    if !errors.is_empty() {
+        editor.publish(name, editor.orders.columns.clone(), &errors)?;
+    }
+    Ok(())
+}

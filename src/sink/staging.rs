@@ -1,0 +1,104 @@
+//! A worker's side of adding a part to a table: it stores the part under a staged name.
+//!
+//! A worker needs no lease, because readers ignore staged files, and only the writer renames them.
+//! So a worker that is paused at any step can leave only a staged file, which the next lease
+//! deletes.
+
+use dlc_protocol::held::{PartOrder, StagingArea};
+use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::results::PartKind;
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::types::{Blob, Digest};
+
+use crate::contents::read_json;
+use crate::environment::{Storage, StorageError};
+use crate::lease::LeaseRecord;
+use crate::part::head_of;
+
+/// Why a worker cannot stage a part. Each message can follow "cannot write to DESTINATION: ".
+#[derive(Debug, thiserror::Error)]
+pub enum StagingError {
+    /// An access has failed.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The writer has been replaced or has finished, or it has another directory at the same path.
+    #[error("this node does not see the current lease of the job there")]
+    NoLease,
+}
+
+/// The next access to the destination.
+#[derive(Clone, Copy)]
+enum Step {
+    /// Shows that this node has the same directory as the writer.
+    CheckBefore,
+    Create,
+    /// Shows that a writer will still rename the file or delete it.
+    CheckAfter,
+}
+
+/// One part on its way into a destination.
+pub struct Staging {
+    area: StagingArea,
+    blob: Blob,
+    head_bytes: u64,
+    content: Vec<u8>,
+    next: Step,
+}
+
+impl Staging {
+    /// Begins to stage the `content` of the part that `order` asks for.
+    ///
+    /// # Panics
+    /// If `content` is not a result of [`encode_part`](crate::part::encode_part).
+    pub fn new(order: &PartOrder, area: StagingArea, content: Vec<u8>) -> Staging {
+        let head = head_of(&content).expect("the content is a part");
+        let bytes = content.len() as u64;
+        let blob = Blob { id: order.id, name: order.name.clone(), bytes, digest: Digest::of(head) };
+        Staging { area, blob, head_bytes: head.len() as u64, content, next: Step::CheckBefore }
+    }
+
+    /// Makes the next access, which may block. Returns the file for the log once it is staged.
+    ///
+    /// # Errors
+    /// The part is not staged, and no further step may be made.
+    pub fn step(
+        &mut self,
+        storage: &dyn Storage,
+    ) -> Result<Option<(UploadedFile, PartKind)>, StagingError> {
+        let epoch = self.area.epoch;
+        let file = DestinationFile::StagedPart { epoch, id: self.blob.id };
+        match self.next {
+            Step::CheckBefore => {
+                self.check_lease(storage)?;
+                self.next = Step::Create;
+                Ok(None)
+            }
+            Step::Create => {
+                // A request that has failed may still have taken effect.
+                storage.create(file, &self.content).inspect_err(|_| discard(storage, file))?;
+                self.next = Step::CheckAfter;
+                Ok(None)
+            }
+            Step::CheckAfter => {
+                self.check_lease(storage).inspect_err(|_| discard(storage, file))?;
+                let staged = UploadedFile { blob: self.blob.clone(), replicas: Vec::new() };
+                Ok(Some((staged, PartKind::Staged { epoch, head_bytes: self.head_bytes })))
+            }
+        }
+    }
+
+    fn check_lease(&self, storage: &dyn Storage) -> Result<(), StagingError> {
+        match read_json::<LeaseRecord>(storage, DestinationFile::Lease(self.area.epoch)) {
+            Ok(Some(lease)) if lease.run == self.area.run.to_string() && !lease.is_released => {
+                Ok(())
+            }
+            Ok(_) | Err(StorageError::Missing) => Err(StagingError::NoLease),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn discard(storage: &dyn Storage, file: DestinationFile) {
+    // If this fails, the end of this run or the start of the next run deletes the file.
+    let _ = storage.delete(file);
+}

@@ -1,0 +1,62 @@
+//! A model that costs nothing, and whose embeddings are as large as real ones.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use dlc_protocol::types::{Digest, Rng};
+use image::{Rgb, RgbImage};
+
+use crate::Process;
+use crate::onnx::{file, floats, graph, node, value};
+
+/// The number of values in an embedding.
+pub const LENGTH: usize = 768;
+const SIDE: usize = 4;
+
+/// Returns an ONNX file that multiplies the pixels with a random matrix. Parquet cannot compress
+/// the results.
+pub fn model() -> Vec<u8> {
+    let mut rng = Rng::new(0);
+    let pixels = 3 * SIDE * SIDE;
+    let weights = Vec::from_iter((0..pixels * LENGTH).map(|_| rng.below(1 << 20) as f32 / 1e6));
+    file(graph(
+        &[
+            node("Flatten", &["image"], &["pixels"], &[]),
+            node("MatMul", &["pixels", "weights"], &["embedding"], &[]),
+        ],
+        &[floats("weights", &[pixels as i64, LENGTH as i64], &weights)],
+        &[value("image", 1, &[-1, 3, SIDE as i64, SIDE as i64])],
+        &[value("embedding", 1, &[-1, LENGTH as i64])],
+    ))
+}
+
+/// Writes `count` different images for [`model`] into a new `directory`, and returns them in order.
+pub fn write_images(directory: &Path, count: usize) -> Vec<PathBuf> {
+    fs::create_dir_all(directory).expect("create the directory");
+    let mut rng = Rng::new(1);
+    let mut paths = Vec::new();
+    for number in 0..count {
+        let path = directory.join(format!("{number:05}.png"));
+        let image = RgbImage::from_fn(SIDE as u32, SIDE as u32, |_, _| {
+            Rgb([0; 3].map(|_| rng.below(256) as u8))
+        });
+        image.save(&path).expect("write the image");
+        paths.push(path);
+    }
+    paths
+}
+
+/// Returns a destination below `parent`, with its final slash, whose lease the coordinator gives to
+/// the first of these many `writable_nodes` by name. [`writer_thread`] can confirm that.
+pub fn destination_of_first_node(parent: &str, writable_nodes: u8) -> String {
+    let mut roots = (0..).map(|number| format!("{parent}/table-{number}"));
+    let root = roots.find(|root| Digest::of(root.as_bytes()).0[0].is_multiple_of(writable_nodes));
+    root.expect("the iterator is endless") + "/"
+}
+
+/// Returns the directory in `/proc` of the thread with which `node` holds the lease of a table.
+pub fn writer_thread(node: &Process) -> Option<PathBuf> {
+    let threads = fs::read_dir(format!("/proc/{}/task", node.child.id())).ok()?;
+    let mut paths = threads.flatten().map(|thread| thread.path());
+    paths.find(|path| fs::read_to_string(path.join("comm")).is_ok_and(|name| name == "writer\n"))
+}

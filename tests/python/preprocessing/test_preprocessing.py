@@ -4,7 +4,6 @@ import io
 import json
 import re
 import subprocess
-import subprocess
 from pathlib import Path
 
 import cv2

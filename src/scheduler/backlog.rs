@@ -64,9 +64,9 @@ enum InputState {
     Suspended(NodeId),
     /// Part of this many tasks that are on time.
     Running(u32),
-    /// Its row is accepted, and on its way through the log.
+    /// The input's row is accepted, and on its way through the log.
     Computed,
-    /// Its row was dropped, and it waits until its page is open again.
+    /// The input's row was dropped, and the input waits until its page is open again.
     Lost,
 }
 use InputState::*;

@@ -70,8 +70,8 @@ impl Lookup {
 }
 
 /// Leaves in `page` what `job` has to compute or to tell its writer, and records the rest in its
-/// findings. `verdicts` are those of its inputs, and then of its shards. Each remaining input gets
-/// the identity that it has in the table, where its dataset's root has this `root_index`.
+/// findings. `verdicts` has one verdict for each input of the page, and then one for each shard.
+/// Each remaining input gets its identity in the table, where the dataset's root has `root_index`.
 pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &mut ListedPage) {
     let mut claims = RangeSet::new();
     for Verdict { state, claimed, .. } in

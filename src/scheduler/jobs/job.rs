@@ -80,9 +80,9 @@ pub struct Job {
     pub(super) error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
     submitted_uptime: Duration,
-    /// The same at the newest row.
+    /// The cluster's uptime at the newest row.
     pub(super) last_row_uptime: Duration,
-    /// The same at the newest row, page or part, or when a user last resumed the job.
+    /// The cluster's uptime at the newest row, page or part, or when a user last resumed the job.
     pub(crate) progress_uptime: Duration,
     latency: LatencyHistogram,
     /// The durations of the tasks that have added rows.

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Interval between the leader's heartbeats. Heartbeats also trigger retransmission.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between the heartbeats for observers, of which a cluster may have hundreds.
+pub(super) const OBSERVER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// Lower bound of the randomized election timeout. A follower that has heard from its leader within
 /// this time refuses all votes (leader stickiness).
 pub(super) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(600);
@@ -18,6 +20,9 @@ pub const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 // A single lost heartbeat must not trigger an election.
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 <= ELECTION_TIMEOUT_MIN.as_millis());
+// Nor must it make an observer forget the leader.
+const _: () =
+    assert!(OBSERVER_HEARTBEAT_INTERVAL.as_millis() * 3 <= ELECTION_TIMEOUT_MIN.as_millis());
 // Without randomization, two candidates could split the vote indefinitely.
 const _: () = assert!(ELECTION_TIMEOUT_MIN.as_millis() < ELECTION_TIMEOUT_MAX.as_millis());
 

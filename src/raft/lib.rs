@@ -58,7 +58,6 @@ pub use dlc_protocol::raft::{
 };
 use dlc_protocol::types::{Index, ServerId, Term, Time};
 
-use self::config::HEARTBEAT_INTERVAL;
 pub use self::config::{Config, DISK_STALL_TIMEOUT};
 use self::election::Election;
 use self::log::Log;
@@ -284,6 +283,8 @@ struct LeaderState {
     /// Index of the first entry of this term.
     term_start: Index,
     next_heartbeat: Time,
+    /// The observers skip the heartbeats before this time.
+    next_observer_heartbeat: Time,
     /// The last index reported as [`Output::Durable`].
     durable: Index,
     /// No append has carried the latest round yet, so new reads can still share it.
@@ -463,8 +464,7 @@ impl Raft {
             if now >= self.quorum_deadline() || is_blocked_by_disk {
                 self.become_follower(now, None);
             } else if now >= self.leader_state.next_heartbeat {
-                self.leader_state.next_heartbeat = now + HEARTBEAT_INTERVAL;
-                self.leader_state.peers.values_mut().for_each(Progress::schedule_append);
+                self.schedule_heartbeats(now);
                 self.writes.commit_due = self.commit > self.writes.commit;
             }
         } else if now >= self.election.deadline {

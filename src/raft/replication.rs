@@ -8,12 +8,15 @@
 //!
 //! Lost appends need no retransmission timer: each heartbeat identifies the entry before the next
 //! one to send, and a peer that lacks that entry rejects the heartbeat.
+//!
+//! Nothing waits for an observer, so observers get their entries only with the heartbeats. The
+//! leader's work for a hundred observers then does not grow with the number of entries.
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::{Index, ServerId, Term, Time};
 
-use crate::config::{DISK_STALL_TIMEOUT, HEARTBEAT_INTERVAL};
+use crate::config::{DISK_STALL_TIMEOUT, HEARTBEAT_INTERVAL, OBSERVER_HEARTBEAT_INTERVAL};
 use crate::progress::Progress;
 use crate::quorum::{majority, quorum_value, replicas_needed};
 use crate::{Entry, Message, MessageBody, Output, Payload, Raft, Role};
@@ -66,6 +69,21 @@ impl Raft {
         }
     }
 
+    /// Makes an append due for each peer whose heartbeat interval has passed.
+    pub(super) fn schedule_heartbeats(&mut self, now: Time) {
+        let state = &mut self.leader_state;
+        state.next_heartbeat = now + HEARTBEAT_INTERVAL;
+        let includes_observers = state.next_observer_heartbeat <= now;
+        if includes_observers {
+            state.next_observer_heartbeat = now + OBSERVER_HEARTBEAT_INTERVAL;
+        }
+        for (server, progress) in &mut state.peers {
+            if includes_observers || !self.members.observers.contains(server) {
+                progress.schedule_append();
+            }
+        }
+    }
+
     pub(super) fn append_as_leader(&mut self, payload: Payload) -> Index {
         let index = Index(self.log.last_index().0 + 1);
         self.log.append(Entry { term: self.term, index, payload });
@@ -84,11 +102,9 @@ impl Raft {
             let has_entries = offset < progress.next && progress.next <= last;
             progress.streaming && has_entries && progress.in_flight.len() < in_flight_max
         };
-        let (to, progress) = self
-            .leader_state
-            .peers
-            .iter_mut()
-            .find(|(_, progress)| progress.append_due || can_stream(progress))?;
+        let (to, progress) = self.leader_state.peers.iter_mut().find(|(server, progress)| {
+            progress.append_due || can_stream(progress) && !self.members.observers.contains(server)
+        })?;
         let to = to.clone();
         let term = self.term;
         let round = self.round;
@@ -109,7 +125,8 @@ impl Raft {
             progress.next.0 += entries.len() as u64;
             progress.in_flight.push_back(Index(progress.next.0 - 1));
         }
-        progress.append_due = false;
+        // An observer that is far behind needs several messages with each heartbeat.
+        progress.append_due = can_stream(progress);
         let content = MessageBody::Append {
             previous_index,
             previous_term: self.log.term(previous_index).unwrap_or_default(),
@@ -232,7 +249,11 @@ impl Raft {
         }
         self.commit = reached;
         // Send the new commit index now instead of waiting for the next heartbeat.
-        self.leader_state.peers.values_mut().for_each(Progress::schedule_append);
+        for (server, progress) in &mut self.leader_state.peers {
+            if !self.members.observers.contains(server) {
+                progress.schedule_append();
+            }
+        }
         if !self.is_voter() && self.log.voters_index() <= self.commit {
             self.become_follower(now, None);
         }
@@ -265,10 +286,23 @@ impl Raft {
     /// Such a server may still be a live member if only its link to the leader is down. The timeout
     /// is generous because packet loss can delay replies by several seconds.
     pub fn is_responsive(&self, server: &ServerId) -> bool {
-        let has_replied =
-            |progress: &Progress| self.now.since(progress.replied) < DISK_STALL_TIMEOUT * 3 / 2;
         !self.members.stalled_disks.contains(server)
-            && self.leader_state.peers.get(server).is_none_or(has_replied)
+            && self
+                .leader_state
+                .peers
+                .get(server)
+                .is_none_or(|peer| self.has_replied_recently(peer))
+    }
+
+    /// Leader only: iterates over the servers that are not [responsive](Raft::is_responsive).
+    pub fn unresponsive(&self) -> impl Iterator<Item = &ServerId> {
+        let silent =
+            self.leader_state.peers.iter().filter(|(_, peer)| !self.has_replied_recently(peer));
+        silent.map(|(server, _)| server).chain(&self.members.stalled_disks)
+    }
+
+    fn has_replied_recently(&self, peer: &Progress) -> bool {
+        self.now.since(peer.replied) < DISK_STALL_TIMEOUT * 3 / 2
     }
 
     /// Leader only: returns whether `server` has persisted the entry at `index`.

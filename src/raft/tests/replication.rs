@@ -142,3 +142,23 @@ fn divergent_log_is_repaired_in_few_messages() {
     );
     cluster.heal_and_check();
 }
+
+#[test]
+fn an_observer_gets_many_entries_in_few_messages() {
+    let mut cluster = Cluster::with_voters(2, 1, 3);
+    let leader = cluster.leader().unwrap();
+    let observer = 1 - leader;
+    cluster.set_live(&[server(leader)].into());
+    cluster.call(leader, |raft, now| raft.handle_observers(now, [server(observer)].into()));
+    cluster.run(ms(1_000));
+
+    let mut log_ends = std::collections::BTreeSet::new();
+    for _ in 0..100 {
+        cluster.propose(leader).unwrap();
+        cluster.run(ms(10));
+        log_ends.insert(cluster.raft(observer).log.last_index());
+    }
+    assert!((5..=6).contains(&log_ends.len()), "{log_ends:?}");
+    cluster.run(ms(300));
+    assert_eq!(cluster.raft(observer).commit(), cluster.raft(leader).commit());
+}

@@ -212,7 +212,7 @@ impl Normalization {
 
     /// Appends one plane. A grayscale image is replicated to all of them. Color is converted to
     /// grayscale here, after resizing, because there are fewer pixels by then.
-    fn append<T>(
+    fn append<T: Copy>(
         &self,
         pixels: &[u8],
         channels: u8,
@@ -220,7 +220,6 @@ impl Normalization {
         convert: impl Fn(u8) -> T,
         values: &mut Vec<T>,
     ) {
-        let bits = 8 * color as u32;
         let rgb = pixels.as_chunks::<3>().0.iter();
         let rgba = pixels.as_chunks::<4>().0.iter();
         match (channels, self.gray) {
@@ -228,13 +227,46 @@ impl Normalization {
             (3, Some(gray)) => values.extend(rgb.map(|pixel| convert(mix(pixel, gray)))),
             (3, None) => values.extend(rgb.map(|pixel| convert(pixel[color]))),
             (_, Some(gray)) => values.extend(rgba.map(|pixel| convert(mix(pixel, gray)))),
-            // Extracting the channel from a 32-bit word with an unchecked shift lets the compiler
-            // vectorize the loop.
-            (_, None) => values.extend(
-                rgba.map(move |pixel| convert(u32::from_le_bytes(*pixel).wrapping_shr(bits) as u8)),
-            ),
+            #[cfg(target_arch = "x86_64")]
+            (_, None) if is_x86_feature_detected!("avx2") => {
+                // SAFETY: The processor has AVX2.
+                unsafe { append_color_with_avx2(pixels, color, convert, values) }
+            }
+            (_, None) => append_color(pixels, color, convert, values),
         }
     }
+}
+
+/// Appends one `color` of `pixels`, which have four bytes each.
+#[inline(always)]
+fn append_color<T: Copy>(
+    pixels: &[u8],
+    color: usize,
+    convert: impl Fn(u8) -> T,
+    values: &mut Vec<T>,
+) {
+    let pixels = pixels.as_chunks::<4>().0;
+    values.reserve(pixels.len());
+    // Extracting the color from a 32-bit word with an unchecked shift lets the compiler vectorize
+    // the loop. `Vec::extend` would not be inlined, and so would not get the features of the
+    // caller.
+    for (value, pixel) in values.spare_capacity_mut().iter_mut().zip(pixels) {
+        value.write(convert(u32::from_le_bytes(*pixel).wrapping_shr(8 * color as u32) as u8));
+    }
+    // SAFETY: The vector had room for a value of each pixel, and the loop has written all of them.
+    unsafe { values.set_len(values.len() + pixels.len()) };
+}
+
+/// Gives the same values as [`append_color`], with vectors that are twice as wide.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn append_color_with_avx2<T: Copy>(
+    pixels: &[u8],
+    color: usize,
+    convert: impl Fn(u8) -> T,
+    values: &mut Vec<T>,
+) {
+    append_color(pixels, color, convert, values);
 }
 
 /// Returns the gray of a pixel.

@@ -5,8 +5,8 @@
 //! - 16-bit samples are truncated to their high byte. Palettes and lower bit depths are expanded.
 //! - Only the first frame of an animation is decoded.
 //! - Color profiles and gamma are ignored, as in torchvision.
-//! - A file with missing or corrupt pixel data is rejected, not partially decoded. A bad checksum
-//!   or a missing trailer is tolerated.
+//! - A file with missing or corrupt pixel data is rejected, not partially decoded. A missing trailer
+//!   is tolerated, and so is a PNG file of whose two checksums only one is wrong.
 
 use std::io::ErrorKind;
 use std::panic::catch_unwind;
@@ -16,7 +16,7 @@ use image::error::ImageError as CodecError;
 use image::metadata::Orientation;
 use image::{DynamicImage, ExtendedColorType, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
-use png::{BitDepth, ColorType, DecodingError, Transformations};
+use png::{BitDepth, ColorType, DecodeOptions, DecodingError, Transformations};
 use tiff::TiffError;
 
 use crate::error::{ImageError, corrupt};
@@ -178,11 +178,36 @@ fn decode_png(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError>
     }
 }
 
+/// The checksums that cover the pixels of a PNG file.
+#[derive(PartialEq)]
+enum PngChecksum {
+    /// The checksum of the decompressed pixels.
+    Adler32,
+    /// The checksum of each chunk.
+    Crc,
+}
+
+/// Some programs write one of the checksums wrongly, but damage to the pixels breaks both.
 fn decode_complete_png(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
+    match decode_verified_png(bytes, pixels_max, PngChecksum::Adler32) {
+        Err(error @ ImageError::Corrupt { .. }) => {
+            decode_verified_png(bytes, pixels_max, PngChecksum::Crc).or(Err(error))
+        }
+        decoded => decoded,
+    }
+}
+
+fn decode_verified_png(
+    bytes: &[u8],
+    pixels_max: u64,
+    checksum: PngChecksum,
+) -> Result<DecodedImage, ImageError> {
     let meter = Meter::new(bytes, pixels_max);
-    let limits = png::Limits { bytes: OVERHEAD_BYTES_MAX };
-    let mut decoder = png::Decoder::new_with_limits(meter.reader(bytes), limits);
-    decoder.ignore_checksums(true);
+    let mut options = DecodeOptions::default();
+    options.set_ignore_adler32(checksum != PngChecksum::Adler32);
+    options.set_ignore_crc(checksum != PngChecksum::Crc);
+    let mut decoder = png::Decoder::new_with_options(meter.reader(bytes), options);
+    decoder.set_limits(png::Limits { bytes: OVERHEAD_BYTES_MAX });
     // An ICC profile could be a decompression bomb. Text chunks are not decompressed here.
     decoder.set_ignore_iccp_chunk(true);
     decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);

@@ -613,6 +613,23 @@ fn png_without_iend_or_with_bad_checksums_is_accepted() {
 }
 
 #[test]
+fn png_with_a_damaged_pixel_is_rejected() {
+    // One gray pixel of level 7, in a zlib stream without compression.
+    let stream = *b"\x78\x01\x01\x02\0\xfd\xff\0\x07\0\x09\0\x08";
+    let start = [&b"\x89PNG\r\n\x1a\n"[..], &forge::png_header(1, 1, 8, 0, false)].concat();
+    let file = |pixels: &[u8]| [&start, pixels, &forge::chunk(b"IEND", &[])].concat();
+    let mut chunk = forge::chunk(b"IDAT", &stream);
+    assert_eq!(decode(&file(&chunk)).expect("intact").as_bytes(), [7]);
+    chunk[16] = 8;
+    assert!(matches!(decode(&file(&chunk)), Err(ImageError::Corrupt { .. })));
+
+    let mut sloppy = stream;
+    sloppy[12] = 0;
+    let decoded = decode(&file(&forge::chunk(b"IDAT", &sloppy)));
+    assert_eq!(decoded.expect("only its Adler-32 is wrong").as_bytes(), [7]);
+}
+
+#[test]
 fn raw_files_use_their_largest_preview() {
     let small = textured(16, 8);
     let large = DynamicImage::from(textured(64, 40));

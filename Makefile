@@ -177,7 +177,7 @@ bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same im
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs
 
-bench-scale: build ## speedup and traffic on up to 20 simulated machines; PARTS= (in-place busy traffic), SLOWDOWN= (needs root, tc and cc)
+bench-scale: build ## speedup and traffic on up to 20 simulated machines; PARTS= (in-place busy traffic gpus), SLOWDOWN= (needs root, tc and cc)
 	@$(CARGO) run --quiet $(FLAGS) --example bench-scale
 
 bench-takeover: build models data ## time to recover after one of seven nodes fails while jobs run; PARTS= (none killed stopped worker-killed), ROUNDS=

@@ -14,7 +14,7 @@ echo "$counts"
 # Status 3 means error rows or stale rows. A few bad images are normal. But a stale row belongs to an
 # input that was readable before, so someone should check the mount or the credentials.
 if [ $status -eq 3 ] && echo "$counts" | grep -q '"stale":0[,}]'; then
-    echo "some images have an error row: the next run tries them again" >&2
+    echo "some images have an error row: the column 'error' says why" >&2
     exit 0
 fi
 exit $status

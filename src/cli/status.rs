@@ -260,7 +260,11 @@ impl CoordinatorView {
                     status if status.has_ended() => stats.rate_total,
                     _ => stats.rate_10s,
                 };
-                let done = 100.0 * stats.count as f64 / stats.total.max(1) as f64;
+                let done = match info.status {
+                    // A repeated run may have had nothing to compute.
+                    JobStatus::Completed => 100.0,
+                    _ => 100.0 * stats.count as f64 / stats.total.max(1) as f64,
+                };
                 let left = seconds_left(info, stats)
                     .map(|seconds| HumanDuration(Duration::from_secs(seconds)).to_string());
                 vec![

@@ -376,7 +376,7 @@ impl NodeDriver {
             Output::WritePart { order, rows } => {
                 self.failures.extend(self.outputs.parts.start(*order, rows))
             }
-            Output::LimitPart(id) => self.outputs.parts.limit(id),
+            Output::LimitParts(job) => self.outputs.parts.limit(job),
             Output::StopWriter(job) => self.outputs.writers.stop(job),
             Output::Load { files, needed } => {
                 self.load_commands.push_back(LoadCommand::Load { files: Box::new(files), needed });

@@ -18,15 +18,15 @@ use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
 use dlc_protocol::job::Decoding;
 use dlc_protocol::job::OutputSpec;
+use dlc_protocol::leases::InputRef;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
-use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, InputRef, PrefetchHint, TaskResult,
-};
+use dlc_protocol::scheduler::AssignmentId;
 use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::task::{Prefetch, Task, TaskInput, TaskResult};
 use dlc_protocol::types::{
     Blob, BlobId, ClusterId, Digest, FileName, Health, Incarnation, Index, JobId, Member,
     MemberState, NodeId, ServerId, StorageId, Term, Time, WallTime,
@@ -350,28 +350,32 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
     Workers { load, tasks, results: done, loads, reports, shared }
 }
 
-fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
-    Assignment {
-        hold: None,
+/// Names a holder by its position among the holders of a task.
+fn holder_name(position: u16) -> NodeId {
+    test_fixtures::node(&format!("holder-{position}"))
+}
+
+fn assignment(inputs: Vec<TaskInput>, holders: Vec<Member>) -> Task {
+    Task {
         id: AssignmentId { term: Term(1), counter: 1 },
-        token: 1,
         job: JobId(0),
         model: model_key(),
         inputs,
         output: OutputSpec::default(),
         parameters: None,
-        hints: Vec::new(),
-        holders,
+        prefetches: Vec::new(),
+        holders: (0..).map(holder_name).zip(holders).collect(),
         isolates_decoder: false,
-        suspended_jobs: Vec::new(),
+        unfinished_jobs: Vec::new(),
     }
 }
 
-fn assigned(index: u32, counter: u64, content: &[u8], holder_indexes: Vec<u16>) -> AssignedInput {
-    AssignedInput {
+fn assigned(index: u32, counter: u64, content: &[u8], holders: Vec<u16>) -> TaskInput {
+    TaskInput {
         index,
         content: InputRef::Stored(located(counter, content, vec![]).blob),
-        holder_indexes,
+        holders: holders.into_iter().map(holder_name).collect(),
+        image: None,
     }
 }
 
@@ -435,7 +439,7 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
     assert!(!waited.is_zero(), "two inputs came from another node");
     assert_eq!(rows.len(), 7, "{rows:?}");
     assert_eq!(rows[0], (3, label("bright")));
-    assert!(matches!(&rows[1], (4, Outcome::Error(e)) if e.contains("not an image")));
+    assert!(matches!(&rows[1], (4, Outcome::Undecodable(e)) if e.contains("not an image")));
     assert!(matches!(&rows[2], (5, Outcome::Unavailable(e)) if e.contains("is damaged")));
     assert!(matches!(&rows[3], (6, Outcome::Unavailable(e)) if e.contains("no replica")));
     assert_eq!(rows[4], (7, label("dark")));
@@ -491,11 +495,8 @@ fn hinted_inputs_are_prefetched() {
         assigned(1, 11, &png(80), vec![]),
     ];
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    first.hints = vec![PrefetchHint {
-        model: model_key(),
-        decoding: Decoding::Reduced,
-        inputs: inputs.clone(),
-    }];
+    first.prefetches =
+        vec![Prefetch { model: model_key(), decoding: Decoding::Reduced, inputs: inputs.clone() }];
     preprocessor.begin(task(first));
     let (waiting, next) = bounded(1);
     assert!(preprocessor.advance(&next));

@@ -85,6 +85,31 @@ pub enum ImageError {
     ResizeFailed(String),
 }
 
+impl ImageError {
+    /// Returns whether the same bytes give this error on any machine, at any time, for any model.
+    pub(crate) fn is_lasting(&self) -> bool {
+        match self {
+            ImageError::Empty
+            | ImageError::UnsupportedFormat(_)
+            | ImageError::UnsupportedVariant(_)
+            | ImageError::FloatRange
+            | ImageError::NotAnImage
+            | ImageError::Truncated(_) => true,
+            // The libraries report a failed allocation only in their text.
+            ImageError::Corrupt { reason, .. } => !reason.to_lowercase().contains("memory"),
+            ImageError::Heif
+            | ImageError::NoDecoder(_)
+            | ImageError::TooLarge { .. }
+            | ImageError::TensorTooLarge { .. }
+            | ImageError::OutOfMemory(_)
+            | ImageError::TimeLimit
+            | ImageError::MemoryLimit
+            | ImageError::InvalidRegion
+            | ImageError::ResizeFailed(_) => false,
+        }
+    }
+}
+
 /// Builds an [`ImageError::Corrupt`], reducing the decoder's message to one short line.
 pub(crate) fn corrupt(format: &'static str, message: &str) -> ImageError {
     let reason = message

@@ -56,7 +56,10 @@ struct PixelsHeader {
 /// Why an image was not decoded, in a sandbox or not. The message is meant for its error row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DecodeError {
-    /// The decoder has refused the file, with this message.
+    /// The bytes of the file are at fault, so any machine would give this message.
+    #[error("{0}")]
+    Invalid(String),
+    /// The decoder has refused the file with this message, but another attempt may succeed.
     #[error("{0}")]
     Rejected(String),
     /// This machine cannot decode the file, which says nothing about the file.
@@ -93,6 +96,9 @@ impl From<ConvertError> for DecodeError {
                 DecodeError::NoDecoder(message)
             }
             ConvertError::Image(ImageError::NoDecoder(_)) => DecodeError::NoDecoder(message),
+            ConvertError::Image(error) if error.is_lasting() => DecodeError::Invalid(message),
+            ConvertError::NoPreview => DecodeError::Invalid(message),
+            // What libheif can decode depends on the plugins that are installed.
             _ => DecodeError::Rejected(message),
         }
     }

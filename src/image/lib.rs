@@ -13,6 +13,9 @@
 //! Image files are untrusted. [`limits`] and [`inner_sizes`] check what a file declares, the
 //! [`meter`] checks what its decoder uses, and [`isolated`] runs the decoders in a sandbox. HEIC and
 //! AVIF files pass [`convert`] first, which always decodes them in a sandbox.
+//!
+//! A change that gives some file other pixels needs a new `DECODER_VERSION` in
+//! `protocol/outcome.rs`.
 
 pub mod convert;
 mod decode;
@@ -56,10 +59,6 @@ pub use self::pixels::{DecodedImage, Warning};
 pub use self::plan::Plan;
 pub use self::steps::{Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window};
 pub use self::view::View;
-
-/// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
-/// so that no table mixes the rows of both.
-pub const DECODER_VERSION: u32 = 7;
 
 /// Returns the view of a whole image file. A JPEG is decoded only at the scale that `input` needs,
 /// and without what its crop discards.

@@ -33,10 +33,10 @@ mod verify;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dlc_image::DECODER_VERSION;
 use dlc_model::manifest::TextEncoder;
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::model::HubCommit;
+use dlc_protocol::outcome::DECODER_VERSION;
 use dlc_protocol::types::Digest;
 use dlc_util::progress::StepClock;
 use dlc_util::terminal::detail;

@@ -12,10 +12,10 @@
 
 use std::collections::BTreeMap;
 
-use dlc_image::DECODER_VERSION;
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx::{self, Fingerprint, OnnxError};
 use dlc_protocol::model::ModelIdentity;
+use dlc_protocol::outcome::DECODER_VERSION;
 use dlc_protocol::types::Digest;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -36,7 +36,7 @@ impl Node {
         if order.id.term < self.ctx.raft.term() {
             return;
         }
-        let PartOrder { id, is_cancelled, .. } = *order;
+        let PartOrder { job, is_cancelled, .. } = *order;
         match self.worker.rows.handle_order(self.ctx.now, &order) {
             OrderAction::Write(rows) => {
                 self.ctx.outputs.push_back(Output::WritePart { order, rows })
@@ -46,7 +46,7 @@ impl Node {
             }
         }
         if is_cancelled {
-            self.ctx.outputs.push_back(Output::LimitPart(id));
+            self.ctx.outputs.push_back(Output::LimitParts(job));
         }
     }
 
@@ -66,7 +66,7 @@ impl Node {
             return;
         }
         // Even a node without rows waits, because the parts of other nodes may need its vote.
-        let may_lose_rows = self.ctx.state.jobs.unfinished().any(|job| !job.spec.logs_rows());
+        let may_lose_rows = self.ctx.state.jobs.unfinished().any(|job| !job.logs_rows());
         let must_wait = may_lose_rows && self.joining.member.is_some();
         let now = self.ctx.now;
         self.drain = if must_wait {

@@ -11,14 +11,15 @@ use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{Reply, Request};
 use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
 use dlc_protocol::held::{PartFormat, PartOrder, PartReport};
-use dlc_protocol::listing::{Access, ListRequest, ListedFile, ListedPage, Source};
+use dlc_protocol::listing::{Access, ListRequest, ListedFile, Source};
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::scheduler::{Assignment, DeviceName, LoadFailure, TaskResult};
+use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
 use dlc_protocol::stored::Stored as _;
+use dlc_protocol::task::{Listed, Task, TaskResult};
 use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, NodeId, ServerId, Term, View, WallTime,
 };
@@ -162,8 +163,8 @@ pub enum NodeEvent {
     Listed {
         /// Echoed from the output.
         request: ListRequest,
-        /// The page; `None` if this node cannot read the directory.
-        page: Option<ListedPage>,
+        /// What the node has found, or `None` if it cannot read the directory.
+        listed: Option<Box<Listed>>,
     },
     /// Completes an [`Output::Download`].
     Downloads(DownloadReport),
@@ -255,8 +256,8 @@ pub enum Output {
         /// The rows that it names, in input order.
         rows: Vec<Row>,
     },
-    /// Limit the time for encoding this part, because its job was cancelled. There is no reply.
-    LimitPart(BlobId),
+    /// Limit the time for encoding the parts of this job, which was cancelled. There is no reply.
+    LimitParts(JobId),
     /// Read and decode a page of a job's inputs. Completes with [`NodeEvent::PageRead`].
     ReadPage {
         /// The job whose inputs the page lists.
@@ -270,7 +271,7 @@ pub enum Output {
     Remove(Vec<BlobId>),
     /// Read and decode the inputs of this task, and run its model on them. Completes with
     /// [`NodeEvent::TaskDone`]. Only one task runs at a time.
-    Run(Assignment),
+    Run(Task),
     /// End the running task as soon as possible, because its job takes no more rows. The task still
     /// completes with [`NodeEvent::TaskDone`], which may lack any of its rows.
     StopTask,

@@ -53,16 +53,17 @@ use std::collections::{BTreeSet, VecDeque};
 use dlc_protocol::client::Reply;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::listing::{ListRequest, ListedPage};
+use dlc_protocol::listing::ListRequest;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::stored::Stored as _;
+use dlc_protocol::task::{Listed, Task};
 use dlc_protocol::types::{
     BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
 };
 use dlc_raft::{CORRUPT_LOG_ADVICE, Raft};
-use dlc_scheduler::worker::Worker;
+use dlc_scheduler::worker::{Worker, WorkerOutput};
 use dlc_sdfs::local_replicas::LocalReplicas;
 
 use self::context::Context;
@@ -249,10 +250,10 @@ impl Node {
                     self.worker.report_now();
                 }
             }
-            NodeEvent::Listed { request, page } => self.handle_listed(request, page),
-            NodeEvent::Downloads(report) => {
-                self.send_to_leader(SchedulerMessage::Downloads(report))
+            NodeEvent::Listed { request, listed } => {
+                self.handle_listed(request, listed.map(|listed| *listed))
             }
+            NodeEvent::Downloads(report) => self.worker.handle_downloads(now, report),
             NodeEvent::Writer(report) => self.writers.handle_report(&self.ctx, report),
             NodeEvent::TaskDone(result) => self.worker.handle_result(result),
             NodeEvent::ModelLoaded { model, result } => {
@@ -348,12 +349,9 @@ impl Node {
                 made_progress = true;
                 self.handle_message(self.ctx.me.clone(), message);
             }
-            if let Some((leader, report)) = self.worker.poll_output(self.ctx.now)
-                && let Some(leader) = self.ctx.view.members.get(&leader).map(Member::server_id)
-            {
+            while let Some(output) = self.worker.poll_output(self.ctx.now) {
                 made_progress = true;
-                let message = SchedulerMessage::WorkerReport(report);
-                self.ctx.send(leader, PeerMessage::Scheduler(message));
+                self.handle_worker_output(output);
             }
             if made_progress {
                 continue;
@@ -376,6 +374,7 @@ impl Node {
         if let Some(deposed) = deposed {
             deposed.step_down(&mut self.ctx);
         }
+        self.worker.handle_applied(&self.ctx.state.jobs);
         self.advance_held_rows();
         self.begin_handover();
         self.announce_health();
@@ -437,10 +436,38 @@ impl Node {
         }
     }
 
-    /// Sends a page to the current leader. It is valid whoever has asked for it.
-    fn handle_listed(&mut self, request: ListRequest, page: Option<ListedPage>) {
+    fn handle_worker_output(&mut self, output: WorkerOutput) {
+        match output {
+            WorkerOutput::Send(leader, message) => {
+                if let Some(leader) = self.ctx.view.members.get(&leader).map(Member::server_id) {
+                    self.ctx.send(leader, PeerMessage::Scheduler(message));
+                }
+            }
+            WorkerOutput::Read(request) => self.ctx.outputs.push_back(Output::List(request)),
+            WorkerOutput::Download(order) => self.ctx.outputs.push_back(Output::Download(order)),
+        }
+    }
+
+    /// Starts `task`, and tells it where the live holders of its inputs are.
+    fn run_task(&mut self, mut task: Task) {
+        let prefetched = task.prefetches.iter().flat_map(|prefetch| &prefetch.inputs);
+        for node in task.inputs.iter().chain(prefetched).flat_map(|input| &input.holders) {
+            if !task.holders.contains_key(node)
+                && let Some(member) = self.ctx.view.members.get(node)
+            {
+                task.holders.insert(node.clone(), member.clone());
+            }
+        }
+        self.ctx.outputs.push_back(Output::Run(task));
+    }
+
+    fn handle_listed(&mut self, request: ListRequest, listed: Option<Listed>) {
+        if request.read.is_some() {
+            return self.worker.handle_shard_read(self.ctx.now, &request, listed);
+        }
         self.worker.sources.end_listing(&request);
-        if let Some(page) = page {
+        // A page of the root is valid whichever leader has asked for it.
+        if let Some(Listed { page, .. }) = listed {
             self.send_to_leader(SchedulerMessage::Listed(request, page.into()));
         }
     }
@@ -454,11 +481,11 @@ impl Node {
     fn handle_scheduler_message(&mut self, from: ServerId, message: SchedulerMessage) {
         match message {
             SchedulerMessage::WorkerReport(report) => self.with_coordinator(|coordinator, ctx| {
-                coordinator.handle_worker_report(ctx, &from, report)
+                coordinator.handle_worker_report(ctx, &from, *report)
             }),
             SchedulerMessage::Assign(assignment) => {
-                if self.worker.accept(self.ctx.now, &from.node, &assignment) {
-                    self.ctx.outputs.push_back(Output::Run(assignment));
+                if let Some(task) = self.worker.accept(self.ctx.now, &from.node, *assignment) {
+                    self.run_task(task);
                 }
             }
             SchedulerMessage::List(request) => {
@@ -469,14 +496,15 @@ impl Node {
             SchedulerMessage::Listed(request, page) => self.with_coordinator(|coordinator, ctx| {
                 coordinator.handle_listed(ctx, &from.node, &request, *page)
             }),
-            // A deposed leader must not drop what its successor has ordered.
-            SchedulerMessage::Download(order) if self.ctx.raft.leader() == Some(&from) => {
-                self.ctx.outputs.push_back(Output::Download(order));
+            SchedulerMessage::Lease(update) => self.worker.handle_lease(&from.node, update),
+            SchedulerMessage::ReadShards(order) => {
+                self.worker.handle_read_order(self.ctx.now, &from.node, order)
             }
-            SchedulerMessage::Download(_) => {}
-            SchedulerMessage::Downloads(report) => self.with_coordinator(|coordinator, ctx| {
-                coordinator.handle_downloads(ctx, &from.node, report)
-            }),
+            SchedulerMessage::ShardsRead(job, replies) => {
+                self.with_coordinator(|coordinator, ctx| {
+                    coordinator.handle_shards_read(ctx, &from.node, job, replies)
+                })
+            }
             SchedulerMessage::WritePart(order) => self.handle_part_order(from, order),
             SchedulerMessage::PartReport(report) => self
                 .with_coordinator(|coordinator, ctx| coordinator.handle_part_report(ctx, *report)),

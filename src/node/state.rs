@@ -18,10 +18,10 @@ use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::model::{FileRef, Model, ModelKey};
 use dlc_protocol::parts::WriterEvent;
-use dlc_protocol::results::page_name;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::selection::{Selection, has_shards, split_root};
+use dlc_protocol::splits::{LoggedSplit, SplitContent};
 use dlc_protocol::stored::{FormatError, Stored, StoredFormat, from_v2};
 use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
@@ -276,10 +276,9 @@ impl ReplicatedState {
             JobCommand::Submit { spec, at } => {
                 return self.submit(*spec, at).map(ApplyOutcome::Submitted);
             }
-            JobCommand::AddPage(page) => {
-                if self.jobs.add_page(&page) {
-                    page.file.into_iter().for_each(|file| self.put_job_file(file));
-                }
+            JobCommand::AddPage(page) => self.add_split((*page).into()),
+            JobCommand::AddSplits(splits) => {
+                splits.into_iter().for_each(|split| self.add_split(split))
             }
             JobCommand::CommitPart(part) => {
                 // Readers find parts in the catalog, so a part that the job refuses must stay
@@ -373,6 +372,20 @@ impl ReplicatedState {
         record.map(drop).ok_or_else(|| Refusal::NotFound(file.name.clone()))
     }
 
+    fn add_split(&mut self, split: LoggedSplit) {
+        if self.jobs.add_split(&split)
+            && let SplitContent::Page { file: Some(file), .. } = split.content
+        {
+            self.put_job_file(file);
+        }
+    }
+
+    fn delete_pages(&mut self, pages: &[BlobId]) {
+        let records = pages.iter().filter_map(|page| self.catalog.record(page));
+        let names = records.map(|record| record.blob.name.clone()).collect();
+        self.catalog.apply(&CatalogCommand::Delete(names));
+    }
+
     fn put_job_file(&mut self, file: UploadedFile) {
         self.catalog.apply(&CatalogCommand::Put(vec![file]));
     }
@@ -387,7 +400,7 @@ impl ReplicatedState {
         }
     }
 
-    /// Deletes from SDFS the parts that are in the table.
+    /// Deletes from SDFS the parts that are in the table, and the pages of their inputs.
     /// Opening may leave out some SDFS files of the job.
     fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
         let parts = |jobs: &Jobs| -> BTreeSet<FileName> {
@@ -401,7 +414,8 @@ impl ReplicatedState {
         };
         let parts_before = parts(&self.jobs);
         let pinned_before = pinned(&self.jobs);
-        self.jobs.apply_writer_event(job, generation, event);
+        let finished_pages = self.jobs.apply_writer_event(job, generation, event);
+        self.delete_pages(&finished_pages);
         // Pinning comes first, because a deleted file vanishes with its last pin.
         self.catalog.pin(&pinned(&self.jobs));
         self.catalog.unpin(&pinned_before);
@@ -415,14 +429,14 @@ impl ReplicatedState {
         let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
         let models = self.jobs.model_blobs();
         let listing = self.jobs.job(job).and_then(|record| record.inputs.listing());
-        let pages = listing.into_iter().flat_map(|listing| &listing.pages);
-        let pages = pages.map(|page| page_name(job, page.first)).collect();
+        let splits = listing.into_iter().flat_map(|listing| listing.splits.values());
+        let pages = Vec::from_iter(splits.filter_map(|split| split.page));
         // Rows may have been dropped while the summary was stored. The job then goes on.
         if !self.jobs.complete(job, at) {
             return;
         }
         summary.into_iter().for_each(|file| self.put_job_file(file));
-        self.catalog.apply(&CatalogCommand::Delete(pages));
+        self.delete_pages(&pages);
         self.catalog.unpin(&blobs);
         if let Some(dataset) = self.jobs.job(job).and_then(|job| job.spec.temporary_dataset()) {
             self.datasets.delete(&mut self.catalog, dataset.as_str());

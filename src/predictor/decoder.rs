@@ -66,7 +66,7 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Returns how many tiles, or else boxes, a suspended image has left.
+    /// Returns how many tiles, or else boxes, an unfinished image has left.
     pub fn regions_left(&self) -> usize {
         self.regions.as_ref().map_or(0, |input| input.regions_left())
     }
@@ -119,8 +119,8 @@ pub fn start_threads() {
 ///
 /// A file is a function that returns its content, and is called on a decoding thread. `on_done`
 /// must not block. It gets, in order, the error of that function or the decoded file. That is an
-/// [`Outcome::Error`] if the file is at fault, and [`Outcome::Unavailable`] if this machine lacks
-/// its decoder.
+/// [`Outcome::Undecodable`] if the file is certainly at fault, [`Outcome::Unavailable`] if this
+/// machine lacks its decoder, and otherwise [`Outcome::Error`].
 pub fn spawn<E: Send + 'static>(
     files: impl IntoIterator<Item = (impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static, DecodeSpec)>,
     on_done: impl FnOnce(Vec<Result<Decoded, E>>) + Send + 'static,
@@ -250,6 +250,7 @@ fn run_watched<T: 'static>(
         match result {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(DecodeError::NoDecoder(reason))) => Err(Outcome::Unavailable(reason)),
+            Ok(Err(DecodeError::Invalid(reason))) => Err(Outcome::Undecodable(reason)),
             Ok(Err(error)) => Err(Outcome::Error(error.to_string())),
             Err(_) => Err(Outcome::Error(BatchError::Panic.to_string())),
         }

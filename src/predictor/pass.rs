@@ -45,7 +45,7 @@ pub struct PassResult {
     pub failed_batches: Vec<FailedBatch>,
     /// The images that were under way when it ended. Another pass with the same model and options
     /// continues them, if they are pushed into its feed.
-    pub suspended: Vec<(u32, Prepared)>,
+    pub unfinished: Vec<(u32, Prepared)>,
     /// What the decoder has noticed.
     pub warnings: Vec<(u32, Warning)>,
     /// For how long each stage has worked.
@@ -191,7 +191,7 @@ impl PassResult {
                 self.warnings.extend(input.warning.map(|warning| (index, warning)));
             } else if input.has_begun() {
                 let image = Prepared { view: None, regions: Some(input), decoding: Duration::ZERO };
-                self.suspended.push((index, image));
+                self.unfinished.push((index, image));
             }
         }
     }

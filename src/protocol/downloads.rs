@@ -1,35 +1,17 @@
-//! The URLs of a list, which nodes download before any task has them.
+//! How the state machine of a node drives its downloader. These types never leave the node.
 //!
-//! ```text
-//! coordinator ── DownloadOrder: have these URLs, and no others ──► a node
-//!             ◄── DownloadReport: the state of each, at once ─────
-//!             ── Assign: some that are settled ──────────────────►
-//! ```
-//!
-//! Both messages describe the whole state, so either may be lost or repeated.
+//! A node downloads the URLs of its [lease](crate::leases) before any task has them, so that no
+//! task waits for a server.
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::types::{JobId, Term};
-
-/// Matches a [`DownloadReport`] to its [`DownloadOrder`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OrderId {
-    /// The job whose inputs are downloaded.
-    pub job: JobId,
-    /// The term of the leader.
-    pub term: Term,
-    /// Counts the leader's orders for this job.
-    pub counter: u64,
-}
+use crate::types::JobId;
 
 /// The inputs of one job that a node must download, or keep. It drops all others.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct DownloadOrder {
-    /// Echoed in the report.
-    pub id: OrderId,
+    /// The job whose inputs are downloaded.
+    pub job: JobId,
     /// The indexes of all those inputs, in ascending order.
     pub inputs: Vec<u32>,
     /// The URLs of the inputs that the previous order did not have.
@@ -39,14 +21,14 @@ pub struct DownloadOrder {
 impl std::fmt::Debug for DownloadOrder {
     /// Leaves out the URLs, which may be signed.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?}: {:?}", self.id, self.inputs)
+        write!(f, "{:?}: {:?}", self.job, self.inputs)
     }
 }
 
 /// What a node has made of a URL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DownloadState {
-    /// The node does not know the input, for example because it has restarted.
+    /// The node does not know the input.
     Missing,
     /// It is waiting or running.
     Pending,
@@ -57,10 +39,10 @@ pub enum DownloadState {
 }
 
 /// The reply to a [`DownloadOrder`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DownloadReport {
     /// Echoed from the order.
-    pub id: OrderId,
+    pub job: JobId,
     /// The state of each of [`DownloadOrder::inputs`].
     pub states: Vec<DownloadState>,
     /// What the first pending URL waits for.

@@ -1,8 +1,8 @@
 //! Rows that stay on the worker that has computed them, until that worker writes them as a part.
 //!
 //! ```text
-//! coordinator ── Assign: the inputs, and the head of each row ─────► a worker
-//!             ◄── WorkerReport: the outcomes, without their values ──
+//! coordinator ── Assign: compute these inputs, and hold their rows ► a worker
+//!             ◄── WorkerReport: which inputs have rows ──────────────
 //!    logs that the worker *holds* the rows that it has accepted
 //!             ── WritePart: these inputs, to this place ───────────► ──► the destination, or SDFS
 //!             ◄── PartReport: the name and the digest ───────────────
@@ -72,8 +72,6 @@ pub struct HoldOrder {
     /// How often the job has dropped rows. While the worker's log has a lower count, that log may
     /// show rows for the task's inputs that no longer exist.
     pub drop_count: u32,
-    /// The head of each input of the task that needs a row.
-    pub heads: Vec<RowHead>,
 }
 
 /// What decides the columns of a job's parts.

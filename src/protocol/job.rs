@@ -176,12 +176,6 @@ impl JobSpec {
     pub fn parts(&self) -> Option<&PartsSpec> {
         if let SinkSpec::Parts(parts) = &self.sink { Some(parts) } else { None }
     }
-
-    /// Returns whether each row goes into the log, which gives it to the standbys at once. The rows
-    /// of any other job are [held](crate::held) by their workers.
-    pub fn logs_rows(&self) -> bool {
-        self.sink == SinkSpec::Sdfs && self.output.has_small_rows()
-    }
 }
 
 impl OutputSpec {

@@ -14,6 +14,10 @@
 //! | [`job`] | the specification of a job |
 //! | [`outcome`] | the opaque row or the error of one input |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
+//! | [`splits`] | the units in which the log records the inputs of a job, and how shards are read |
+//! | [`leases`] | which node owns which inputs |
+//! | [`input_set`] | sets of inputs, as ranges of their indexes |
+//! | [`task`] | a task as a node runs it |
 //! | [`publication`] | the commands that keep a model's files while it is being published |
 //! | [`address`] | the paths, S3 addresses and URLs of roots and shares |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
@@ -47,8 +51,10 @@ pub mod failpoints;
 mod format;
 mod frame;
 pub mod held;
+pub mod input_set;
 pub mod job;
 pub mod kept;
+pub mod leases;
 pub mod listing;
 pub mod log;
 pub mod membership;
@@ -66,8 +72,10 @@ pub mod scheduler;
 pub mod scheme;
 pub mod sdfs;
 pub mod selection;
+pub mod splits;
 pub mod stages;
 pub mod stored;
+pub mod task;
 pub mod task_times;
 mod text;
 pub mod types;

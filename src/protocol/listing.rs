@@ -9,8 +9,8 @@
 //! cursor, from which any other node can resume. Tasks carry [`SharedFile`]s, so no image passes the
 //! client or SDFS.
 //!
-//! If the selected files are shards, each gets a cursor of its own, and several nodes list them at
-//! once. Listing a shard reads its images, so the node *holds* them, and gets their tasks.
+//! If the selected files are shards, each gets a cursor of its own, and several nodes read them at
+//! once: see [`splits`](crate::splits).
 //!
 //! Nothing here depends on how the inputs are stored. An input has a *key*, which names its row,
 //! and a [`Locator`]. Only the crate `dlc-source` interprets locators and [`Cursor`]s.
@@ -33,15 +33,15 @@ use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, IdentityKind, NamedIdentity, hash, without_signature};
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat};
-use crate::types::{Digest, JobId};
+use crate::stored::{Stored, StoredFormat, since_v3};
+use crate::types::{Digest, JobId, Term};
 
 /// Maximum number of inputs in one page.
 pub const PAGE_INPUTS_MAX: usize = 10_000;
 /// A page takes no further file once its keys, paths, labels, kept values and errors have this many bytes.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of shards that one page finds.
-pub const PAGE_SHARDS_MAX: usize = 64;
+pub const PAGE_SHARDS_MAX: usize = 256;
 /// Maximum number of [`Witness`]es of a job.
 pub const WITNESSES_MAX: usize = 5;
 
@@ -186,10 +186,28 @@ impl CursorId {
     pub const ROOT: CursorId = CursorId(0);
 }
 
-/// A position in a root or a shard, from which any node can continue listing it. It is opaque to the
-/// scheduler. The default is the start of the root.
+/// A place in a root or a shard, from which any node can continue listing it. The default is the
+/// start of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cursor(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
+pub struct Cursor {
+    /// The place itself, which is opaque to the scheduler.
+    #[serde(with = "crate::bytes")]
+    pub position: Arc<[u8]>,
+    /// The size of the whole shard, in bytes. Small shards are read in runs.
+    #[serde(deserialize_with = "since_v3")]
+    pub shard_bytes: u64,
+    /// Whether the job's table has rows for some members of the shard, so that each member must be
+    /// looked up.
+    #[serde(deserialize_with = "since_v3")]
+    pub needs_lookup: bool,
+}
+
+impl Cursor {
+    /// Returns the cursor at this `position` of a root.
+    pub fn at(position: Arc<[u8]>) -> Cursor {
+        Cursor { position, ..Cursor::default() }
+    }
+}
 
 /// One input of a page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -304,6 +322,15 @@ pub enum Access {
     Broken(String),
 }
 
+/// Identifies one read of a range of a shard within its job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ReadId {
+    /// The term of the leader that has ordered the read.
+    pub term: Term,
+    /// Counts the reads that this leader has ordered.
+    pub counter: u64,
+}
+
 /// Asks a node for the next page of a job's inputs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListRequest {
@@ -319,6 +346,8 @@ pub struct ListRequest {
     pub uploaded: Option<LocatedBlob>,
     /// The inputs of a page that is lost, to list exactly as many again.
     pub lost_inputs: Option<Range<u32>>,
+    /// Set if the request carries out a [`ShardRead`](crate::splits::ShardRead).
+    pub read: Option<ReadId>,
 }
 
 /// The reply to a [`ListRequest`].
@@ -330,8 +359,8 @@ pub struct ListedPage {
     pub findings: Findings,
     /// The identities of [`Findings::shards`], if the job writes a table.
     pub shard_identities: Vec<NamedIdentity>,
-    /// Whether the node holds the images of `files` in memory.
-    pub is_held: bool,
+    /// Whether the node has read the images of `files` too.
+    pub has_images: bool,
     /// Set if a shard could not be read. The page has its error row, which needs more evidence.
     pub failure: Option<ShardFailure>,
     /// Why the store that some entries name is down. No task tries those that have a result.

@@ -30,8 +30,13 @@ pub struct Tally(Vec<Group>);
 impl Tally {
     /// Counts one path. It is redacted, because summaries end up in logs.
     pub fn add(&mut self, cause: &str, path: &str) {
-        let example = shorten(&redact(path));
-        self.add_group(Group { cause: shorten(cause), count: 1, example });
+        self.add_many(cause, path, 1);
+    }
+
+    /// Counts `count` paths, of which `example` is the first.
+    pub fn add_many(&mut self, cause: &str, example: &str, count: u64) {
+        let example = shorten(&redact(example));
+        self.add_group(Group { cause: shorten(cause), count, example });
     }
 
     /// Counts all paths of `other`.

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub const RESULT_BYTES_MAX: usize = 4 << 20;
 /// Maximum length of an error message in a row, in bytes.
 pub const TEXT_MAX: usize = 1_024;
+/// Increases whenever a change to the crate `dlc-image` alters the pixels of some image, or lets it
+/// decode a file that it could not decode before. No table then mixes the rows of both versions.
+pub const DECODER_VERSION: u16 = 7;
 /// Ends a message that was longer than [`TEXT_MAX`].
 const ELLIPSIS: &str = " [...]";
 
@@ -44,6 +47,9 @@ pub enum Outcome {
     /// The worker could not read the input, and knows that no retry would help. The coordinator
     /// treats it at once like an `Unavailable` input that it has given up, so it is never stored.
     Unreadable(String),
+    /// The bytes of the input are no image that this [`DECODER_VERSION`] can decode. This is an
+    /// `Error` that a later run need not try again.
+    Undecodable(String),
 }
 
 impl Outcome {
@@ -56,6 +62,7 @@ impl Outcome {
             Outcome::Row(row) => Ok(row),
             Outcome::Error(reason)
             | Outcome::Unavailable(reason)
+            | Outcome::Undecodable(reason)
             | Outcome::Postponed(reason)
             | Outcome::Unreadable(reason) => Err(reason),
             Outcome::Retained => Err("the table has its earlier result"),
@@ -85,6 +92,7 @@ impl Outcome {
             }
             Outcome::Error(reason)
             | Outcome::Unavailable(reason)
+            | Outcome::Undecodable(reason)
             | Outcome::Postponed(reason)
             | Outcome::Unreadable(reason)
                 if reason.len() > TEXT_MAX =>

@@ -161,11 +161,12 @@ pub struct PartsSummary {
 pub struct RunSummary {
     /// The number of its new results and error rows.
     pub computed: u64,
-    /// The number of inputs whose earlier result is up to date.
+    /// The number of inputs whose earlier row is up to date. That row may be an error, if the
+    /// image cannot be decoded.
     pub unchanged: u64,
     /// The number of results that it has moved to `_removed/`.
     pub removed: u64,
-    /// Its error rows.
+    /// The error rows of the run's inputs, whether they are new or unchanged.
     pub errors: Tally,
     /// The earlier results that stay although the run has not confirmed them.
     pub stale: Tally,
@@ -362,6 +363,9 @@ pub enum InputState {
     Changed,
     /// One of the two versions is not known.
     Unknown,
+    /// The table has rows for some members of this shard, but the shard must be read for the
+    /// others.
+    Incomplete,
 }
 
 impl InputState {
@@ -369,6 +373,7 @@ impl InputState {
     pub fn reason_to_repeat(self) -> Option<&'static str> {
         match self {
             InputState::Unchanged | InputState::Retained | InputState::New => None,
+            InputState::Incomplete => Some("some of its members have no result"),
             InputState::Failed => Some("its row is an error"),
             InputState::Changed => Some("its file has changed in size, time, ETag or digest"),
             InputState::Unknown => Some("its size and time are unknown, now or in the earlier run"),

@@ -20,9 +20,9 @@ use crate::stored::{Stored, StoredFormat, since_v3};
 use crate::types::{FileName, JobId};
 use crate::v2;
 
-/// Returns the name of the page of inputs that begins with input `first`.
-pub fn page_name(job: JobId, first: u32) -> FileName {
-    FileName::for_job_part(job, &format!("inputs-{first:010}"))
+/// Returns the name of the page of inputs that follows `number` earlier pages.
+pub fn page_name(job: JobId, number: u64) -> FileName {
+    FileName::for_job_part(job, &format!("inputs-{number:010}"))
 }
 
 /// Returns the prefix of the names of all parts that are the results of `job`.

@@ -8,25 +8,26 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::downloads::{DownloadOrder, DownloadReport};
 use crate::held::{HoldOrder, PartOrder, PartReport};
+use crate::input_set::InputSet;
 use crate::job::{Decoding, JobSpec, OutputSpec};
-use crate::listing::{Access, Cursor, CursorId, Findings, ListRequest, ListedPage, SharedFile};
+use crate::leases::{Input, InputRef, LeaseReport, LeaseUpdate};
+use crate::listing::{Access, ListRequest, ListedPage};
 use crate::model::{Model, ModelKey};
 use crate::omissions::Tally;
-use crate::outcome::{Outcome, RESULT_BYTES_MAX};
+use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
 use crate::results::LoggedPart;
 use crate::sdfs::{LocatedBlob, UploadedFile};
+use crate::splits::{LoggedPage, LoggedSplit, ReadOrder, ReadReply};
 use crate::stages::StageTimes;
 use crate::stored::since_v3;
-use crate::types::{Blob, BlobId, JobId, Member, ModelName, NodeId, Term, WallTime};
+use crate::types::{BlobId, JobId, ModelName, NodeId, Term, WallTime};
 
-/// What the log records of a row.
+/// A row in the log. Only small rows go there, and workers [hold](crate::held) all other rows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
-    /// The row itself, or its error, if the job [logs its rows](JobSpec::logs_rows). Any other job
-    /// logs only the failures that may leave an earlier result in its table.
+    /// The row itself, or its error.
     Small(Outcome),
     /// Such a row that begins like an earlier one of its job.
     Compressed {
@@ -38,21 +39,6 @@ pub enum LoggedRow {
     /// Only [release 0.2](crate::v2) has logged this. The row counts only for the job's latency and
     /// rate.
     Buffered,
-    /// The node of the task [holds](crate::held) the row.
-    Held,
-    /// The node of the task holds an error row.
-    HeldError,
-}
-
-impl LoggedRow {
-    /// Returns whether this records an error row.
-    pub fn is_error(&self) -> bool {
-        match self {
-            LoggedRow::Small(outcome) => outcome.is_error(),
-            LoggedRow::HeldError => true,
-            LoggedRow::Compressed { .. } | LoggedRow::Buffered | LoggedRow::Held => false,
-        }
-    }
 }
 
 /// The log's record of a finished task.
@@ -66,45 +52,36 @@ pub struct FinishedTask {
     pub elapsed: u64,
     /// Where that time has gone, and the time since the node's previous task of this job.
     pub stages: StageTimes,
-    /// The [warnings](TaskResult::warnings) about its rows.
+    /// The [warnings](TaskReport::warnings) about its rows.
     pub warnings: Tally,
     /// The rows by input index. A row for an input that already has one is ignored.
     pub rows: Vec<(u32, LoggedRow)>,
     /// Some inputs that it has read, to become the job's newest controls. Usually there are none.
     pub controls: Vec<ControlInput>,
-    /// The size of the rows that the node holds from this task, in bytes.
+    /// The rows that stay on the node.
     #[serde(deserialize_with = "since_v3")]
-    pub held_bytes: u64,
+    pub held: HeldByTask,
+}
+
+/// The rows of one task that its node [holds](crate::held).
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HeldByTask {
+    /// The inputs of the rows. An input that already has a row is ignored.
+    pub inputs: InputSet,
+    /// The inputs whose rows are errors.
+    pub errors: InputSet,
+    /// The size of the rows, in bytes.
+    pub bytes: u64,
 }
 
 /// An input that a job has read. A task that retries failed inputs reads it again, to show whether
 /// the source works.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlInput {
-    /// Its index in the job.
+    /// The index of the input in its job.
     pub index: u32,
-    /// Its content. The page that has it may be closed.
+    /// Where the image is. The split of the input may be forgotten.
     pub content: InputRef,
-}
-
-/// The log's record of a page. It is ignored unless it is the next one of its job, and begins at a
-/// current cursor.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoggedPage {
-    /// The job that gains the inputs.
-    pub job: JobId,
-    /// The number of the job's earlier pages, including those without inputs.
-    pub number: u64,
-    /// The root or the shard that it is from.
-    pub id: CursorId,
-    /// Where it begins.
-    pub cursor: Cursor,
-    /// The indexes of its inputs.
-    pub inputs: Range<u32>,
-    /// The encoded [`ListedPage::files`], unless there are none.
-    pub file: Option<UploadedFile>,
-    /// See [`ListedPage::findings`].
-    pub findings: Findings,
 }
 
 /// A change to the jobs or the published models. Every member applies it in log order.
@@ -126,7 +103,7 @@ pub enum JobCommand {
         /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
     },
-    /// Stores the next page of a job's inputs. Only the coordinator proposes it.
+    /// Only [release 0.2](crate::v2) has logged this. It acts like [`JobCommand::AddSplits`].
     AddPage(Box<LoggedPage>),
     /// Stores a part of a job's rows. Only the coordinator proposes it.
     CommitPart(LoggedPart),
@@ -184,6 +161,8 @@ pub enum JobCommand {
         /// The inputs of the rows.
         inputs: Vec<Range<u32>>,
     },
+    /// Adds inputs to jobs. Only the coordinator proposes it.
+    AddSplits(Vec<LoggedSplit>),
 }
 
 impl From<JobSpec> for JobCommand {
@@ -214,93 +193,8 @@ pub struct AssignmentId {
     pub counter: u64,
 }
 
-/// The content of an input.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum InputRef {
-    /// A version of an SDFS file.
-    Stored(Blob),
-    /// A file below a share.
-    Shared(SharedFile),
-}
-
-/// One input of a task.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AssignedInput {
-    /// The index of the input in its job.
-    pub index: u32,
-    /// The input's content.
-    pub content: InputRef,
-    /// The live members that hold it, as indices into [`Assignment::holders`]. The worker prefers
-    /// its own copy.
-    pub holder_indexes: Vec<u16>,
-}
-
-/// Inputs that the worker will probably get as its next task, so that it can prefetch them. Another
-/// node may get them instead.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrefetchHint {
-    /// The model that the inputs are for.
-    pub model: ModelKey,
-    /// How their job decodes them.
-    pub decoding: Decoding,
-    /// The inputs to prefetch.
-    pub inputs: Vec<AssignedInput>,
-}
-
-/// A worker's result for one assignment.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct TaskResult {
-    /// Echoed from the assignment.
-    pub id: AssignmentId,
-    /// The outcomes, each with the index of its input in the job. An input without one is returned
-    /// for another attempt, because its runner has died, or the task took too long or too many bytes.
-    pub rows: Vec<(u32, Outcome)>,
-    /// If the worker [holds](crate::held) the rows, their size in bytes. `rows` then has no values.
-    pub held_bytes: u64,
-    /// The inputs with more tiles or boxes than fit into one task. The worker continues where it has
-    /// stopped if they are in its next task of this job.
-    pub suspended: Vec<u32>,
-    /// How many of their tiles or boxes are left.
-    pub regions_left: u32,
-    /// How long the task waited for files from other nodes.
-    pub waited: Duration,
-    /// The time from its arrival to its end.
-    pub duration: Duration,
-    /// Where that has gone.
-    pub stages: StageTimes,
-    /// Why the row of an input may mislead, and what to do about it, by input index.
-    pub warnings: BTreeMap<u32, String>,
-}
-
-impl TaskResult {
-    /// Creates the result of a task without warnings or times.
-    pub fn new(id: AssignmentId, rows: Vec<(u32, Outcome)>, waited: Duration) -> TaskResult {
-        TaskResult {
-            id,
-            rows,
-            held_bytes: 0,
-            suspended: Vec::new(),
-            regions_left: 0,
-            waited,
-            duration: Duration::ZERO,
-            stages: StageTimes::default(),
-            warnings: BTreeMap::new(),
-        }
-    }
-
-    /// Drops the outcomes beyond [`RESULT_BYTES_MAX`], so that the report fits into a frame. Their
-    /// inputs return to the coordinator, which makes the job's next tasks smaller.
-    pub fn limit(&mut self) {
-        let mut bytes = 0;
-        self.rows.retain_mut(|(_, outcome)| {
-            outcome.limit();
-            bytes += outcome.bytes();
-            bytes <= RESULT_BYTES_MAX
-        });
-    }
-}
-
-/// A task for one worker, which accepts it only while idle and only with its current token.
+/// Tells a node to compute the next inputs of its [lease](crate::leases). The node accepts a task
+/// only while it is idle, and only with its current token.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Assignment {
     /// The id of this assignment.
@@ -311,23 +205,89 @@ pub struct Assignment {
     pub job: JobId,
     /// The model to run.
     pub model: ModelKey,
-    /// How its outputs become rows.
+    /// How the model's outputs become rows.
     pub output: OutputSpec,
     /// Where to read [`OutputSpec::parameters`].
     pub parameters: Option<LocatedBlob>,
-    /// The inputs; at most as many as the job's batch size, and a [`ControlInput`].
-    pub inputs: Vec<AssignedInput>,
-    /// Set unless the job [logs its rows](JobSpec::logs_rows).
-    pub hold: Option<Box<HoldOrder>>,
-    /// The prefetch hints that the worker has not received yet.
-    pub hints: Vec<PrefetchHint>,
-    /// The members that hold the inputs of the task and of the hints.
-    pub holders: Vec<Member>,
-    /// Whether the worker must decode in subprocesses until its next task, because some input may
-    /// have killed a node.
+    /// A change of the node's lease in this job, which the node applies first.
+    pub lease: Option<LeaseUpdate>,
+    /// The inputs to compute. They are at most as many as the job's batch size.
+    pub inputs: InputSet,
+    /// A control to read too, with the nodes that have a replica of it.
+    pub control: Option<(ControlInput, Vec<NodeId>)>,
+    /// How many [`TaskReport::controls`] the job needs.
+    pub controls_wanted: u8,
+    /// Set unless the job logs its rows.
+    pub hold: Option<HoldOrder>,
+    /// The jobs that the node will probably serve next, in that order.
+    pub upcoming: Vec<UpcomingJob>,
+    /// Whether the node must decode in subprocesses until its next task, because one of its inputs
+    /// may have killed a node.
     pub isolates_decoder: bool,
-    /// The other jobs whose [suspended](TaskResult::suspended) inputs the worker must keep.
-    pub suspended_jobs: Vec<JobId>,
+}
+
+/// A job whose next inputs a node should decode ahead of their tasks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpcomingJob {
+    /// The job whose lease has the inputs.
+    pub job: JobId,
+    /// The model that the inputs are for.
+    pub model: ModelKey,
+    /// How the job decodes its images.
+    pub decoding: Decoding,
+    /// How many inputs to keep decoded.
+    pub depth: u32,
+}
+
+/// Acknowledges an [`Assignment`]. An input that the report does not name stays in the lease.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TaskReport {
+    /// Echoed from the assignment.
+    pub id: AssignmentId,
+    /// The inputs for which the model has made a row.
+    pub computed: InputSet,
+    /// The rows of the computed inputs in input order, if the job logs its rows.
+    pub rows: Vec<RowBytes>,
+    /// The size of the rows that the node [holds](crate::held) instead, in bytes.
+    pub held_bytes: u64,
+    /// The inputs that have failed. Another node can try them without reading their whole split.
+    pub failures: Vec<(Arc<Input>, Outcome)>,
+    /// The inputs with more tiles or boxes than fit into one task.
+    pub unfinished: InputSet,
+    /// How many tiles or boxes the unfinished inputs have left.
+    pub regions_left: u32,
+    /// What the task shows about the job's source.
+    pub reads: ReadOutcomes,
+    /// Some of the computed inputs, to become the job's newest controls.
+    pub controls: Vec<ControlInput>,
+    /// How long the task has waited for files from other nodes.
+    pub waited: Duration,
+    /// The time from the task's arrival to its end.
+    pub duration: Duration,
+    /// Where that time has gone.
+    pub stages: StageTimes,
+    /// The rows that may mislead, by the text that says why and what to do.
+    pub warnings: BTreeMap<String, WarnedRows>,
+}
+
+/// How the reads of one task have gone. URLs do not count, because each has a server of its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadOutcomes {
+    /// Whether the task has read an input or its control.
+    pub has_read: bool,
+    /// Whether the task has read its control.
+    pub has_read_control: bool,
+    /// Why the last failed read has failed.
+    pub failure: Option<String>,
+}
+
+/// The rows of one task that have the same warning.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WarnedRows {
+    /// The inputs of the rows.
+    pub inputs: InputSet,
+    /// The `file` of the first row.
+    pub example: String,
 }
 
 /// The task that a worker runs. A new leader adopts it instead of assigning its inputs again.
@@ -337,8 +297,8 @@ pub struct RunningTask {
     pub id: AssignmentId,
     /// The job that the task belongs to.
     pub job: JobId,
-    /// The indices of its inputs in the job.
-    pub inputs: Vec<u32>,
+    /// The inputs of the task.
+    pub inputs: InputSet,
 }
 
 /// The state of a worker, sent to the leader on every change and every 500 ms.
@@ -401,16 +361,18 @@ pub struct WorkerReport {
     /// The worker's current state.
     pub status: WorkerStatus,
     /// The result of the task that has finished since the last report, if any.
-    pub result: Option<TaskResult>,
+    pub result: Option<TaskReport>,
+    /// The leases that have changed. Twice a second, a report has all leases.
+    pub leases: Vec<LeaseReport>,
 }
 
 /// A message between the leader and a worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SchedulerMessage {
     /// To a worker. Retransmitted until the worker's status shows the task.
-    Assign(Assignment),
+    Assign(Box<Assignment>),
     /// To the leader.
-    WorkerReport(WorkerReport),
+    WorkerReport(Box<WorkerReport>),
     /// To a worker. Retransmitted until the page arrives.
     List(ListRequest),
     /// To the leader: the reply to this request.
@@ -419,10 +381,12 @@ pub enum SchedulerMessage {
     Lookup(LookupRequest),
     /// To the leader.
     LookupReply(LookupReply),
-    /// To a worker. Retransmitted until the report arrives.
-    Download(DownloadOrder),
+    /// To a worker. Retransmitted, without its descriptions, until a report has its version.
+    Lease(LeaseUpdate),
+    /// To a worker. Retransmitted until all replies have arrived.
+    ReadShards(ReadOrder),
     /// To the leader.
-    Downloads(DownloadReport),
+    ShardsRead(JobId, Vec<ReadReply>),
     /// To a worker. Retransmitted until a report has the result.
     WritePart(Box<PartOrder>),
     /// To the leader.

@@ -20,9 +20,6 @@ use crate::{Entry, Raft, Role, Snapshot};
 
 /// A rebuild is abandoned unless all live members vote for it within this time.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(5);
-/// A rebuild skips a random number of terms between this and twice this, so that two sides of a
-/// partition that are both rebuilt do not end up in the same term.
-const REBUILD_TERM_SKIP: u64 = 1 << 32;
 
 /// A sole voter skips a random number of terms below this bound in each election.
 const SOLE_VOTER_TERM_SKIP: u64 = 1 << 24;
@@ -73,7 +70,7 @@ impl Raft {
 
     pub(super) fn next_term(&mut self) -> Term {
         let skipped = match self.election.rebuild {
-            Some(_) => REBUILD_TERM_SKIP + self.election.rng.below(REBUILD_TERM_SKIP),
+            Some(_) => Term::REBUILD_SKIP + self.election.rng.below(Term::REBUILD_SKIP),
             // No other server learns of this election, so a server running on a clone of this data
             // directory could win the same term. Random terms make the two logs distinguishable if
             // they ever meet.

@@ -1,10 +1,10 @@
-//! Decides whether an input that cannot be read gets an error row (guarantee P19).
+//! Decides whether an input or a shard that cannot be read gets an error row (guarantee P19).
 //!
 //! An error code does not say whether the input, the node or the whole source is at fault, so only
 //! evidence counts. An input that fails is *set aside* while the others go on. Each retry comes with
-//! a *control*: an input that the job has read before. If the node reads the control but not the
-//! input, that is a *strike*. An input gets an error row once it has several strikes, over some
-//! time, and from every node that can read the source.
+//! a [control](crate::controls): an input that the job has read before. If the node reads the
+//! control but not the input, the failure is *confirmed*. An input gets an error row once it has
+//! several confirmations, over some time, and from every node that can read the source.
 //!
 //! A job that has never read an input has no control. Its failures all become error rows after
 //! [`NEVER_READ_PATIENCE`].
@@ -12,17 +12,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::types::{NodeId, Time};
 
 use crate::jobs::Job;
 
-/// The strikes before an error row.
-const STRIKES_MIN: u32 = 3;
-/// The same once a strike has turned out wrong in this job, because the source may fail at random.
-const STRIKES_MIN_IF_FLAKY: u32 = 10;
-/// In a large cluster, the strikes of this many nodes are enough.
+/// The interval between two rounds of retries, and the shortest interval between two probes.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The confirmations before an error row.
+const CONFIRMATIONS_MIN: u32 = 3;
+/// The same once a confirmation has turned out wrong in this job, because the source may fail at
+/// random.
+const CONFIRMATIONS_MIN_IF_FLAKY: u32 = 10;
+/// In a large cluster, the confirmations of this many nodes are enough.
 pub(crate) const NODES_MAX: usize = 8;
 /// Counted from the first failure of the job.
 const NEVER_READ_PATIENCE: Duration = Duration::from_secs(45);
@@ -61,13 +63,19 @@ pub(crate) enum Evidence {
     NeverRead,
 }
 
-/// The nodes whose strikes an input needs.
+/// The nodes that can work on a job.
 #[derive(Default)]
 pub(crate) struct Readers {
-    /// Those that can run the job and read its source.
+    /// The nodes that can run the job and read its source, in order of their names.
     pub(crate) nodes: Vec<NodeId>,
-    /// Whether another one may soon be able to.
-    pub(crate) is_one_starting: bool,
+    /// The number of other nodes that may soon be able to.
+    pub(crate) starting: usize,
+}
+
+impl Readers {
+    pub(crate) fn has(&self, node: &NodeId) -> bool {
+        self.nodes.binary_search(node).is_ok()
+    }
 }
 
 /// The circumstances under which inputs have failed.
@@ -76,7 +84,7 @@ pub(crate) struct Attempt<'a> {
     pub(crate) job: &'a Job,
     pub(crate) node: &'a NodeId,
     pub(crate) evidence: Evidence,
-    pub(crate) readers: Readers,
+    pub(crate) readers: &'a Readers,
 }
 
 /// The history of an input that is set aside.
@@ -84,101 +92,117 @@ pub(crate) struct Attempt<'a> {
 struct History {
     attempts: u32,
     first_failure: Option<Time>,
-    strikes: u32,
-    struck_by: BTreeSet<NodeId>,
+    confirmations: u32,
+    confirmed_by: BTreeSet<NodeId>,
     retry_at: Time,
 }
 
 impl History {
-    /// Returns the nodes whose strike is missing.
-    fn untried<'a>(&self, readers: &'a Readers, rescuer: Option<&NodeId>) -> Vec<&'a NodeId> {
-        // The rescuer has read what others could not, so it is asked however many have failed.
-        let is_needed = |node: &&NodeId| self.struck_by.len() < NODES_MAX || rescuer == Some(node);
+    /// Returns the nodes whose confirmation is missing.
+    fn untried<'a>(&self, readers: &'a Readers, best_reader: Option<&NodeId>) -> Vec<&'a NodeId> {
+        // The best reader has read what others could not, so it is asked however many have failed.
+        let is_needed =
+            |node: &&NodeId| self.confirmed_by.len() < NODES_MAX || best_reader == Some(node);
         readers
             .nodes
             .iter()
-            .filter(|node| !self.struck_by.contains(node))
+            .filter(|node| !self.confirmed_by.contains(node))
             .filter(is_needed)
             .collect()
     }
 }
 
-/// The evidence against the inputs of one job.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Blame {
-    set_aside: BTreeMap<u32, History>,
+/// The evidence against the inputs or the shards of one job, which `K` identifies.
+#[derive(Clone, Debug)]
+pub(crate) struct Blame<K> {
+    histories: BTreeMap<K, History>,
     first_failure: Option<Time>,
-    /// The last node that has read an input with a strike. It may have a mount that others lack.
-    rescuer: Option<NodeId>,
+    /// The last node that has read an input with a confirmation. It may have a mount that others
+    /// lack.
+    best_reader: Option<NodeId>,
 }
 
-impl Blame {
+impl<K> Default for Blame<K> {
+    fn default() -> Blame<K> {
+        Blame { histories: BTreeMap::new(), first_failure: None, best_reader: None }
+    }
+}
+
+impl<K: Copy + Ord + Into<u32>> Blame<K> {
     pub(crate) fn is_empty(&self) -> bool {
-        self.set_aside.is_empty()
+        self.histories.is_empty()
     }
 
-    pub(crate) fn is_set_aside(&self, input: u32) -> bool {
-        self.set_aside.contains_key(&input)
+    /// Returns whether the last attempt has failed to read `input`.
+    pub(crate) fn has_failed(&self, input: K) -> bool {
+        self.histories.contains_key(&input)
     }
 
     /// Returns whether the next retry of `input` is not due yet.
-    pub(crate) fn is_waiting(&self, now: Time, input: u32) -> bool {
-        self.set_aside.get(&input).is_some_and(|history| now < history.retry_at)
+    pub(crate) fn is_waiting(&self, now: Time, input: K) -> bool {
+        self.histories.get(&input).is_some_and(|history| now < history.retry_at)
     }
 
     /// Records that `node` has read `input`.
-    pub(crate) fn handle_read(&mut self, node: &NodeId, input: u32) {
-        // The strikes were wrong, so the job demands more evidence against its other inputs.
-        if self.set_aside.remove(&input).is_some_and(|history| history.strikes > 0) {
-            self.rescuer = Some(node.clone());
+    pub(crate) fn handle_read(&mut self, node: &NodeId, input: K) {
+        // The confirmations were wrong, so the job demands more evidence against its other inputs.
+        if self.histories.remove(&input).is_some_and(|history| history.confirmations > 0) {
+            self.best_reader = Some(node.clone());
         }
     }
 
+    /// Drops the histories of the inputs that are no longer `wanted`.
+    pub(crate) fn retain(&mut self, wanted: impl Fn(&K) -> bool) {
+        self.histories.retain(|input, _| wanted(input));
+    }
+
     /// Drops the history of `input`, which needs no further evidence.
-    pub(crate) fn forget(&mut self, input: u32) {
-        self.set_aside.remove(&input);
+    pub(crate) fn forget(&mut self, input: K) {
+        self.histories.remove(&input);
     }
 
     /// Sets `input` aside until the next round of retries, without any evidence against it.
-    pub(crate) fn handle_postponed(&mut self, input: u32) {
-        self.set_aside.entry(input).or_default().attempts += 1;
+    pub(crate) fn handle_postponed(&mut self, input: K) {
+        self.histories.entry(input).or_default().attempts += 1;
     }
 
     /// Records that `input` could not be read. Returns whether it gets an error row.
-    pub(crate) fn handle_failure(&mut self, attempt: &Attempt, input: u32) -> bool {
-        let Attempt { now, job, node, evidence, ref readers } = *attempt;
+    pub(crate) fn handle_failure(&mut self, attempt: &Attempt, input: K) -> bool {
+        let Attempt { now, job, node, evidence, readers } = *attempt;
         let job_first_failure = *self.first_failure.get_or_insert(now);
-        let history = self.set_aside.entry(input).or_default();
+        let history = self.histories.entry(input).or_default();
         let first_failure = *history.first_failure.get_or_insert(now);
         history.attempts += 1;
         // The whole source may be down, and an outage of any length must not cause error rows.
         if evidence == Evidence::Inconclusive {
             return false;
         }
-        history.strikes += 1;
-        history.struck_by.insert(node.clone());
+        history.confirmations += 1;
+        history.confirmed_by.insert(node.clone());
 
         let timing = Timing::of(job);
-        let strikes_min = if self.rescuer.is_some() { STRIKES_MIN_IF_FLAKY } else { STRIKES_MIN };
-        let have_all_tried = history.untried(readers, self.rescuer.as_ref()).is_empty();
+        let confirmations_min =
+            if self.best_reader.is_some() { CONFIRMATIONS_MIN_IF_FLAKY } else { CONFIRMATIONS_MIN };
+        let have_all_tried = history.untried(readers, self.best_reader.as_ref()).is_empty();
         // A node that is still starting may be the only one that can read this input.
-        let is_one_awaited = readers.is_one_starting && now < first_failure + STARTUP_PATIENCE;
+        let is_one_awaited = readers.starting > 0 && now < first_failure + STARTUP_PATIENCE;
         let (deadline, is_proven) = match evidence {
             // Without a control there will never be proof, but the job must end. All inputs share
             // one deadline, so that a large job does not wait again for each page.
             Evidence::NeverRead => (job_first_failure + NEVER_READ_PATIENCE, true),
             _ => (
                 first_failure + timing.patience,
-                have_all_tried && !is_one_awaited && history.strikes >= strikes_min,
+                have_all_tried && !is_one_awaited && history.confirmations >= confirmations_min,
             ),
         };
-        // Strikes can add up within seconds, and the deadline gives a brief fault the time to pass.
+        // Confirmations can add up within seconds, and the deadline gives a brief fault the time to
+        // pass.
         if is_proven && deadline <= now && !failpoints::is_active(Failpoint::RetryForever) {
-            self.set_aside.remove(&input);
+            self.histories.remove(&input);
             return true;
         }
-        // Only the last strike has to wait.
-        if have_all_tried && history.strikes + 1 >= strikes_min {
+        // Only the last confirmation has to wait.
+        if have_all_tried && history.confirmations + 1 >= confirmations_min {
             let later = now + timing.interval;
             history.retry_at = if now < deadline { later.min(deadline) } else { later };
         }
@@ -186,25 +210,20 @@ impl Blame {
     }
 
     /// Returns the node that should retry `input` now, if that is due.
-    pub(crate) fn next_reader(&self, now: Time, readers: &Readers, input: u32) -> Option<NodeId> {
+    pub(crate) fn next_reader(&self, now: Time, readers: &Readers, input: K) -> Option<NodeId> {
         let unknown = History::default();
-        let history = self.set_aside.get(&input).unwrap_or(&unknown);
+        let history = self.histories.get(&input).unwrap_or(&unknown);
         if now < history.retry_at {
             return None;
         }
-        let mut candidates = history.untried(readers, self.rescuer.as_ref());
-        // A small cluster has fewer nodes than an input needs strikes.
+        let mut candidates = history.untried(readers, self.best_reader.as_ref());
+        // A small cluster has fewer nodes than an input needs confirmations.
         if candidates.is_empty() {
             candidates.extend(&readers.nodes);
         }
         // The index spreads the inputs over the nodes, and the attempts move each input on.
-        let turn = history.attempts as usize + input as usize;
+        let turn = history.attempts as usize + input.into() as usize;
         let in_turn = candidates.get(turn.checked_rem(candidates.len())?).copied();
-        self.rescuer.as_ref().filter(|node| candidates.contains(node)).or(in_turn).cloned()
-    }
-
-    /// Forgets the inputs that have got their rows from an earlier leader.
-    pub(crate) fn forget_finished(&mut self, job: &Job) {
-        self.set_aside.retain(|input, _| !job.has_row(*input));
+        self.best_reader.as_ref().filter(|node| candidates.contains(node)).or(in_turn).cloned()
     }
 }

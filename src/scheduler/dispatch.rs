@@ -1,39 +1,40 @@
-//! Task dispatch: selects the job that a free node serves next, and builds its assignment.
+//! Gives each free node its next task: the next inputs of its lease, in the job that is furthest
+//! behind (guarantee P9; see [`fairness`](crate::fairness) for the bound).
 //!
-//! This module determines which jobs compete, admits new ones, serves the job with the smallest
-//! pass (guarantee P9; see [`fairness`](crate::fairness) for the bound), and sizes the task. The
-//! job's [`Backlog`](crate::backlog::Backlog) selects the inputs.
-//!
-//! Each assignment carries prefetch hints for inputs that the node may get next. They are not
-//! binding: the job is selected only once the node is free, and another node takes hinted inputs if
-//! nothing else is left.
-//!
-//! Speculative execution mitigates stragglers: an otherwise idle node duplicates a task that has
-//! taken [twice as long](SPECULATION_FACTOR) as this node would need. A task runs on at most two
-//! nodes, and the first result wins.
+//! An image with hundreds of tiles takes longer than a task may. It stays in its lease as
+//! *unfinished*, and the node gets no other input of that job meanwhile. Equal query rates would
+//! then starve the other jobs, so the job shares the node by time: after each of its tasks, the
+//! other jobs get the node for as long as that task has taken.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::FRAME_MAX;
+use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::held::HoldOrder;
+use dlc_protocol::input_set::InputSet;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
-use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, PrefetchHint};
+use dlc_protocol::scheduler::{Assignment, AssignmentId, UpcomingJob};
 use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::StrideState;
 use crate::jobs::{BATCH_MAX, Job, Jobs};
 use crate::{
-    ASSIGN_RESEND_INTERVAL, ActiveJob, Holders, Scheduler, SchedulerOutput, Task, WorkerRecord,
+    ASSIGN_RESEND_INTERVAL, ActiveJob, AssignedTask, Holders, NextTask, Scheduler, SchedulerOutput,
+    WorkerRecord,
 };
 
-/// Maximum number of jobs for which a node gets prefetch hints in one assignment.
-const PREFETCH_JOBS_MAX: usize = 4;
-/// A node has memory for this many prefetched inputs per image that it processes in parallel, which
+/// A node decodes ahead for at most this many jobs.
+const UPCOMING_JOBS_MAX: usize = 4;
+/// A node decodes this many tasks ahead. With more than one task, a core that has finished its part
+/// of the running task still has work.
+const PREFETCH_TASKS: usize = 2;
+/// A node reads at least this many objects or entries of a list ahead. That hides 160 ms of latency
+/// on a node that classifies 300 images/s.
+const PREFETCH_OBJECTS_MIN: usize = 48;
+/// A node has memory for this many decoded inputs per image that it processes in parallel, which
 /// the jobs share. Larger tasks hide their own reads.
 const PREFETCH_ROUNDS: usize = 8;
-/// The limits of that number for one job. The upper one bounds the size of an assignment.
+/// The limits of that number for one job.
 const PREFETCH_INPUTS_MIN: usize = 256;
 const PREFETCH_INPUTS_MAX: usize = 2_048;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
@@ -46,102 +47,71 @@ const AUTOMATIC_ROUNDS_MAX: usize = 8;
 /// Eight GPUs would otherwise run empty seven times per second.
 const LARGE_TASK_ROUNDS: usize = 16;
 const LARGE_TASK_INPUTS_MAX: usize = 4_096;
-/// Long paths limit such a task to this many bytes, so that it fits a frame together with its hints.
-const LARGE_TASK_BYTES_MAX: usize = FRAME_MAX / 4;
 /// The task size of a job whose reads have all failed. Failures take long too, but a task has them
 /// concurrently.
 const FAILING_TASK_INPUTS: usize = 16;
-/// A node duplicates a task that has taken this multiple of the node's own estimate. With a smaller
-/// factor, identical machines would duplicate each other's tasks and be busy when a job arrives.
-const SPECULATION_FACTOR: u32 = 2;
-/// Minimum age of a task before it is duplicated. A loaded machine can delay a task by this much.
-const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(50);
 
 impl Scheduler {
-    /// Assigns a task to the first free node that can get one.
-    pub(super) fn assign_next(
-        &mut self,
-        now: Time,
-        jobs: &Jobs,
-        holders: Holders,
-    ) -> Option<SchedulerOutput> {
+    /// Assigns a task to the first free node that can get one. Returns whether there was such a
+    /// node.
+    pub(super) fn assign_next(&mut self, now: Time, jobs: &Jobs, holders: Holders) -> bool {
         self.update_competition(now);
-        // Rechecks go first. Otherwise a node that other jobs keep busy would stay cut off.
-        if let Some((node, job, inputs)) = self.next_recheck(now) {
-            return self.assign(now, jobs, node, job, inputs, holders);
-        }
-        if let Some((node, job, inputs)) = self.next_resumption(now) {
-            self.competition_stale = true;
-            return self.assign(now, jobs, node, job, inputs, holders);
-        }
-        let found = self
+        // Probes go first, because a node that other jobs keep busy would otherwise stay cut off.
+        // Only a node with nothing else to do duplicates work.
+        let next = self
+            .next_probe(now, jobs)
+            .or_else(|| self.next_continuation(now))
+            .or_else(|| self.next_fair_task(jobs, holders))
+            .or_else(|| self.next_speculation(now, jobs));
+        let Some(next) = next else { return false };
+        self.assign(now, jobs, next, holders);
+        true
+    }
+
+    /// Returns a task of the job that is furthest behind, and charges that job for it.
+    fn next_fair_task(&mut self, jobs: &Jobs, holders: Holders) -> Option<NextTask> {
+        let (node, job) = self
             .free_nodes()
-            .find_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)));
-        let Some((node, id)) = found else {
-            // Only a node with nothing else to do duplicates work.
-            return self.speculate(now, jobs, holders);
-        };
-        let count = self.prepare_selection(jobs.job(id)?, &node, holders)?;
-        let active = &self.jobs[&id];
-        let is_only_node = || self.is_only_capable_node(&node, active);
-        let mut inputs = active.backlog.select(&node, is_only_node, count);
-        let job = jobs.job(id)?;
-        let bytes = || dlc_protocol::encode(&self.assigned_inputs(&inputs, job)).len();
-        if inputs.len() > BATCH_MAX as usize && bytes() > LARGE_TASK_BYTES_MAX {
-            inputs.truncate(BATCH_MAX as usize);
+            .find_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)))?;
+        let size = self.task_size(job, &node);
+        self.extend_lease(jobs.job(job)?, &node, size, holders);
+        let active = self.jobs.get_mut(&job)?;
+        let inputs = active.next_inputs(&node, size);
+        assert!(!inputs.is_empty(), "job {job} was chosen, but has no input for {node}");
+        if active.batch.is_none() {
+            active.fairness.batch = active.fairness.batch.max(inputs.count() as u32);
         }
-        inputs.truncate(self.count_fitting_heads(job, &inputs));
         // The job is charged now and not for its result. Otherwise it would keep the smallest pass
         // while the task runs, and get every other free node too.
-        let active = self.jobs.get_mut(&id)?;
-        if active.batch.is_none() {
-            active.fairness.batch = active.fairness.batch.max(inputs.len() as u32);
-        }
-        active.fairness.record_dispatch(inputs.len() as u64);
-        self.assign(now, jobs, node, id, inputs, holders)
+        active.fairness.record_dispatch(inputs.count() as u64);
+        Some(NextTask { node, job, inputs })
     }
 
-    /// Returns how many of `inputs` fit into one assignment, with the names and the kept values of
-    /// their rows. The first input always fits.
-    fn count_fitting_heads(&self, job: &Job, inputs: &[u32]) -> usize {
-        if job.spec.logs_rows() {
-            return inputs.len();
-        }
-        let pages = &self.files[&job.id].pages;
-        let mut bytes = 0;
-        for (count, input) in inputs.iter().enumerate() {
-            bytes += pages.head_bytes(job, *input);
-            if bytes > RESULT_BYTES_MAX {
-                return count.max(1);
+    /// Returns a task that continues the unfinished inputs of a free node, if such a task is due.
+    fn next_continuation(&self, now: Time) -> Option<NextTask> {
+        for (name, node) in self.free_nodes() {
+            let waiting = self.jobs.values().filter(|active| {
+                active.has_unfinished(name) && !active.is_throttled() && active.admits(name, node)
+            });
+            // Several such jobs take turns.
+            let oldest = waiting
+                .min_by_key(|active| active.node_stats.get(name).map(|stats| stats.last_assigned));
+            let Some(active) = oldest else { continue };
+            if node.continue_at <= now || self.choose_job(name, node).is_none() {
+                let inputs = active.leases.by_node[name].unfinished.clone();
+                return Some(NextTask { node: name.clone(), job: active.id, inputs });
             }
         }
-        inputs.len()
+        None
     }
 
-    /// Returns what a worker needs to hold the rows of `inputs`, unless `job` logs its rows.
-    fn hold_order(&self, job: &Job, inputs: &[u32]) -> Option<HoldOrder> {
-        if job.spec.logs_rows() {
-            return None;
-        }
-        let pages = &self.files[&job.id].pages;
-        let backlog = &self.jobs[&job.id].backlog;
-        // A control has its row already, and its page may be closed.
-        let needed = inputs.iter().filter(|input| backlog.needs_row(job, **input));
-        let heads = needed.map(|input| pages.head(job, *input)).collect();
-        Some(HoldOrder { submitted: job.submitted, drop_count: job.drop_count, heads })
-    }
-
-    /// Prepares the backlog of `job` for a selection on behalf of `node`, and returns its task size.
-    fn prepare_selection(&mut self, job: &Job, node: &NodeId, holders: Holders) -> Option<usize> {
-        let active = self.jobs.get_mut(&job.id)?;
-        let is_alone = self.runnable_count <= 1;
-        let size = active.task_size(node, &self.nodes[node], self.nodes.len(), is_alone);
-        let holders_of = |input: u32| match job.inputs.stored() {
-            Some(list) => holders(list.files[input as usize].id),
-            None => Vec::new(),
-        };
-        active.backlog.prepare(job, size * self.nodes.len(), holders_of);
-        Some(size)
+    fn task_size(&self, job: JobId, node: &NodeId) -> usize {
+        self.jobs[&job].task_size(
+            node,
+            &self.nodes[node],
+            self.nodes.len(),
+            self.runnable_count <= 1,
+        )
     }
 
     /// Returns the largest task that a job without a batch size has had, or gets beside other jobs.
@@ -155,67 +125,27 @@ impl Scheduler {
         self.nodes.iter().filter(|(_, node)| node.task.is_none())
     }
 
-    /// Returns whether no other node can run this job.
-    fn is_only_capable_node(&self, node: &NodeId, active: &ActiveJob) -> bool {
-        let mut others = self.nodes.iter().filter(|(name, _)| *name != node);
-        !others.any(|(_, other)| other.can_run(active))
-    }
-
-    /// Starts the speculative task that is due first, or sets the timer if it is not due yet.
-    fn speculate(&mut self, now: Time, jobs: &Jobs, holders: Holders) -> Option<SchedulerOutput> {
-        let running: BTreeSet<JobId> = self.tasks().map(|(_, task)| task.job).collect();
-        let fastest =
-            running.into_iter().filter_map(|job| Some((job, self.fastest_free_node(job)?)));
-        let fastest: BTreeMap<JobId, (Duration, &NodeId)> = fastest.collect();
-        let due = self.tasks().filter_map(|(_, task)| {
-            let (query_time, node) = *fastest.get(&task.job)?;
-            Some((self.speculation_due(task, query_time)?, node, task))
-        });
-        let (due, node, task) = due.min_by_key(|(due, ..)| *due)?;
-        if now < due {
-            // A straggler causes no event, so only a timer can notice it.
-            self.speculate_at = Some(due);
-            return None;
-        }
-        let backlog = &self.jobs[&task.job].backlog;
-        let inputs = task.inputs.iter().copied().filter(|input| backlog.may_speculate(*input));
-        self.assign(now, jobs, node.clone(), task.job, inputs.collect(), holders)
-    }
-
-    /// Returns the free node that would run a task of `job` the fastest, with its time per query.
-    fn fastest_free_node(&self, job: JobId) -> Option<(Duration, &NodeId)> {
-        let active = self.jobs.get(&job).filter(|active| !active.is_throttled())?;
-        let capable = self.free_nodes().filter(|(name, node)| active.admits(name, node));
-        capable.filter_map(|(name, _)| Some((active.query_time(name)?, name))).min()
-    }
-
-    /// Returns when a free node with this `query_time` may duplicate `task`, if ever.
-    fn speculation_due(&self, task: &Task, query_time: Duration) -> Option<Time> {
-        let backlog = &self.jobs.get(&task.job)?.backlog;
-        // The inputs of a late task are requeued, and need no speculation.
-        if task.late || !task.inputs.iter().any(|input| backlog.may_speculate(*input)) {
-            return None;
-        }
-        let estimate = query_time * task.inputs.len() as u32;
-        Some(task.dispatched + SPECULATION_DELAY_MIN.max(SPECULATION_FACTOR * estimate))
-    }
-
     /// Updates which jobs are runnable and competing, and admits those that have become so.
     fn update_competition(&mut self, now: Time) {
         if !self.competition_stale {
             return;
         }
         self.competition_stale = false;
-        self.release_stranded_inputs();
         let with_work: Vec<&ActiveJob> =
             self.jobs.values().filter(|active| active.has_work()).collect();
         // A node that can run none of these jobs favors none, and must not end their competition.
-        let is_working = |node: &WorkerRecord| with_work.iter().any(|active| node.can_run(active));
+        let is_working = |node: &WorkerRecord| {
+            !node.is_late() && with_work.iter().any(|active| node.can_run(active))
+        };
         let working = Vec::from_iter(self.nodes.iter().filter(|(_, node)| is_working(node)));
         let mut entering = Vec::new();
         for (id, active) in &mut self.jobs {
+            let is_open_to_all = active.has_work_for_any_node();
             let mut able = working.iter().map(|(name, node)| {
-                active.admits(name, node) && active.backlog.has_new_work_for(name)
+                let lease = active.leases.by_node.get(*name);
+                let has_work =
+                    is_open_to_all || lease.is_some_and(|lease| active.leases.has_untried(lease));
+                has_work && active.admits(name, node) && !active.has_unfinished(name)
             });
             let runnable = active.has_work() && able.clone().any(|is_able| is_able);
             // A job that only some nodes can run may fall behind for good, so the fairness bound
@@ -260,11 +190,11 @@ impl Scheduler {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
             let better = best.is_none_or(|(_, best)| active.fairness.pass <= best.fairness.pass);
-            let is_only_node = || self.is_only_capable_node(name, active);
+
             if better
                 && !active.is_throttled()
                 && active.admits(name, node)
-                && active.backlog.has_work_for(name, is_only_node)
+                && active.has_work_for(name)
             {
                 best = Some((*id, active));
             }
@@ -272,51 +202,40 @@ impl Scheduler {
         best.map(|(id, _)| id)
     }
 
-    fn assign(
-        &mut self,
-        now: Time,
-        jobs: &Jobs,
-        node: NodeId,
-        job: JobId,
-        mut inputs: Vec<u32>,
-        holders: Holders,
-    ) -> Option<SchedulerOutput> {
-        let token = self.nodes[&node].status.as_ref()?.token;
-        let job_record = jobs.job(job)?;
+    fn assign(&mut self, now: Time, jobs: &Jobs, next: NextTask, holders: Holders) {
+        let NextTask { node, job, inputs } = next;
+        let record = &self.nodes[&node];
+        assert!(record.task.is_none(), "{node} gets a second task (guarantee P8)");
+        let token = record.status.as_ref().expect("a node gets tasks only after a report").token;
+        let job = jobs.job(job).expect("an active job is in the log");
         self.counter += 1;
-        let term = self.term;
-        let counter = self.counter;
-        let id = AssignmentId { term, counter };
-        let control = self.choose_control(job_record, &node, &inputs);
-        inputs.extend(control.filter(|control| !inputs.contains(control)));
-        // The first node of a speculative task may be slow because it has just died.
-        let is_speculative = self.jobs[&job].backlog.may_speculate(*inputs.first()?);
-        let isolates_decoder = is_speculative || self.suspects.need_isolation(jobs);
-        let idle = self.idle_time(now, &node, job_record);
-        // Start the task first, so that the hints exclude its inputs.
-        self.begin_task(
-            jobs,
-            &node,
-            Task { control, idle, ..Task::new(id, token, job, inputs.clone(), now) },
-        );
+        let id = AssignmentId { term: self.term, counter: self.counter };
+        let control = self.choose_control(job, &node, &inputs, holders);
+        let hold = HoldOrder { submitted: job.submitted, drop_count: job.drop_count };
         let assignment = Assignment {
             id,
             token,
-            job,
-            model: job_record.model.key(),
-            output: job_record.spec.output.clone(),
+            job: job.id,
+            model: job.model.key(),
+            output: job.spec.output.clone(),
             parameters: None,
-            inputs: self.assigned_inputs(&inputs, job_record),
-            hold: self.hold_order(job_record, &inputs).map(Box::new),
-            hints: self.prefetch_hints(jobs, &node, holders),
-            holders: Vec::new(),
-            isolates_decoder,
-            suspended_jobs: self.suspended_jobs(&node),
+            lease: self.take_update(now, job.id, &node, holders),
+            inputs: inputs.clone(),
+            control,
+            controls_wanted: self.jobs[&job.id].controls.wanted(now, job) as u8,
+            hold: if job.logs_rows() { None } else { Some(hold) },
+            upcoming: self.upcoming_jobs(&node),
+            isolates_decoder: self.needs_isolation(&node),
         };
-        let task = self.nodes.get_mut(&node)?.task.as_mut()?;
-        // The message may be lost. A duplicate is harmless, because a token is valid only once.
-        task.resend = Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone()));
-        Some(SchedulerOutput::Assign(node, assignment.into()))
+        let task = AssignedTask {
+            has_control: assignment.control.is_some(),
+            idle: self.idle_time(now, &node, job),
+            // The message may be lost. A duplicate is harmless, because a token is valid only once.
+            resend: Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone())),
+            ..AssignedTask::new(id, token, job.id, inputs, now)
+        };
+        self.begin_task(&node, task);
+        self.outputs.push_back(SchedulerOutput::Assign(node, assignment.into()));
     }
 
     /// Returns for how long `node` has waited for its next task of `job`. A free node gets a task as
@@ -331,68 +250,41 @@ impl Scheduler {
         times
     }
 
-    /// Builds the assigned inputs with these indexes. Their holders are left empty.
-    fn assigned_inputs(&self, indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
-        let pages = &self.files[&job.id].pages;
-        let backlog = &self.jobs[&job.id].backlog;
-        // The page of a control may be closed, so the log has its own copy of the input.
-        let content = |index| match job.controls.iter().find(|control| control.index == index) {
-            // A failover can lose the row of a control. As a control it would start over in each task.
-            Some(control) if !backlog.is_partial(index) => control.content.clone(),
-            _ => pages.input(job, index),
-        };
-        let input = |&index: &u32| AssignedInput {
-            index,
-            content: content(index),
-            holder_indexes: Vec::new(),
-        };
-        indexes.iter().map(input).collect()
-    }
-
-    pub(super) fn begin_task(&mut self, jobs: &Jobs, node: &NodeId, task: Task) {
-        if let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) {
+    pub(super) fn begin_task(&mut self, node: &NodeId, task: AssignedTask) {
+        if let Some(active) = self.jobs.get_mut(&task.job) {
             active.node_stats.entry(node.clone()).or_default().last_assigned = task.dispatched;
-            active.backlog.start(job, &task.inputs);
-            self.competition_stale |= active.sync_share();
-            // The node may have used up a page, and then needs the next piece of a shard.
-            self.files_stale |= active.backlog.has_holders();
+            active.leases.start(node, &task.inputs);
+            if failpoints::is_active(Failpoint::TaskTwice) {
+                active.leases.revoke(node, &task.inputs);
+            }
+            self.competition_stale |= active.sync_fairness();
+            // The node may have used up a split, or have taken inputs from another lease.
+            self.needs_visit |= !active.has_leasable();
         }
         self.nodes.entry(node.clone()).or_default().task = Some(task);
     }
 
-    /// Selects new inputs for `node` to prefetch from the jobs with the smallest passes, one of
-    /// which is served next. They are in the order of [`Scheduler::choose_job`].
-    fn prefetch_hints(
-        &mut self,
-        jobs: &Jobs,
-        node: &NodeId,
-        holders: Holders,
-    ) -> Vec<PrefetchHint> {
+    /// Returns the jobs with the smallest passes, in the order of [`Scheduler::choose_job`].
+    fn upcoming_jobs(&self, node: &NodeId) -> Vec<UpcomingJob> {
         let record = &self.nodes[node];
         // Only the best few are kept, to avoid sorting all jobs for every assignment.
-        let mut next: Vec<(i128, JobId)> = Vec::with_capacity(PREFETCH_JOBS_MAX + 1);
-        for (id, active) in self.jobs.iter().filter(|(_, active)| active.runnable) {
-            let pass = active.fairness.pass;
-            let index = next.partition_point(|(before, _)| *before < pass);
-            // An image for tiles would wait long, and take much memory.
-            if index < PREFETCH_JOBS_MAX && record.can_run(active) && !active.is_tiled {
-                next.insert(index, (pass, *id));
-                next.truncate(PREFETCH_JOBS_MAX);
+        let mut next: Vec<&ActiveJob> = Vec::with_capacity(UPCOMING_JOBS_MAX + 1);
+        for active in self.jobs.values().filter(|active| active.runnable && !active.is_tiled) {
+            let index = next.partition_point(|other| other.fairness.pass < active.fairness.pass);
+            if index < UPCOMING_JOBS_MAX && record.can_run(active) {
+                next.insert(index, active);
+                next.truncate(UPCOMING_JOBS_MAX);
             }
         }
         let capacity = (PREFETCH_ROUNDS * record.parallelism()).min(PREFETCH_INPUTS_MAX);
         let depth_max = (capacity / next.len().max(1)).max(PREFETCH_INPUTS_MIN);
-        let hint = |(_, id): (i128, JobId)| {
-            let job = jobs.job(id)?;
-            let size = self.prepare_selection(job, node, holders)?;
-            let active = self.jobs.get_mut(&id)?;
-            let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size, depth_max);
-            let model = active.model.clone();
-            let inputs = self.assigned_inputs(&inputs, job);
-            let decoding = job.spec.output.decoding();
-            (!inputs.is_empty()).then_some(PrefetchHint { model, decoding, inputs })
-        };
-        next.into_iter().filter_map(hint).collect()
+        let upcoming = next.into_iter().map(|active| UpcomingJob {
+            job: active.id,
+            model: active.model.clone(),
+            decoding: active.decoding,
+            depth: active.prefetch_depth(self.task_size(active.id, node)).min(depth_max) as u32,
+        });
+        upcoming.collect()
     }
 }
 
@@ -402,15 +294,32 @@ impl WorkerRecord {
         (LARGE_TASK_ROUNDS * self.parallelism()).clamp(BATCH_MAX as usize, LARGE_TASK_INPUTS_MAX)
     }
 
-    fn parallelism(&self) -> usize {
+    pub(super) fn parallelism(&self) -> usize {
         self.status.as_ref().map_or(1, |status| status.parallelism.max(1)).into()
     }
 }
 
 impl ActiveJob {
-    /// Returns whether the node can run the job, and has room for more of its rows.
-    fn admits(&self, name: &NodeId, node: &WorkerRecord) -> bool {
-        node.can_run(self) && !self.blocked_nodes.contains(name)
+    /// Returns up to `size` ready inputs of the lease of `node`.
+    fn next_inputs(&self, node: &NodeId, size: usize) -> InputSet {
+        let ready = &self.leases.by_node[node].ready;
+        let mut inputs = ready.common(&self.leases.failed).lowest(size);
+        // Another input of its first task may have caused the error, so this retry runs alone.
+        if let Some(input) = inputs.indexes().find(|input| self.retries.must_run_alone(*input)) {
+            return input.into();
+        }
+        inputs.add(&ready.lowest(size).without(&inputs).lowest(size - inputs.count()));
+        inputs
+    }
+
+    /// Returns how many inputs a node should have at hand beyond a task of this `size`.
+    pub(crate) fn prefetch_depth(&self, size: usize) -> usize {
+        // An image for tiles would wait long, and take much memory.
+        if self.is_tiled {
+            return 0;
+        }
+        let depth_min = if self.may_be_remote { PREFETCH_OBJECTS_MIN } else { 0 };
+        (PREFETCH_TASKS * size).clamp(depth_min, PREFETCH_INPUTS_MAX)
     }
 
     /// Returns the task size for `node`, one of `nodes`: a batch, or what it processes in
@@ -427,7 +336,7 @@ impl ActiveJob {
         let query = self.query_time(node);
         let queries_in_time =
             query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;
-        let waiting = self.backlog.waiting() + self.backlog.reserved_for(node);
+        let waiting = self.leases.waiting();
         // Use whole rounds, so that no compute thread is idle during the last one.
         let mut rounds = queries_in_time.min(waiting) / parallelism;
         if self.batch.is_none() {
@@ -436,10 +345,13 @@ impl ActiveJob {
             // Beside other jobs tasks stay small, because fairness is only as fine as a task.
             let sole = if is_alone { finished } else { 0 };
             rounds = rounds.min(AUTOMATIC_ROUNDS_MAX.max(sole / parallelism));
-            // Guided self-scheduling: when few inputs are left, every node gets some.
-            rounds = rounds.min(1 + waiting / (2 * parallelism * nodes));
+            // Guided self-scheduling: when few inputs are left, every node gets some. The members
+            // of a shard would stay on their node anyway.
+            if self.in_memory.is_empty() {
+                rounds = rounds.min(1 + waiting / (2 * parallelism * nodes));
+            }
         }
-        let has_failures = !self.blame.is_empty() || self.accepted_rows > 0;
+        let has_failures = !self.retries.is_empty() || self.accepted_rows > 0;
         let size_min = if query.is_none() && has_failures { FAILING_TASK_INPUTS } else { 1 };
         let size = (rounds.max(1) * parallelism).max(size_min);
         let size_max = self.batch.map_or(record.task_size_max(), |batch| batch as usize);

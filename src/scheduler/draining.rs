@@ -31,7 +31,7 @@ impl Scheduler {
 
     /// Returns whether `job` could lose rows if `node` went now.
     fn needs(&self, job: &Job, node: &NodeId) -> bool {
-        if job.spec.logs_rows() {
+        if job.logs_rows() {
             return false;
         }
         let task = self.nodes[node].task.as_ref();
@@ -57,16 +57,16 @@ impl Scheduler {
     /// Returns whether the log has yet to apply the last rows that were accepted from `node`.
     pub(crate) fn has_unlogged_rows(&self, node: &WorkerRecord) -> bool {
         let Some((job, input)) = node.last_row else { return false };
-        self.jobs.get(&job).is_some_and(|active| active.backlog.is_computed(input))
+        self.jobs.get(&job).is_some_and(|active| active.leases.finished.contains(&input))
     }
 
     /// See [`JobSummary::has_unstored_rows`](dlc_protocol::client::JobSummary::has_unstored_rows).
     pub fn has_unstored_rows(&self, job: &Job) -> bool {
-        if job.spec.logs_rows() {
+        if job.logs_rows() {
             return false;
         }
         let is_computing = self.jobs.get(&job.id).is_some_and(|active| {
-            active.backlog.computed_count() > 0 || self.tasks_on_time(job.id).next().is_some()
+            !active.leases.finished.is_empty() || self.tasks_on_time(job.id).next().is_some()
         });
         let awaits_writer = job.writing.is_some() && !job.parts.is_empty();
         is_computing || !job.held.is_empty() || awaits_writer

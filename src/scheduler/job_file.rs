@@ -3,14 +3,14 @@
 use std::ops::Range;
 
 use dlc_protocol::accuracy::Accuracy;
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::results::{
     LoggedPart, PartKind, ResultSummary, Row, RowSpan, count_errors, page_name,
 };
-use dlc_protocol::scheduler::{JobCommand, LoggedPage};
+use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::splits::{LoggedSplit, SplitContent};
 use dlc_protocol::types::{FileName, JobId, WallTime};
 use rangemap::RangeSet;
 
@@ -30,8 +30,10 @@ pub enum JobFileContent {
     Page {
         /// At least one input.
         files: Vec<ListedFile>,
-        /// Its log entry, apart from the file.
-        entry: Box<LoggedPage>,
+        /// The number of the job's earlier pages.
+        number: u64,
+        /// The log's record of the page, apart from its file.
+        entry: Box<LoggedSplit>,
     },
     /// A part with logged rows. There is at least one row, and they are in input order.
     Part(Vec<Row>),
@@ -45,7 +47,7 @@ impl JobFile {
     /// Returns its name in SDFS.
     pub fn name(&self) -> FileName {
         match &self.content {
-            JobFileContent::Page { entry, .. } => page_name(self.job, entry.inputs.start),
+            JobFileContent::Page { number, .. } => page_name(self.job, *number),
             JobFileContent::Part(rows) => RowSpan::of(&input_ranges(rows)).part_name(self.job),
             JobFileContent::Notes(rows) => RowSpan::of(&input_ranges(rows)).pending_name(self.job),
             JobFileContent::Summary(_) => FileName::for_job_results(self.job),
@@ -57,10 +59,9 @@ impl JobFile {
     pub fn command(&self, file: UploadedFile, accuracy: Accuracy, at: WallTime) -> JobCommand {
         let job = self.job;
         let (rows, kind) = match &self.content {
-            JobFileContent::Page { entry, .. } => {
-                return JobCommand::AddPage(
-                    LoggedPage { file: Some(file), ..*entry.clone() }.into(),
-                );
+            JobFileContent::Page { number, entry, .. } => {
+                let content = SplitContent::Page { number: *number, file: Some(file) };
+                return JobCommand::AddSplits(vec![LoggedSplit { content, ..*entry.clone() }]);
             }
             JobFileContent::Summary(_) => {
                 return JobCommand::Completed { job, at, summary: Some(file) };

@@ -6,14 +6,16 @@
 //! and the caller resolves datasets and keeps the catalog in step.
 //!
 //! A job over SDFS files uses 88 bytes per input, shared by all jobs over the same files. Otherwise
-//! a job's memory does not grow with its inputs: it names pages, and holds ranges of inputs and the
-//! small rows that are not sealed yet.
+//! a job's memory does not grow with its inputs: it names splits, and holds ranges of inputs and
+//! the small rows that are not sealed yet.
 
 mod held_rows;
 mod inputs;
 mod job;
+mod listing;
 mod rows;
 mod snapshot;
+mod splits;
 mod v2;
 mod writing;
 
@@ -24,18 +26,21 @@ use std::time::Duration;
 
 use dlc_protocol::address::is_below;
 use dlc_protocol::client::{JobStatus, Refusal};
+use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::{IdempotencyKey, JobSpec};
 use dlc_protocol::model::Model;
 use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::results::LoggedPart;
-use dlc_protocol::scheduler::{FinishedTask, JobControl, LoggedPage};
+use dlc_protocol::scheduler::{FinishedTask, JobControl};
+use dlc_protocol::splits::LoggedSplit;
 use dlc_protocol::types::{BlobId, JobId, ModelName, NodeId, WallTime};
 use serde::{Deserialize, Serialize};
 
 pub use self::held_rows::HeldRows;
-pub use self::inputs::{Inputs, Listing, PageRecord, StoredInputs};
+pub use self::inputs::{Inputs, StoredInputs};
 pub(crate) use self::job::ASSIGNED_WINDOW;
 pub use self::job::Job;
+pub use self::listing::{Listing, Split};
 pub use self::writing::Writing;
 
 /// Maximum batch size. The coordinator refuses larger values, and this module clamps them.
@@ -167,9 +172,11 @@ impl Jobs {
         has_changed
     }
 
-    /// Appends a page of inputs to its job. Returns `false` if it is out of date.
-    pub fn add_page(&mut self, page: &LoggedPage) -> bool {
-        self.update(page.job, |job| job.add_page(page))
+    /// Appends the inputs of `split` to its job. Returns `false` if the job refuses the split.
+    pub fn add_split(&mut self, split: &LoggedSplit) -> bool {
+        // A split that is refused for its size fails the job.
+        self.revision += 1;
+        self.update(split.job, |job| job.add_split(split))
     }
 
     /// Records a part of rows. Returns `false` if the job does not accept it.
@@ -194,17 +201,29 @@ impl Jobs {
         job.0 < self.next_id && !self.unfinished.contains(&job)
     }
 
-    /// Records what the writer of this `generation` has done, or replaces it.
-    pub fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
-        let uptime = self.uptime;
-        let Some(record) = self.jobs.get_mut(&job) else { return };
-        if record.apply_writer_event(generation, event, uptime) {
-            self.revision += 1;
-            // A job that goes from one failing writer to the next must still count as stalled.
-            if !matches!(event, WriterEvent::Assigned(_)) {
-                record.progress_uptime = uptime;
-            }
+    /// Records what the writer of this `generation` has done, or replaces the writer. Returns the
+    /// pages that the job no longer needs.
+    pub fn apply_writer_event(
+        &mut self,
+        job: JobId,
+        generation: u32,
+        event: &WriterEvent,
+    ) -> Vec<BlobId> {
+        let Some(job) = self.jobs.get_mut(&job) else { return Vec::new() };
+        let mut written = InputSet::default();
+        if let WriterEvent::Written(ids) = event {
+            let parts = ids.iter().filter_map(|id| job.parts.get(id));
+            written = parts.flat_map(|part| part.inputs.iter().cloned()).collect();
         }
+        if !job.apply_writer_event(generation, event, self.uptime) {
+            return Vec::new();
+        }
+        self.revision += 1;
+        // A job that goes from one failing writer to the next must still count as stalled.
+        if !matches!(event, WriterEvent::Assigned(_)) {
+            job.progress_uptime = self.uptime;
+        }
+        job.forget_splits(&written)
     }
 
     /// Iterates over the unfinished jobs whose destination is `root`, or is inside or around it.

@@ -1,17 +1,30 @@
 //! The batch inference scheduler: decides which node runs which inputs of which job.
 //!
-//! A job has *inputs* (images), and each input gets one *row* in the job's result. A *task* is up
-//! to one batch of inputs that one node runs together.
+//! A job has *inputs* (images), and each input gets one *row* in the job's result. The log records
+//! the inputs in [*splits*](dlc_protocol::splits). The leader [*leases*](dlc_protocol::leases) them
+//! to the nodes, which read ahead by themselves. A *task* tells a node to compute the next inputs
+//! of its lease. So a split is the unit of ownership, and a task is the unit of fairness.
 //!
 //! - [`Jobs`] runs on every member. It is the replicated state machine that records jobs, their
-//!   rows and the published models.
-//! - [`Scheduler`] runs on the leader. It consumes the membership view, the workers' reports and
-//!   the applied jobs, and emits assignments for workers and finished tasks for the Raft log. Its
-//!   state is volatile: a new leader rebuilds it from the reports and the log.
-//! - [`worker::Worker`] runs on every member. It accepts assignments and reports their results.
-//!   Its [`row_store`] holds the large rows, until [`part_orders`] has them written.
+//!   splits, their rows and the published models.
+//! - [`Scheduler`] runs on the leader. Its state is volatile: a new leader rebuilds that state from
+//!   the log and from the nodes' reports.
+//! - [`worker::Worker`] runs on every member. It keeps the node's leases and rows, and runs tasks.
 //!
-//! Rows are opaque bytes here. This crate does no I/O. The caller resolves datasets, locates replicas and runs the models.
+//! This crate does no I/O, and rows are opaque bytes to it. The scripts in `tests/scripts` show
+//! each message of a small job, of a lost worker, and of a takeover.
+//!
+//! # The leader's modules, in reading order
+//!
+//! | step | modules |
+//! |---|---|
+//! | plan | [`Scheduler::poll_output`] assigns tasks, and `visit` runs all other steps |
+//! | find the inputs | `listing` for the root, `shard_reads` for shards, and `new_splits` for the log |
+//! | lease them | `leases` has the four states of an input; `leasing` and `stealing` change them |
+//! | compute them | `dispatch` and `fairness` assign tasks, and `results` accepts their rows |
+//! | store the rows | [`part_orders`] for held rows, `sealing` for all others, `writers` for a table |
+//! | survive failures | `retries`, `blame` and `controls` for inputs, `suspects` for crashes |
+//! | end, or say why not | `losses` replaces a job's own files, and `problem` explains a wait |
 //!
 //! # Invariants
 //!
@@ -20,99 +33,91 @@
 //! - **One task per node (guarantee P8).** The scheduler tracks at most one task per node. An
 //!   assignment consumes the token from the node's last report, and a worker accepts it only while
 //!   idle. A node whose task is late stays busy until that task ends.
-//! - **One row per input (guarantee P7).** An input without a row is waiting, in a task that is on
-//!   time, or proposed to the log. Only the first committed row of an
-//!   input counts.
+//! - **One row per input (guarantee P7).** An input without a row is free, leased to one node, set
+//!   aside, or finished. Only the first committed row of an input counts.
 //! - **Fairness (guarantee P9).** The passes of competing jobs differ by at most the bound in
 //!   [`fairness`]. Two jobs compete if every node that works on a job with waiting inputs can take
 //!   inputs of both.
-//!
-//! # Every job ends (guarantee P19)
-//!
-//! `blame` and `retries` decide about inputs that cannot be read, `losses` replaces a job's own
-//! files, and `problem` says why a job waits.
-//!
-//! # Prefetching
-//!
-//! Nodes do not queue tasks. Instead, an assignment carries *hints*: inputs that the node will
-//! probably get next, and that it reads and decodes while the current task runs. URLs are
-//! different: `downloads` has them fetched before any task gets them.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod backlog;
+mod active_job;
 mod blame;
 mod catch_up;
+mod controls;
 mod dispatch;
-mod downloads;
 mod draining;
 pub(crate) mod fairness;
-mod holdings;
 pub mod job_file;
 pub mod jobs;
 mod latency;
+mod leases;
+mod leasing;
 mod listing;
 pub(crate) mod loaded_models;
 pub mod lookup;
 mod losses;
+mod new_splits;
 mod pages;
 pub mod part_orders;
 mod prefixes;
 mod problem;
+mod proposals;
 mod results;
 mod retries;
 pub mod row_store;
 mod sealing;
+mod settled;
+mod shard_reads;
 pub mod sources;
+mod stealing;
 mod suspects;
-mod suspension;
 #[cfg(test)]
 mod tests;
 mod timer;
+mod visit;
 pub mod worker;
 mod writers;
+
+use crate::active_job::NodeStats;
+use crate::controls::{Controls, FailedReads};
+use crate::leases::Leases;
+use crate::new_splits::NewSplits;
+use crate::retries::Retries;
+use crate::settled::SettledRows;
+use crate::shard_reads::ShardReads;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, ModelDevice, Straggler};
-use dlc_protocol::downloads::DownloadOrder;
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::job::Decoding;
+use dlc_protocol::leases::LeaseUpdate;
 use dlc_protocol::listing::{Access, ListRequest};
 use dlc_protocol::model::{Model, ModelKey};
 use dlc_protocol::parts::LookupRequest;
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, WorkerStatus,
 };
+use dlc_protocol::splits::{LoggedSplit, ReadOrder};
 use dlc_protocol::stages::StageTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 
-use self::backlog::Backlog;
-use self::blame::Blame;
-use self::downloads::Downloads;
 use self::fairness::StrideState;
 use self::job_file::JobFile;
-use self::jobs::{ASSIGNED_WINDOW, BATCH_MAX, Job, Jobs};
+use self::jobs::{ASSIGNED_WINDOW, Job, Jobs};
 use self::part_orders::PartRequest;
-use self::retries::{Controls, Misses};
 use self::sealing::JobFiles;
-use self::suspects::Suspects;
 use self::timer::Timer;
 
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
 const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
-/// How long finished tasks are batched, so that they share the overhead of a log entry. The counts
-/// and rates of jobs lag by this much.
-const PROPOSAL_DELAY_MIN: Duration = Duration::from_millis(10);
-/// Every node receives every entry, so the delay grows with the cluster.
-const PROPOSAL_DELAY_PER_NODE: Duration = Duration::from_millis(1);
-/// Each entry makes the leader visit all jobs, so the delay grows with their number too.
-const PROPOSAL_DELAY_PER_JOB: Duration = Duration::from_micros(100);
-/// The longest delay.
-const PROPOSAL_DELAY_MAX: Duration = Duration::from_millis(200);
-/// The leader visits the files of all jobs at most once per millisecond for each this many jobs.
-const JOBS_PER_MILLISECOND: usize = 20;
+/// The leader pauses between two visits of all jobs, for a millisecond per this many jobs and
+/// nodes.
+const VISITED_PER_MILLISECOND: usize = 16;
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
 /// Otherwise it would assign inputs that are already running.
 const REPORT_GRACE: Duration = Duration::from_millis(200);
@@ -122,15 +127,6 @@ const DEADLINE_MIN: Duration = Duration::from_secs(10);
 const DEADLINE_UNMEASURED: Duration = Duration::from_secs(120);
 /// A task is late once it takes this multiple of its duration at the job's slowest query time.
 const DEADLINE_FACTOR: u32 = 8;
-/// `status` warns about a node only if it has waited longer than this for a job's files.
-const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
-/// A proposal takes no further task beyond this many rows, or bytes of rows. The others follow
-/// immediately in further proposals.
-const PROPOSAL_ROWS_MAX: usize = 8_192;
-const PROPOSAL_BYTES_MAX: usize = 1 << 20;
-/// A job gets no new task while the log has yet to apply accepted rows of this size. The limits for
-/// each worker count only the rows that the log knows.
-const UNLOGGED_BYTES_MAX: usize = 256 << 20;
 
 /// Returns the live nodes that have a replica of a file.
 pub(crate) type Holders<'a> = &'a dyn Fn(BlobId) -> Vec<NodeId>;
@@ -141,8 +137,8 @@ type Nodes = BTreeMap<NodeId, WorkerRecord>;
 /// An action for the driver of a [`Scheduler`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum SchedulerOutput {
-    /// Send the assignment to this node, which may be the leader itself. The caller must first fill
-    /// in the holders of the inputs, and locate the parameters.
+    /// Send the assignment to this node, which may be the leader itself. The caller must first
+    /// locate the parameters.
     Assign(NodeId, Box<Assignment>),
     /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
@@ -152,8 +148,10 @@ pub enum SchedulerOutput {
     List(NodeId, ListRequest),
     /// Send the request to this writer, which may be the leader itself.
     Lookup(NodeId, LookupRequest),
+    /// Send the update to this node, which may be the leader itself.
+    Lease(NodeId, LeaseUpdate),
     /// Send the order to this node, which may be the leader itself.
-    Download(NodeId, DownloadOrder),
+    ReadShards(NodeId, ReadOrder),
     /// Read the page of this job that begins with this input, and call [`Scheduler::handle_page`].
     LoadPage(JobId, u32),
     /// Replicate the file, append its commands to the log, and call [`Scheduler::handle_stored`].
@@ -166,26 +164,42 @@ pub enum SchedulerOutput {
 }
 
 #[derive(Clone, Debug)]
-struct Task {
+struct AssignedTask {
     id: AssignmentId,
     token: u64,
     job: JobId,
-    inputs: Vec<u32>,
-    /// The one of `inputs` that shows whether the source works. See [`retries`].
-    control: Option<u32>,
+    inputs: InputSet,
+    /// Whether the task also reads a [control](controls).
+    has_control: bool,
     dispatched: Time,
     /// The time between the node's previous task, if it was of the same job, and this one.
     idle: StageTimes,
-    /// Whether the deadline has passed, so that the inputs were released for reassignment.
+    /// Whether the deadline has passed, so that the node has lost its leases.
     late: bool,
     /// When to resend which assignment. `None` once a status has confirmed the task.
     resend: Option<(Time, Assignment)>,
 }
 
-impl Task {
-    fn new(id: AssignmentId, token: u64, job: JobId, inputs: Vec<u32>, dispatched: Time) -> Task {
+impl AssignedTask {
+    fn new(
+        id: AssignmentId,
+        token: u64,
+        job: JobId,
+        inputs: InputSet,
+        dispatched: Time,
+    ) -> AssignedTask {
         let idle = StageTimes::default();
-        Task { id, token, job, inputs, control: None, dispatched, idle, late: false, resend: None }
+        AssignedTask {
+            id,
+            token,
+            job,
+            inputs,
+            has_control: false,
+            dispatched,
+            idle,
+            late: false,
+            resend: None,
+        }
     }
 }
 
@@ -193,16 +207,16 @@ impl Task {
 struct WorkerRecord {
     /// The node's last status in this term.
     status: Option<WorkerStatus>,
-    task: Option<Task>,
+    task: Option<AssignedTask>,
     /// The job of its last task, and when the result arrived.
     idle_since: Option<(JobId, Time)>,
     /// The last row that was accepted from it, by its job and its input.
     last_row: Option<(JobId, u32)>,
-    misses: BTreeMap<JobId, Misses>,
+    failed_reads: BTreeMap<JobId, FailedReads>,
     /// The jobs of which it has read an input.
     has_read: BTreeSet<JobId>,
-    /// Until then, other work goes before its [suspended](suspension) inputs.
-    resume_at: Time,
+    /// Until then, other work goes before the unfinished inputs of the node.
+    continue_at: Time,
 }
 
 impl WorkerRecord {
@@ -214,7 +228,7 @@ impl WorkerRecord {
     /// Returns whether the node has loaded the job's model, has its directory, and stays.
     fn is_ready_for(&self, job: &ActiveJob) -> bool {
         // A node that finds no witness still gets tasks, because witnesses can be deleted. If its
-        // mount is wrong, its misses cut it off.
+        // mount is wrong, its failed reads cut it off.
         let has_access =
             matches!(self.access(job.id), Some(Access::Ready | Access::Unconfirmed(_)));
         self.has_loaded(&job.model) && (has_access || !job.is_listed) && !self.is_draining()
@@ -230,20 +244,6 @@ impl WorkerRecord {
     }
 }
 
-/// One node's statistics for one job in this term.
-#[derive(Clone, Debug, Default)]
-struct NodeStats {
-    /// When the node was last assigned a task.
-    last_assigned: Time,
-    /// The tiles or boxes that its last task has left.
-    regions_left: u32,
-    // Totals over its finished tasks.
-    queries: u32,
-    elapsed: Duration,
-    /// See [`TaskResult::waited`](dlc_protocol::scheduler::TaskResult::waited).
-    waited: Duration,
-}
-
 /// The volatile state of an unfinished job.
 #[derive(Clone, Debug)]
 struct ActiveJob {
@@ -253,25 +253,41 @@ struct ActiveJob {
     is_listed: bool,
     /// Whether its inputs are cut into tiles. Each may be huge, and has work for a whole node.
     is_tiled: bool,
-    /// When a node last [suspended](suspension) one of its inputs.
-    last_suspension: Option<Time>,
+    /// When a task last left one of the inputs unfinished.
+    last_unfinished: Option<Time>,
+    decoding: Decoding,
+    /// Whether each input may need a request of its own.
+    may_be_remote: bool,
     fairness: StrideState,
     /// See [`JobSpec::batch_size`](dlc_protocol::job::JobSpec::batch_size).
     batch: Option<u32>,
     /// The number of rows that were accepted in this term, and their size.
     accepted_rows: usize,
     accepted_bytes: usize,
-    backlog: Backlog,
-    blame: Blame,
+    leases: Leases,
+    /// The inputs that the leader can describe to a node, because their [pages] are open.
+    described: InputSet,
+    /// The inputs that a node can get only by reading their shards.
+    in_shards: InputSet,
+    /// The inputs whose images their first owner has in memory. These are the inputs `in_shards`,
+    /// and the members of the few shards that need pages.
+    in_memory: InputSet,
+    /// Whether some inputs are URLs.
+    has_urls: bool,
+    /// The inputs that have run on a second node. No third node gets them.
+    duplicated: InputSet,
+    /// The inputs that may have killed a node. See [`suspects`].
+    suspects: InputSet,
+    shard_reads: ShardReads,
+    new_splits: NewSplits,
+    settled: SettledRows,
+    retries: Retries,
     controls: Controls,
-    downloads: Downloads,
     /// Where and why an input was last not read.
     last_read_failure: Option<String>,
     /// The nodes that get no task until they have written their rows. See [`part_orders`].
     blocked_nodes: BTreeSet<NodeId>,
     row_count: u64,
-    /// See [`Job::drop_count`].
-    drop_count: u32,
     /// Longest time per query of a finished task.
     slowest_query: Option<Duration>,
     node_stats: BTreeMap<NodeId, NodeStats>,
@@ -287,89 +303,12 @@ struct ActiveJob {
     competing: bool,
 }
 
-impl ActiveJob {
-    fn new(job: &Job) -> ActiveJob {
-        ActiveJob {
-            id: job.id,
-            model: job.model.key(),
-            is_listed: job.inputs.listing().is_some(),
-            is_tiled: job.spec.output.tiling.is_some(),
-            last_suspension: None,
-            fairness: StrideState::new(
-                job.spec.batch_size.unwrap_or(BATCH_MAX),
-                job.spec.weight,
-                job.row_count,
-            ),
-            batch: job.spec.batch_size,
-            accepted_rows: 0,
-            accepted_bytes: 0,
-            backlog: Backlog::new(),
-            blame: Blame::default(),
-            controls: Controls::default(),
-            downloads: Downloads::default(),
-            last_read_failure: None,
-            blocked_nodes: BTreeSet::new(),
-            drop_count: job.drop_count,
-            row_count: job.row_count,
-            slowest_query: None,
-            node_stats: BTreeMap::new(),
-            awaits_source: false,
-            paused: job.paused,
-            is_ahead_of_writer: false,
-            runnable: false,
-            competing: false,
-        }
-    }
-
-    /// Returns whether the job gets no new tasks: it is paused, or its sink is behind (backpressure).
-    fn is_throttled(&self) -> bool {
-        let unlogged_bytes = self.backlog.computed_count() * self.row_bytes();
-        self.paused || self.is_ahead_of_writer || unlogged_bytes >= UNLOGGED_BYTES_MAX
-    }
-
-    /// Estimates the size of a row. Rows are opaque here, so only the earlier rows can tell.
-    fn row_bytes(&self) -> usize {
-        self.accepted_bytes.div_ceil(self.accepted_rows.max(1))
-    }
-
-    /// Returns whether the job has an input that any node may take, or that one holds.
-    fn has_work(&self) -> bool {
-        !self.is_throttled() && self.backlog.has_work()
-    }
-
-    /// Updates the stride state after a change of the backlog, and must follow every such change. Returns
-    /// whether `runnable` or `competing` may be stale.
-    fn sync_share(&mut self) -> bool {
-        self.fairness.set_served(self.row_count + self.backlog.served());
-        // With holders or URLs, a single node can run out of inputs while the job still has some.
-        self.runnable != self.has_work() || self.backlog.has_holders() || self.backlog.has_urls()
-    }
-
-    /// Describes what slows a node down on this job, as a phrase that follows the node's name.
-    fn diagnose(&self, name: &NodeId, node: &WorkerRecord) -> Option<String> {
-        if let Some(failure) = node.status.as_ref()?.failed_models.get(&self.model) {
-            let model = &self.model.name;
-            let reason = failure.reason();
-            return Some(format!("cannot load model `{model}`: {reason}"));
-        }
-        if let Some(reason) = node.source_problem(self.id) {
-            return Some(reason);
-        }
-        let stats = self.node_stats.get(name)?;
-        let is_fetch_bound = stats.waited > FETCH_WAIT_WARNING.max(stats.elapsed / 2);
-        is_fetch_bound
-            .then(|| "waits for files from other nodes most of the time: check its link".into())
-    }
-
-    /// Estimates the time per query on `node` from its own tasks, or from those of all nodes if it
-    /// has finished none. Returns `None` before the first result.
-    fn query_time(&self, node: &NodeId) -> Option<Duration> {
-        let own = self.node_stats.get(node);
-        own.and_then(|stats| stats.elapsed.checked_div(stats.queries)).or_else(|| {
-            let elapsed: Duration = self.node_stats.values().map(|stats| stats.elapsed).sum();
-            elapsed.checked_div(self.node_stats.values().map(|stats| stats.queries).sum())
-        })
-    }
+/// The task that a free node is about to get.
+struct NextTask {
+    node: NodeId,
+    job: JobId,
+    /// Inputs of the node's lease. A probe may have only its control.
+    inputs: InputSet,
 }
 
 /// The leader's scheduling state for one term.
@@ -383,15 +322,17 @@ pub struct Scheduler {
     jobs: BTreeMap<JobId, ActiveJob>,
     /// Unlike `jobs`, this includes cancelled jobs, whose rows must still be sealed.
     files: BTreeMap<JobId, JobFiles>,
-    /// Whether the files of some job may need attention before `files_timer` fires.
-    files_stale: bool,
-    files_timer: Timer,
+    /// Whether some job may need a [`visit`] before `visit_timer` fires.
+    needs_visit: bool,
+    visit_timer: Timer,
     /// The earliest time for the next visit.
-    files_allowed_at: Time,
-    /// The outputs for those files that have not been polled yet.
+    visit_allowed_at: Time,
+    /// The outputs that have not been polled yet.
     outputs: VecDeque<SchedulerOutput>,
     finished: VecDeque<FinishedTask>,
-    /// When `finished` is proposed at the latest.
+    /// The ranges of shards that are read, and not proposed yet.
+    found: Vec<LoggedSplit>,
+    /// When `finished` and `found` are proposed at the latest.
     propose_at: Time,
     /// Whether the jobs' `runnable` and `competing` flags must be recomputed.
     competition_stale: bool,
@@ -403,9 +344,6 @@ pub struct Scheduler {
     nothing_to_assign: bool,
     /// When a free node may next start a speculative task.
     speculate_at: Option<Time>,
-    /// When to retry unreadable inputs.
-    retry_at: Option<Time>,
-    suspects: Suspects,
 }
 
 impl Scheduler {
@@ -505,7 +443,7 @@ impl Scheduler {
         devices
     }
 
-    fn tasks(&self) -> impl Iterator<Item = (&NodeId, &Task)> {
+    fn tasks(&self) -> impl Iterator<Item = (&NodeId, &AssignedTask)> {
         let nodes = self.nodes.iter();
         nodes.filter_map(|(name, node)| Some((name, node.task.as_ref()?)))
     }
@@ -527,11 +465,10 @@ impl Scheduler {
 
     /// Handles a membership change. `staying` holds the live members that are not leaving.
     ///
-    /// Every other node loses its task. `has_failed` distinguishes a crash, which an input may have
-    /// caused, from a graceful leave.
+    /// Every other node loses its leases. `has_failed` distinguishes a crash, which an input may
+    /// have caused, from a graceful leave.
     pub fn handle_members(
         &mut self,
-        now: Time,
         jobs: &Jobs,
         staying: &BTreeSet<NodeId>,
         has_failed: &dyn Fn(&NodeId) -> bool,
@@ -540,13 +477,13 @@ impl Scheduler {
         let tracked: Vec<NodeId> = self.nodes.keys().cloned().collect();
         for node in tracked.iter().filter(|node| !staying.contains(*node)) {
             if has_failed(node) {
-                self.handle_node_failure();
+                self.suspect_leases(node);
             }
-            self.drop_task(now, node);
+            self.revoke_leases(node);
             self.nodes.remove(node);
-            let active = self.jobs.values_mut();
-            // Other nodes take hinted inputs last, so these would keep their pages open.
-            active.for_each(|active| active.backlog.clear_hints(node));
+            for active in self.jobs.values_mut() {
+                active.leases.by_node.remove(node);
+            }
         }
         for node in staying {
             self.nodes.entry(node.clone()).or_default();
@@ -556,10 +493,10 @@ impl Scheduler {
         self.refresh(jobs);
     }
 
-    /// Releases the inputs of late tasks, and fires the retry and speculation timers.
+    /// Ends the leases of the nodes whose tasks are late, and fires the other timers.
     pub fn handle_timeout(&mut self, now: Time, jobs: &Jobs) {
         self.handle_applied(jobs);
-        let is_due = |task: &Task| self.deadline(task).is_some_and(|at| at <= now);
+        let is_due = |task: &AssignedTask| self.deadline(task).is_some_and(|at| at <= now);
         let late = self.tasks().filter(|(_, task)| is_due(task));
         for node in late.map(|(node, _)| node.clone()).collect::<Vec<_>>() {
             let record = self.nodes.get_mut(&node);
@@ -568,29 +505,26 @@ impl Scheduler {
             // The node keeps the task: it can run no other (guarantee P8), and its result may still
             // be the first to arrive.
             task.late = true;
-            self.competition_stale = true;
-            let job = task.job;
-            let inputs = task.inputs.clone();
-            self.release(now, job, &inputs);
             // An input may have hung the decoder, and would hang the next node too.
-            self.handle_node_failure();
-            self.wake();
+            self.suspect_leases(&node);
+            self.revoke_leases(&node);
         }
-        if self.retry_at.take_if(|at| *at <= now).is_some() {
-            self.plan_retries(now, jobs);
-        }
-        self.files_stale |= self.files_timer.deadline().is_some_and(|at| at <= now);
+        self.needs_visit |= self.visit_timer.deadline().is_some_and(|at| at <= now);
         if self.speculate_at.is_some_and(|at| at <= now) {
             self.wake();
         }
     }
 
     /// Returns when `task` becomes late, or `None` if it already is.
-    fn deadline(&self, task: &Task) -> Option<Time> {
+    fn deadline(&self, task: &AssignedTask) -> Option<Time> {
         let active = self.jobs.get(&task.job);
         let time = match active.map(|active| active.slowest_query) {
             // The slowest query counts and not the mean, so that a slow machine does not look hung.
-            Some(Some(query)) => query * task.inputs.len() as u32 * DEADLINE_FACTOR,
+            Some(Some(query)) => {
+                query
+                    * (task.inputs.count() + usize::from(task.has_control)) as u32
+                    * DEADLINE_FACTOR
+            }
             Some(None) => DEADLINE_UNMEASURED,
             // The job has ended without this task.
             None => Duration::ZERO,
@@ -609,33 +543,37 @@ impl Scheduler {
         holders: Holders,
     ) -> Option<SchedulerOutput> {
         self.handle_applied(jobs);
-        if let Some(tasks) = self.next_proposal(now) {
-            return Some(SchedulerOutput::Propose(tasks));
+        // A node must get its messages in the order in which they were made.
+        while self.outputs.is_empty() && self.advance(now, jobs, holders) {}
+        self.outputs.pop_front().or_else(|| self.next_resend(now))
+    }
+
+    /// Does the most urgent work that is due. Returns `false` if there is none.
+    fn advance(&mut self, now: Time, jobs: &Jobs, holders: Holders) -> bool {
+        if self.proposal_due().is_some_and(|due| due <= now) {
+            self.propose();
+            return true;
         }
-        // A search visits all free nodes and all jobs, so one that has found nothing is not
+        // A search visits all free nodes and all jobs, so a search that has found nothing is not
         // repeated until `wake` says that something has changed.
         if !self.nothing_to_assign && self.grace_end().is_none_or(|end| end <= now) {
-            if let Some(output) = self.assign_next(now, jobs, holders) {
-                return Some(output);
-            }
-            self.nothing_to_assign = true;
+            self.nothing_to_assign = !self.assign_next(now, jobs, holders);
+            return true;
         }
-        if self.files_stale && now < self.files_allowed_at {
-            // A visit covers all jobs. With many jobs, one visit per event would delay dispatch.
-            self.files_timer.wake_at(self.files_allowed_at);
-        } else if self.files_stale {
-            self.files_stale = false;
-            let pause = Duration::from_millis((self.files.len() / JOBS_PER_MILLISECOND) as u64);
-            self.files_allowed_at = now + pause;
-            let was_idle = self.nothing_to_assign;
-            self.plan_files(now, jobs, holders);
-            // The visit has moved inputs between nodes, and no further event may come to assign
-            // them.
-            if was_idle && !self.nothing_to_assign {
-                return self.poll_output(now, jobs, holders);
-            }
+        if !self.needs_visit {
+            return false;
         }
-        self.outputs.pop_front().or_else(|| self.next_resend(now))
+        // A visit covers all jobs and nodes. With many of them, a visit per event would delay
+        // dispatch.
+        if now < self.visit_allowed_at {
+            self.visit_timer.wake_at(self.visit_allowed_at);
+            return false;
+        }
+        let pause = (self.files.len() + self.nodes.len()) / VISITED_PER_MILLISECOND;
+        self.visit_allowed_at = now + Duration::from_millis(pause as u64);
+        self.needs_visit = false;
+        self.visit_jobs(now, jobs, holders);
+        true
     }
 
     fn next_resend(&mut self, now: Time) -> Option<SchedulerOutput> {
@@ -649,17 +587,11 @@ impl Scheduler {
 
     /// Returns when to call [`Scheduler::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Time> {
-        let resend_at = |task: &Task| task.resend.as_ref().map(|(at, _)| *at);
+        let resend_at = |task: &AssignedTask| task.resend.as_ref().map(|(at, _)| *at);
         let task_timers = self.tasks().flat_map(|(_, task)| [resend_at(task), self.deadline(task)]);
         // Once assigning has been tried, the grace is over. A time in the past would spin the driver.
         let grace = if self.nothing_to_assign { None } else { self.grace_end() };
-        let others = [
-            grace,
-            self.retry_at,
-            self.speculate_at,
-            self.proposal_due(),
-            self.files_timer.deadline(),
-        ];
+        let others = [grace, self.speculate_at, self.proposal_due(), self.visit_timer.deadline()];
         task_timers.chain(others).flatten().min()
     }
 
@@ -676,23 +608,25 @@ impl Scheduler {
     /// Panics if one is violated.
     pub fn check_invariants(&self, jobs: &Jobs) {
         for (id, active) in &self.jobs {
-            let mut on_time: BTreeMap<u32, u32> = BTreeMap::new();
-            for input in self.tasks_on_time(*id).flat_map(|task| &task.inputs) {
-                *on_time.entry(*input).or_default() += 1;
+            let served = active.row_count + active.leases.served() as u64;
+            assert_eq!(active.fairness.served, served, "job {id}: the stride state is out of date");
+            for (node, lease) in &active.leases.by_node {
+                let task =
+                    self.nodes[node].task.as_ref().filter(|task| task.job == *id && !task.late);
+                let assigned = task.map(|task| task.inputs.clone()).unwrap_or_default();
+                assert!(
+                    lease.running.without(&assigned).is_empty(),
+                    "{node} has no task for {lease:?}"
+                );
             }
-            let served = active.row_count + active.backlog.served();
-            assert_eq!(
-                active.fairness.served, served,
-                "job {id}: the stride state disagrees with the backlog: {active:?}"
-            );
-            if let Some(job) = jobs.job(*id) {
-                active.backlog.check_invariants(job, &on_time);
+            if self.revision == Some(jobs.revision()) {
+                active.leases.check_invariants(jobs.job(*id).expect("an active job is in the log"));
             }
         }
         self.check_fairness_bound();
     }
 
-    fn tasks_on_time(&self, job: JobId) -> impl Iterator<Item = &Task> {
+    fn tasks_on_time(&self, job: JobId) -> impl Iterator<Item = &AssignedTask> {
         let tasks = self.tasks().map(|(_, task)| task);
         tasks.filter(move |task| task.job == job && !task.late)
     }

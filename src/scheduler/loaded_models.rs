@@ -318,7 +318,7 @@ mod tests {
         worker.models.handle_loaded(now, model("good").key(), Ok("the CPU".into()));
         worker.models.handle_loaded(now, model("poor").key(), failure);
         worker.models.take_idle(now, &jobs(&["good", "poor"]));
-        let status = worker.poll_output(now).unwrap().1.status;
+        let status = crate::tests::poll_report(&mut worker, now).unwrap().1.status;
         assert!(status.models.contains_key(&model("good").key()));
         assert_eq!(status.models.len(), 1 + IDLE_MODELS_MAX);
         assert_eq!(Vec::from_iter(status.failed_models.into_keys()), [model("poor").key()]);

@@ -114,6 +114,14 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
         file.is_retained |= *state == InputState::Retained;
         *state != InputState::Unchanged
     });
-    let is_needed = |verdict: &Verdict| verdict.state != InputState::Unchanged;
-    page.findings.shards.retain(|_| verdicts.next().is_none_or(is_needed));
+    let mut shards = page.shard_identities.iter();
+    page.findings.shards.retain_mut(|cursor| {
+        let Some((verdict, shard)) = verdicts.next().zip(shards.next()) else { return true };
+        if let Some(reason) = verdict.state.reason_to_repeat() {
+            log::debug!("job {job} computes {} again: {reason}", shard.name);
+        }
+        // All members of a new or changed shard are computed, so they need no lookup of their own.
+        cursor.needs_lookup = verdict.state == InputState::Incomplete || verdict.known_as.is_some();
+        verdict.state != InputState::Unchanged
+    });
 }

@@ -16,7 +16,6 @@ use dlc_protocol::types::{BlobId, Time};
 
 use crate::Holders;
 use crate::jobs::Job;
-use crate::pages::Pages;
 use crate::timer::Timer;
 
 /// How often the replicas of a job's files are counted.
@@ -32,6 +31,8 @@ pub(crate) struct Losses {
     /// Since when each has had none.
     since: BTreeMap<BlobId, Time>,
     next_check: Time,
+    /// The page that the leader has to load next.
+    needed_page: Option<BlobId>,
     /// The job's last [progress](Job::progress_uptime), and when a check first saw it.
     progress: (Duration, Time),
 }
@@ -47,6 +48,7 @@ impl Losses {
         holders: Holders,
         timer: &mut Timer,
     ) -> Vec<JobCommand> {
+        self.needed_page = needed_page.and_then(|first| job.inputs.listing()?.split_of(first).page);
         if now < self.next_check {
             // A job must not end with a part that was lost since the last count.
             if job.may_end() {
@@ -61,12 +63,12 @@ impl Losses {
             self.progress = (job.progress_uptime, now);
         }
         self.count_replicas(now, job, holders);
-        self.remedies(now, job, needed_page)
+        self.remedies(now, job)
     }
 
     fn count_replicas(&mut self, now: Time, job: &Job, holders: Holders) {
-        let pages = job.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
-        let files = job.model_blobs().chain(pages.map(|page| page.blob));
+        // A job may have a hundred thousand pages, but can wait only for the next page.
+        let files = job.model_blobs().chain(self.needed_page);
         // Only the job's writer can see whether a staged part exists.
         let parts = job.parts.iter().filter(|(_, part)| part.kind.is_in_sdfs());
         let lost = files.chain(parts.map(|(id, _)| *id));
@@ -87,10 +89,10 @@ impl Losses {
         job.model_blobs().any(|blob| self.has_lasted(now, blob, FAILURE_PATIENCE))
     }
 
-    fn remedies(&self, now: Time, job: &Job, needed_page: Option<u32>) -> Vec<JobCommand> {
+    fn remedies(&self, now: Time, job: &Job) -> Vec<JobCommand> {
         let drop_rows = |file| JobCommand::DropRows { job: job.id, file };
-        let page = needed_page.and_then(|first| Some(job.inputs.listing()?.page(first).blob));
-        let lost_page = page.filter(|blob| self.has_lasted(now, *blob, FAILURE_PATIENCE));
+        let lost_page =
+            self.needed_page.filter(|blob| self.has_lasted(now, *blob, FAILURE_PATIENCE));
         if job.cancelled {
             // Rows cannot be sealed without the names in their page.
             return lost_page.map(drop_rows).into_iter().collect();
@@ -117,13 +119,11 @@ impl Losses {
     }
 
     /// Names a lost file that the job may be waiting for.
-    pub(crate) fn describe(&self, job: &Job, pages: &Pages) -> Option<String> {
+    pub(crate) fn describe(&self, job: &Job) -> Option<String> {
         let is_lost = |blob: BlobId| self.since.contains_key(&blob);
-        let mut unloaded = job.open_pages().filter(|page| !pages.has(job, page));
-        let blob_of = |first| job.inputs.listing().map(|listing| listing.page(first).blob);
         let file = if job.model_blobs().any(is_lost) {
             format!("model `{}`", job.model.name)
-        } else if unloaded.next().and_then(|page| blob_of(page.start)).is_some_and(is_lost) {
+        } else if self.needed_page.is_some_and(is_lost) {
             "its list of inputs".into()
         } else if self.has_lost_part(job) {
             "a file with some of its rows".into()

@@ -150,7 +150,7 @@ impl Scheduler {
         if !self.knows_all_shares(now) {
             return false;
         }
-        if job.is_final() || is_full(held.count, held.bytes) {
+        if job.is_final() || is_full(held.count(), held.bytes) {
             return true;
         }
         // The node has probably restarted. Its reply to an order says which rows are lost.
@@ -217,7 +217,7 @@ impl Scheduler {
         result: Result<BlobId, PartFailure>,
     ) {
         let Some(job) = jobs.job(job).filter(|job| job.completed.is_none()) else { return };
-        self.files_stale = true;
+        self.needs_visit = true;
         let orders = self.worker_orders(job.id, node);
         orders.next = NextAttempt::after(now, result.is_ok());
         orders.is_staging = false;
@@ -273,20 +273,10 @@ impl Scheduler {
 }
 
 fn is_overfull(held: &HeldRows) -> bool {
-    is_full(held.count / HELD_PARTS_MAX, held.bytes / HELD_PARTS_MAX)
+    is_full(held.count() / HELD_PARTS_MAX, held.bytes / HELD_PARTS_MAX)
 }
 
 /// Returns the inputs of `held`, up to a number that keeps every message within a frame.
 fn first_inputs(held: &HeldRows) -> Vec<Range<u32>> {
-    let mut room = (HELD_PARTS_MAX * PART_ROWS) as u32;
-    let mut inputs = Vec::new();
-    for range in held.inputs.iter() {
-        let count = room.min(range.end - range.start);
-        if count == 0 {
-            break;
-        }
-        inputs.push(range.start..range.start + count);
-        room -= count;
-    }
-    inputs
+    held.inputs.lowest((HELD_PARTS_MAX * PART_ROWS) as usize).into()
 }

@@ -49,7 +49,7 @@ impl Prefixes {
                 let bytes = [&self.prefixes[*prefix as usize][..], suffix].concat();
                 Some(Outcome::Row(RowBytes(bytes.into())))
             }
-            LoggedRow::Buffered | LoggedRow::Held | LoggedRow::HeldError => None,
+            LoggedRow::Buffered => None,
         }
     }
 

@@ -30,8 +30,8 @@ impl Scheduler {
         if job.paused || job.idle_time(uptime) < STALL_TIME {
             return None;
         }
-        if active.backlog.has_partial()
-            && active.last_suspension.is_some_and(|at| now.since(at) < STALL_TIME)
+        if active.leases.by_node.values().any(|lease| !lease.unfinished.is_empty())
+            && active.last_unfinished.is_some_and(|at| now.since(at) < STALL_TIME)
         {
             return Some(self.describe_regions(active));
         }
@@ -42,12 +42,22 @@ impl Scheduler {
             .or_else(|| self.explain_slow_writer(job))
             .or_else(|| self.explain_model(job, active))
             .or_else(|| self.explain_tasks(active, now))
-            .or_else(|| active.downloads.explain())
+            .or_else(|| explain_downloads(active))
+            .or_else(|| active.shard_reads.explain(job))
             .or_else(|| files?.lister.explain(job, &self.nodes))
             .unwrap_or_else(|| {
                 "no node takes its inputs, or SDFS is slow to store its rows: see `status`".into()
             });
         Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
+    }
+
+    /// Describes the work on the unfinished images of a job.
+    fn describe_regions(&self, active: &ActiveJob) -> String {
+        let stats = self.nodes.keys().filter_map(|node| active.node_stats.get(node));
+        let left: u64 = stats.map(|stats| u64::from(stats.regions_left)).sum();
+        // `wait` prints each change, so the number has one significant digit.
+        let rounded = left.next_multiple_of(10_u64.pow(left.max(1).ilog10()));
+        format!("large images are being computed, with up to {rounded} tiles or boxes left")
     }
 
     fn explain_outage(&self, job: &Job, active: &ActiveJob) -> Option<String> {
@@ -88,15 +98,20 @@ impl Scheduler {
             return Some(format!("a task takes long: {}", advice(node)));
         }
         if let Some(failure) = &active.last_read_failure
-            && !active.blame.is_empty()
+            && !active.retries.is_empty()
         {
             return Some(format!("some inputs cannot be read, and are tried again: {failure}"));
         }
         // Another job's task is a cause only if this job has inputs that wait for a node.
-        if !active.backlog.has_work() {
+        if !active.has_work() {
             return None;
         }
         let (node, task) = long().next()?;
         Some(format!("a task of job {} takes long: {}", task.job, advice(node)))
     }
+}
+
+fn explain_downloads(active: &ActiveJob) -> Option<String> {
+    let mut leases = active.leases.by_node.iter();
+    leases.find_map(|(node, lease)| Some(format!("{node} waits for {}", lease.delay.as_ref()?)))
 }

@@ -1,34 +1,31 @@
-//! Handling of worker reports on the leader.
-//!
-//! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
-//! finished tasks into log entries. For a large row, the log records only which worker holds it.
+//! Handles the workers' reports on the leader: notices the end of a task, and accepts its rows.
+//! For a large row, the log records only which worker holds it.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::held::RowHead;
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::leases::Input;
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::parts::Identity;
 use dlc_protocol::scheduler::{
-    FinishedTask, LoggedRow, RunningTask, TaskResult, WorkerReport, WorkerStatus,
+    FinishedTask, HeldByTask, LoggedRow, RunningTask, TaskReport, WorkerReport, WorkerStatus,
 };
 use dlc_protocol::stages::Stage;
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_protocol::types::{NodeId, Time};
 
-use crate::blame::{Attempt, Readers};
+use crate::blame::Attempt;
 use crate::jobs::{Job, Jobs};
-use crate::retries::RETRY_INTERVAL;
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
-use crate::{
-    ActiveJob, PROPOSAL_BYTES_MAX, PROPOSAL_DELAY_MAX, PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_PER_JOB,
-    PROPOSAL_DELAY_PER_NODE, PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord,
-};
+use crate::{ActiveJob, AssignedTask, Scheduler, WorkerRecord};
 
 impl Scheduler {
     /// Handles a report from the worker on `node`, which the caller identifies by its connection.
     pub fn handle_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: WorkerReport) {
         self.handle_applied(jobs);
-        let WorkerReport { mut status, result } = report;
+        let WorkerReport { mut status, result, leases } = report;
         // The result goes first. The status beside it says that the node is idle, which alone would
         // mean that the result was lost.
         if let Some(result) = result {
@@ -54,24 +51,29 @@ impl Scheduler {
         let has_same_writers = |earlier: &WorkerStatus| {
             earlier.writers == status.writers && earlier.writable == status.writable
         };
-        self.files_stale |= competition_stale
+        self.needs_visit |= competition_stale
             || status.is_draining
             || !record.status.as_ref().is_some_and(has_same_writers);
         let previous = record.status.replace(status);
         let has_restarted =
             previous.is_some_and(|old| old.token >> INCARNATION_SHIFT < token >> INCARNATION_SHIFT);
+        // A node can crash and return before the failure detector notices.
+        if has_restarted {
+            self.suspect_leases(node);
+            self.revoke_leases(node);
+        }
+        let record = self.nodes.get_mut(node).expect("the node has just reported");
         match (running, &mut record.task) {
             (Some(running), Some(task)) if task.id == running.id => task.resend = None,
             // An earlier leader assigned this task.
             (Some(RunningTask { id, job, inputs }), _) => {
-                self.drop_task(now, node);
-                self.begin_task(jobs, node, Task::new(id, token, job, inputs, now));
+                self.drop_task(node);
+                self.begin_task(node, AssignedTask::new(id, token, job, inputs, now));
             }
             (None, _) => self.handle_idle(now, node, token),
         }
-        // A node can crash and return before the failure detector notices.
-        if has_restarted {
-            self.handle_node_failure();
+        for lease in leases {
+            self.handle_lease_report(node, lease);
         }
         self.competition_stale |= competition_stale;
         self.wake();
@@ -89,279 +91,250 @@ impl Scheduler {
         let lacks_model = active.is_none_or(|active| !record.has_loaded(&active.model));
         // With the same token, the report may just have crossed the assignment on its way.
         if token > task.token || (lacks_model && now.since(task.dispatched) >= STATUS_INTERVAL) {
-            self.drop_task(now, node);
+            self.drop_task(node);
         }
     }
 
-    /// Accepts the result of the node's current task, even if it is late. Results of other tasks
-    /// are ignored, because their inputs have been requeued.
-    fn handle_result(&mut self, now: Time, jobs: &Jobs, node: &NodeId, result: TaskResult) {
-        let record = self.nodes.get_mut(node);
-        let Some(task) = record.and_then(|record| record.task.take_if(|task| task.id == result.id))
-        else {
-            return;
-        };
+    /// Accepts the result of the node's current task, even if that task is late. The results of
+    /// other tasks are ignored.
+    fn handle_result(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: TaskReport) {
+        let Some(record) = self.nodes.get_mut(node) else { return };
+        let Some(task) = record.task.take_if(|task| task.id == report.id) else { return };
+        self.competition_stale |= task.late;
+        record.idle_since = Some((task.job, now));
         self.wake();
-        self.nodes.entry(node.clone()).or_default().idle_since = Some((task.job, now));
         // The job may have been cancelled, or have ended without this task.
         let Some(job) = jobs.job(task.job).filter(|job| self.jobs.contains_key(&job.id)) else {
             return;
         };
-        // Dead URLs take no time, and would make the model look fast.
-        let is_timed = |(_, outcome): &&(u32, Outcome)| !matches!(outcome, Outcome::Unreadable(_));
-        let outcome_count = result.rows.iter().filter(is_timed).count().min(task.inputs.len());
-        let held_row_bytes = result.held_bytes / result.rows.len().max(1) as u64;
-        let rows = self.accept_outcomes(now, job, node, &task, result.rows, &result.suspended);
+
+        let evidence = self.weigh_reads(now, job, node, &task, &report.reads);
+        let mut finished = finished_task(now, node, &task, &report);
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
-        let elapsed = now.since(task.dispatched);
-        let queries = outcome_count as u32;
-        let begun = queries + result.suspended.len() as u32;
-        active.slowest_query = active.slowest_query.max(elapsed.checked_div(begun));
-        active.awaits_source =
-            (job.is_listing() || active.backlog.has_urls()) && !active.is_throttled();
-        let mut stages = result.stages;
-        // The node cannot measure how long the assignment and the result were under way.
-        stages.add(Stage::Waiting, elapsed.saturating_sub(result.duration));
-        stages.merge(&task.idle);
-        // A task without any progress says nothing about the node's speed.
-        if !rows.is_empty() && queries > 0 || begun > queries {
-            let stats = active.node_stats.entry(node.clone()).or_default();
-            stats.regions_left = result.regions_left;
-            stats.queries += queries;
-            stats.elapsed += elapsed;
-            stats.waited = stats.waited.saturating_add(result.waited);
+        active.leases.stop(node);
+        active.accept_rows(now, job, &report, &mut finished);
+        if !report.failures.is_empty() {
+            let readers = self.readers(&self.jobs[&job.id]);
+            let attempt = Attempt { now, job, node, evidence, readers: &readers };
+            self.judge_failures(&attempt, &task, &report.failures, &mut finished);
         }
-        // The inputs of a late task were released at its deadline.
-        self.release(now, task.job, if task.late { &[] } else { &task.inputs });
-        if !rows.is_empty() {
-            let record = FinishedTask {
-                job: job.id,
-                node: node.clone(),
-                elapsed: elapsed.as_nanos() as u64,
-                stages,
-                warnings: self.count_warnings(job, &rows, &result.warnings),
-                rows: rows.iter().map(|row| (row.0, self.logged_row(job, row))).collect(),
-                controls: self.new_controls(now, job, &rows),
-                held_bytes: held_row_bytes * rows.len() as u64,
-            };
-            self.queue_proposal(now, job, record, &rows);
-        }
-        if !result.suspended.is_empty() {
-            self.suspend(now, job, node, &result.suspended, elapsed);
-        }
+        self.record_speed(now, job, node, &task, &report);
+        self.queue_proposal(now, job, finished);
     }
 
-    /// Counts those of a task's `warnings` that concern its accepted `rows`.
-    fn count_warnings(
-        &self,
-        job: &Job,
-        rows: &[(u32, Outcome)],
-        warnings: &BTreeMap<u32, String>,
-    ) -> Tally {
-        let pages = &self.files[&job.id].pages;
-        let mut tally = Tally::default();
-        for (input, _) in rows {
-            let Some(warning) = warnings.get(input) else { continue };
-            // A new leader may get a result before it has loaded the page with the names.
-            let example = if pages.has(job, &job.page_of(*input)) {
-                pages.head(job, *input).file
+    /// Gives each failed input of `task` its error row in `finished`, or sets it aside for a retry.
+    fn judge_failures(
+        &mut self,
+        attempt: &Attempt,
+        task: &AssignedTask,
+        failures: &[(Arc<Input>, Outcome)],
+        finished: &mut FinishedTask,
+    ) {
+        let active = self.jobs.get_mut(&attempt.job.id).expect("the job is active");
+        let mut immediate = InputSet::default();
+        for (input, outcome) in failures {
+            let index = input.head.index;
+            // The input has a row already, or another node is trying it.
+            if !active.leases.is_open_to(attempt.node, index) {
+                continue;
+            }
+            if let Outcome::Error(_) = outcome {
+                active.widen_suspicion(index);
+            }
+            if active.retries.handle_failure(attempt, &self.nodes, task, input, outcome) {
+                active.accept_error(attempt.job, input, outcome, finished);
+                continue;
+            }
+            active.leases.put_aside(&index.into());
+            if active.retries.needs_control(index) {
+                // An immediate retry of an unreadable input would take the place of readable
+                // inputs.
+                active.fairness.record_failures(1);
             } else {
-                format!("input {input}")
-            };
-            tally.add(warning, &example);
+                immediate.insert(index..index + 1);
+            }
         }
-        tally
+        active.lease_retries(attempt.now, attempt.readers, &immediate);
+        self.needs_visit = true;
     }
 
-    /// Returns those `outcomes` of a task that become rows.
-    fn accept_outcomes(
+    /// Records what `task` shows about the speed of `node`, and of the job's source.
+    fn record_speed(
         &mut self,
         now: Time,
         job: &Job,
         node: &NodeId,
-        task: &Task,
-        mut outcomes: Vec<(u32, Outcome)>,
-        suspended: &[u32],
-    ) -> Vec<(u32, Outcome)> {
-        outcomes.truncate(task.inputs.len());
-        let evidence = self.weigh_outcomes(now, job, node, task, &outcomes, suspended);
-        let has_failure = outcomes.iter().any(|(_, outcome)| outcome.is_error());
-        let readers =
-            if has_failure { self.readers(&self.jobs[&job.id]) } else { Readers::default() };
-        let attempt = Attempt { now, job, node, evidence, readers };
-        let active = self.jobs.get_mut(&job.id).expect("the job is active");
-        outcomes
-            .retain(|(input, outcome)| active.accept(&attempt, task.inputs.len(), *input, outcome));
-        outcomes.into_iter().map(|(input, outcome)| (input, give_up(job, outcome))).collect()
-    }
-
-    /// Ends the task of `node` without a result.
-    pub(super) fn drop_task(&mut self, now: Time, node: &NodeId) {
-        let task = self.nodes.get_mut(node).and_then(|record| record.task.take());
-        // The inputs of a late task were released at its deadline.
-        if let Some(task) = task.filter(|task| !task.late) {
-            self.release(now, task.job, &task.inputs);
-        }
-    }
-
-    /// Returns what the log records of an accepted row.
-    fn logged_row(&self, job: &Job, (input, outcome): &(u32, Outcome)) -> LoggedRow {
-        if job.spec.logs_rows() {
-            return job.prefixes.compress(outcome);
-        }
-        match outcome {
-            Outcome::Row(_) => LoggedRow::Held,
-            // The worker would write an error row, but a failure to read must not replace a result
-            // (guarantee P20). So this row reaches the job's writer as a note.
-            Outcome::Unavailable(_) if self.files[&job.id].pages.may_have_result(job, *input) => {
-                LoggedRow::Small(outcome.clone())
-            }
-            _ => LoggedRow::HeldError,
-        }
-    }
-
-    /// Queues the `record` of a task with these accepted `rows` for the log.
-    fn queue_proposal(
-        &mut self,
-        now: Time,
-        job: &Job,
-        record: FinishedTask,
-        rows: &[(u32, Outcome)],
+        task: &AssignedTask,
+        report: &TaskReport,
     ) {
-        let last_row = rows.last().map(|(input, _)| (job.id, *input));
-        self.nodes.entry(record.node.clone()).or_default().last_row = last_row;
-        let job_count = self.jobs.len() as u32;
-        let active = self.jobs.get_mut(&job.id).expect("rows are accepted only for active jobs");
-        active.accepted_rows += rows.len();
-        active.accepted_bytes += record.held_bytes as usize;
-        active.accepted_bytes += rows.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
-        self.competition_stale |= active.sync_share();
-        let is_complete = active.backlog.uncomputed(job.row_count) == 0;
-        let delay =
-            PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32 + PROPOSAL_DELAY_PER_JOB * job_count;
-        let delay = delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX);
+        let active = self.jobs.get_mut(&job.id).expect("the job is active");
+        let record = self.nodes.get_mut(node).expect("the node has had a task");
+        let elapsed = now.since(task.dispatched);
+        // Dead URLs take no time, and would make the model look fast.
+        let failures = report.failures.iter().filter(|(input, outcome)| {
+            input.content.url().is_none() && !matches!(outcome, Outcome::Unreadable(_))
+        });
+        let queries =
+            (report.computed.count() + failures.count() + usize::from(task.has_control)) as u32;
+        let begun = queries + report.unfinished.count() as u32;
+        active.slowest_query = active.slowest_query.max(elapsed.checked_div(begun));
+        active.awaits_source = (job.is_listing() || active.has_urls) && !active.is_throttled();
+        if active.awaits_source && !active.in_memory.is_empty() && active.leases.count_of(node) == 0
+        {
+            active.shard_reads.widen_window(node, record.parallelism());
+        }
+        // A node that was late or has run dry may get a lease again.
+        self.needs_visit |= task.late || active.reads_ahead() && active.leases.count_of(node) == 0;
+        if !report.unfinished.is_empty() {
+            active.last_unfinished = Some(now);
+            record.continue_at = now + elapsed;
+        }
+        // A task without any progress says nothing about the node's speed.
+        if report.computed.is_empty() && report.unfinished.is_empty() {
+            return;
+        }
+        record.has_read.insert(job.id);
+        let stats = active.node_stats.entry(node.clone()).or_default();
+        stats.regions_left = report.regions_left;
+        stats.queries += queries;
+        stats.elapsed += elapsed;
+        stats.waited = stats.waited.saturating_add(report.waited);
+    }
+
+    /// Queues a task for the log, unless none of its rows was accepted.
+    fn queue_proposal(&mut self, now: Time, job: &Job, task: FinishedTask) {
+        let active = self.jobs.get_mut(&job.id).expect("the job is active");
+        self.competition_stale |= active.sync_fairness();
+        let logged = task.rows.iter().map(|(input, _)| *input);
+        let Some(last_input) = logged.chain(task.held.inputs.indexes()).next_back() else { return };
+        self.nodes.entry(task.node.clone()).or_default().last_row = Some((job.id, last_input));
         // After the last task there is nothing to batch with, and a delay would only hold up the
         // end.
-        let due = if is_complete { now } else { now + delay };
-        self.propose_at = self.proposal_due().map_or(due, |earlier| earlier.min(due));
-        self.finished.push_back(record);
+        let is_last = !job.is_listing() && active.leases.outstanding() == 0;
+        self.propose_by(if is_last { now } else { now + self.proposal_delay() });
+        self.finished.push_back(task);
     }
 
-    /// Releases the inputs of a task that has ended or is late.
-    pub(super) fn release(&mut self, now: Time, job: JobId, inputs: &[u32]) {
-        let Some(active) = self.jobs.get_mut(&job) else {
-            return;
-        };
-        active.backlog.stop(inputs);
-        self.competition_stale |= active.sync_share();
-        if active.backlog.has_deferred() {
-            self.retry_at.get_or_insert(now + RETRY_INTERVAL);
+    /// Ends the task of `node` without a result. The node's report says which inputs it still has.
+    fn drop_task(&mut self, node: &NodeId) {
+        let task = self.nodes.get_mut(node).and_then(|record| record.task.take());
+        self.competition_stale |= task.as_ref().is_some_and(|task| task.late);
+        if let Some(active) = task.and_then(|task| self.jobs.get_mut(&task.job)) {
+            active.leases.stop(node);
+            self.competition_stale |= active.sync_fairness();
         }
-    }
-
-    pub(super) fn proposal_due(&self) -> Option<Time> {
-        (!self.finished.is_empty()).then_some(self.propose_at)
-    }
-
-    /// Returns the finished tasks that fit into one proposal, if one is due.
-    pub(super) fn next_proposal(&mut self, now: Time) -> Option<Vec<FinishedTask>> {
-        if now < self.proposal_due()? {
-            return None;
-        }
-        self.take_proposal()
-    }
-
-    /// Returns the finished tasks that fit into one proposal, even if that is not due yet.
-    pub fn take_proposal(&mut self) -> Option<Vec<FinishedTask>> {
-        if self.finished.is_empty() {
-            return None;
-        }
-        let mut rows = 0;
-        let mut bytes = 0;
-        let fitting = self.finished.iter().take_while(|task| {
-            rows += task.rows.len();
-            bytes += logged_bytes(task);
-            rows <= PROPOSAL_ROWS_MAX && bytes <= PROPOSAL_BYTES_MAX
-        });
-        // A task that exceeds the limits by itself must not block the queue.
-        let count = fitting.count().max(1);
-        Some(self.finished.drain(..count).collect())
     }
 }
 
 impl ActiveJob {
-    /// Returns whether `outcome` becomes the row of `input`.
-    fn accept(
+    /// Adds the new rows of `report` to `finished`.
+    fn accept_rows(
         &mut self,
-        attempt: &Attempt,
-        task_size: usize,
-        input: u32,
-        outcome: &Outcome,
-    ) -> bool {
-        // Another task was faster, or the input is a control. The first row wins (guarantee P7).
-        if !self.backlog.needs_row(attempt.job, input) {
-            return failpoints::is_active(Failpoint::RowTwice);
+        now: Time,
+        job: &Job,
+        report: &TaskReport,
+        finished: &mut FinishedTask,
+    ) {
+        let node = &finished.node;
+        let mut computed = report.computed.clone();
+        if job.logs_rows() {
+            // A malformed report must not finish an input whose row it lacks.
+            computed = computed.lowest(report.rows.len());
         }
-        let becomes_row = match outcome {
-            _ if self.backlog.is_url(input) => {
-                self.accept_url(attempt.node, task_size, input, outcome)
-            }
-            Outcome::Row(_) => {
-                self.blame.handle_read(attempt.node, input);
-                true
-            }
-            // The bytes were read, so the source is not at fault.
-            Outcome::Error(_) => {
-                self.blame.handle_read(attempt.node, input);
-                self.backlog.confirm_error(attempt.node, task_size, input)
-            }
-            Outcome::Unavailable(_) => {
-                self.backlog.set_aside(input);
-                self.blame.handle_failure(attempt, input)
-            }
-            Outcome::Unreadable(_) => {
-                self.blame.forget(input);
-                true
-            }
-            // The node was not ready or is still reading, which is no evidence against the input.
-            Outcome::Postponed(_) | Outcome::Retained => {
-                self.backlog.set_aside(input);
-                self.blame.handle_postponed(input);
-                false
-            }
-        };
-        if becomes_row {
-            self.backlog.finish(input);
-        } else if self.blame.is_set_aside(input) {
-            self.fairness.record_failures(1);
+        // Another task may have been faster. The first row wins (guarantee P7).
+        let mut accepted = self.leases.finish(node, &computed);
+        if failpoints::is_active(Failpoint::RowTwice) {
+            accepted = computed.clone();
         }
-        becomes_row
+        self.retries.handle_read(node, &report.unfinished);
+        self.retries.handle_read(node, &accepted);
+        self.retries.forget(&accepted);
+        self.accepted_rows += computed.count();
+        self.accepted_bytes += report.held_bytes as usize;
+        for (input, row) in computed.indexes().zip(&report.rows) {
+            self.accepted_bytes += row.0.len();
+            if accepted.contains(&input) {
+                finished.rows.push((input, job.prefixes.compress(&Outcome::Row(row.clone()))));
+            }
+        }
+        for (warning, rows) in &report.warnings {
+            if let count @ 1.. = rows.inputs.common(&accepted).count() {
+                finished.warnings.add_many(warning, &rows.example, count as u64);
+            }
+        }
+        if !accepted.is_empty() {
+            finished.controls = self.controls.renew(now, job, report.controls.clone());
+        }
+        if !job.logs_rows() {
+            finished.held.inputs = accepted;
+        }
     }
+
+    /// Makes the last failure of `input` its row.
+    fn accept_error(
+        &mut self,
+        job: &Job,
+        input: &Input,
+        outcome: &Outcome,
+        finished: &mut FinishedTask,
+    ) {
+        let index = input.head.index;
+        let reason = outcome.row().expect_err("a row is never a final failure").to_string();
+        self.retries.forget(&index.into());
+        self.accepted_rows += 1;
+        let is_unread = matches!(outcome, Outcome::Unavailable(_) | Outcome::Unreadable(_));
+        if is_unread && may_have_result(job, &input.head) {
+            return self.settle(input.head.clone().complete(Outcome::Unavailable(reason)));
+        }
+        self.leases.finish_anywhere(&index.into());
+        if job.logs_rows() {
+            finished.rows.push((index, LoggedRow::Small(Outcome::Error(reason))));
+        } else {
+            finished.held.inputs.insert(index..index + 1);
+            finished.held.errors.insert(index..index + 1);
+        }
+    }
+}
+
+/// Returns the log's record of `task`, still without rows.
+fn finished_task(
+    now: Time,
+    node: &NodeId,
+    task: &AssignedTask,
+    report: &TaskReport,
+) -> FinishedTask {
+    let elapsed = now.since(task.dispatched);
+    let mut stages = report.stages;
+    // The node cannot measure how long the assignment and the result were under way.
+    stages.add(Stage::Waiting, elapsed.saturating_sub(report.duration));
+    stages.merge(&task.idle);
+    FinishedTask {
+        job: task.job,
+        node: node.clone(),
+        elapsed: elapsed.as_nanos() as u64,
+        stages,
+        warnings: Tally::default(),
+        rows: Vec::new(),
+        controls: Vec::new(),
+        held: HeldByTask { bytes: report.held_bytes, ..HeldByTask::default() },
+    }
+}
+
+/// Returns whether the job's table may have an earlier result for the row with this `head`. A
+/// member of a shard may have a result from another revision of the shard, which no lookup finds.
+fn may_have_result(job: &Job, head: &RowHead) -> bool {
+    let Some((run, identity)) = job.table_run().zip(head.identity) else { return false };
+    if job.inputs.listing().is_some_and(|listing| !listing.source.selection.is_repeated()) {
+        return false;
+    }
+    identity.serial() != Identity::new_serial(run.first_epoch, head.index)
 }
 
 /// Returns whether `status` predates the node's last known status. For a given token, a node is
 /// first idle and then running.
 fn is_stale(record: &WorkerRecord, status: &WorkerStatus) -> bool {
-    let confirmed = |task: &Task| task.resend.is_none() && task.token == status.token;
+    let confirmed = |task: &AssignedTask| task.resend.is_none() && task.token == status.token;
     let superseded = status.running.is_none() && record.task.as_ref().is_some_and(confirmed);
     let previous = record.status.as_ref();
     previous.is_some_and(|previous| status.token < previous.token || superseded)
-}
-
-/// Turns an input that has stayed unreadable into an error row. In a job with a destination, that
-/// depends on whether the input has an earlier result: see [`Scheduler::logged_row`].
-fn give_up(job: &Job, outcome: Outcome) -> Outcome {
-    match outcome {
-        Outcome::Unavailable(reason) | Outcome::Unreadable(reason) => match job.writing {
-            Some(_) => Outcome::Unavailable(reason),
-            None => Outcome::Error(reason),
-        },
-        outcome => outcome,
-    }
-}
-
-/// Returns the size of the rows that the log would carry for `task`.
-fn logged_bytes(task: &FinishedTask) -> usize {
-    let bytes = |row: &LoggedRow| if let LoggedRow::Small(small) = row { small.bytes() } else { 0 };
-    task.rows.iter().map(|(_, row)| bytes(row)).sum()
 }

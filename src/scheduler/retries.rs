@@ -1,217 +1,225 @@
-//! Gathers the evidence for [`blame`](crate::blame): retries the inputs that are set aside, adds
-//! controls to their tasks, and notices the nodes that can read nothing.
+//! Decides whether an input that has failed gets an error row, or which node tries it next.
 //!
-//! A task that reads nothing is a *miss*, and the node's next task has a control. If that is a miss
-//! too, the node is *cut off* from the source: it gets only small *rechecks* of this job, until it reads
-//! something again. While all nodes are cut off, the job waits and no input is blamed.
+//! The node returns such an input with its description. So the next node gets just this input, and
+//! need not read the rest of its split.
+//!
+//! | the input | is tried again | until |
+//! |---|---|---|
+//! | cannot be decoded, or fails in the model | at once, alone, on another node | it has failed twice |
+//! | cannot be read | once a second at most | [`blame`](crate::blame) has the evidence |
+//! | is a URL whose host is out of reach | at once, on another node | all nodes have tried |
+//! | is a URL that its server refuses | never | |
 
-use std::time::Duration;
+use crate::blame::{Attempt, Blame, NODES_MAX, RETRY_INTERVAL, Readers, STARTUP_PATIENCE};
+use crate::timer::Timer;
+use crate::{ActiveJob, AssignedTask, Nodes, Scheduler};
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::listing::Access;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::leases::{Input, InputRef};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{ControlInput, InputRef, WorkerStatus};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
-use crate::blame::{Evidence, Readers};
-use crate::jobs::{CONTROLS_MAX, Job, Jobs};
-use crate::{ActiveJob, Scheduler, Task, WorkerRecord};
-
-/// The interval between two rounds of retries, and the shortest one between the rechecks of a node.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a job gets a newer control. Inputs may be deleted soon after they were read.
-const CONTROL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The consecutive misses of one node in one job.
+/// The history of an input that has failed.
 #[derive(Clone, Debug)]
-pub(crate) struct Misses {
-    /// Why an input of the last one was not read.
-    reason: String,
-    /// When the next recheck is due, if the node is cut off.
-    recheck_at: Option<Time>,
+struct Retry {
+    input: Arc<Input>,
+    first_failure: Time,
+    /// The last node that has read the input, and could not make a row of it.
+    error_on: Option<NodeId>,
+    /// The nodes that cannot reach the host of this URL, or lack its decoder.
+    out_of_reach: BTreeSet<NodeId>,
 }
 
-/// The leader's use of the controls of one job.
+/// The inputs of one job that have failed, and have no row yet.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Controls {
-    /// How often a control has failed. The next one is used then, because it may have been deleted.
-    failures: usize,
-    /// When to log a newer one.
-    renew_at: Time,
+pub(crate) struct Retries {
+    inputs: BTreeMap<u32, Retry>,
+    blame: Blame<u32>,
+    /// When to look for retries that have become due.
+    next_round: Option<Time>,
+    probe_count: usize,
 }
 
-impl WorkerRecord {
-    /// Returns why the node is cut off from the source of `job`, if it is.
-    pub(crate) fn cut_off(&self, job: JobId) -> Option<&str> {
-        let misses = self.misses.get(&job)?;
-        misses.recheck_at.map(|_| misses.reason.as_str())
+impl Retries {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inputs.is_empty()
     }
 
-    /// Returns whether the node has neither refused the job, nor got ready for it.
-    pub(crate) fn is_starting(&self, active: &ActiveJob) -> bool {
-        let has_failed = |status: &WorkerStatus| status.failed_models.contains_key(&active.model);
-        let has_refused = self.status.as_ref().is_some_and(has_failed)
-            || self.access(active.id) == Some(&Access::NotShared)
-            || self.source_problem(active.id).is_some();
-        !has_refused && !self.is_ready_for(active)
+    /// Returns whether the last attempt could not read `input`.
+    pub(crate) fn needs_control(&self, input: u32) -> bool {
+        self.blame.has_failed(input)
+    }
+
+    /// Returns whether the last attempt has read `input`, and has then failed.
+    pub(crate) fn must_run_alone(&self, input: u32) -> bool {
+        !self.needs_control(input)
+            && self.inputs.get(&input).is_some_and(|retry| retry.error_on.is_some())
+    }
+
+    /// Records that `node` has read `inputs`.
+    pub(crate) fn handle_read(&mut self, node: &NodeId, inputs: &InputSet) {
+        for range in inputs.iter() {
+            for (input, _) in self.inputs.range(range.clone()) {
+                self.blame.handle_read(node, *input);
+            }
+        }
+    }
+
+    /// Forgets the histories of `inputs`, which have rows.
+    pub(crate) fn forget(&mut self, inputs: &InputSet) {
+        if self.is_empty() {
+            return;
+        }
+        for range in inputs.iter() {
+            for (input, _) in self.inputs.extract_if(range.clone(), |_, _| true) {
+                self.blame.forget(input);
+            }
+        }
+    }
+
+    /// Records that `input` has failed with this `outcome` in `task`. Returns whether that is
+    /// final.
+    pub(crate) fn handle_failure(
+        &mut self,
+        attempt: &Attempt,
+        nodes: &Nodes,
+        task: &AssignedTask,
+        input: &Arc<Input>,
+        outcome: &Outcome,
+    ) -> bool {
+        let index = input.head.index;
+        let retry = self.inputs.entry(index).or_insert_with(|| Retry {
+            input: input.clone(),
+            first_failure: attempt.now,
+            error_on: None,
+            out_of_reach: BTreeSet::new(),
+        });
+        match outcome {
+            Outcome::Unreadable(_) => true,
+            Outcome::Error(_) | Outcome::Undecodable(_) => {
+                // The bytes were read, so the source is not at fault.
+                self.blame.handle_read(attempt.node, index);
+                // Any node would repeat an error that the listing has found.
+                if matches!(&input.content, InputRef::Shared(file) if file.locator.is_err()) {
+                    return true;
+                }
+                // The first error may be the fault of the node, or of another input of the task.
+                let has_failed_before = retry.error_on.replace(attempt.node.clone()).is_some();
+                has_failed_before && task.inputs.count() == 1
+            }
+            Outcome::Unavailable(_) if input.content.url().is_some() => {
+                self.blame.forget(index);
+                retry.out_of_reach.insert(attempt.node.clone());
+                retry.is_out_of_all_reach(attempt, nodes)
+            }
+            Outcome::Unavailable(_) => self.blame.handle_failure(attempt, index),
+            // The node was not ready or is still reading, which is no evidence against the input.
+            Outcome::Postponed(_) | Outcome::Retained | Outcome::Row(_) => {
+                self.blame.handle_postponed(index);
+                false
+            }
+        }
+    }
+
+    /// Returns the node that should try `input` now, if that is due.
+    fn next_node(&self, now: Time, readers: &Readers, input: u32) -> Option<NodeId> {
+        if self.needs_control(input) {
+            return self.blame.next_reader(now, readers, input);
+        }
+        let retry = &self.inputs[&input];
+        let mut nodes =
+            Vec::from_iter(readers.nodes.iter().filter(|node| !retry.out_of_reach.contains(node)));
+        if nodes.len() > 1 {
+            nodes.retain(|node| Some(*node) != retry.error_on.as_ref());
+        }
+        // The nodes that were yet to try are gone. A worker makes the error row, so one tries
+        // again.
+        if nodes.is_empty() && !retry.awaits_starting_node(now, readers) {
+            nodes.extend(&readers.nodes);
+        }
+        // The index spreads the inputs over the nodes.
+        Some(nodes[(input as usize).checked_rem(nodes.len())?].clone())
+    }
+}
+
+impl Retry {
+    /// Returns whether a node that is still starting may be the only node with a route to the URL.
+    fn awaits_starting_node(&self, now: Time, readers: &Readers) -> bool {
+        readers.starting > 0 && now < self.first_failure + STARTUP_PATIENCE
+    }
+
+    fn is_out_of_all_reach(
+        &self,
+        Attempt { now, job, readers, .. }: &Attempt,
+        nodes: &Nodes,
+    ) -> bool {
+        // The failure of a node that has no route to any host says nothing about the URL.
+        let failed = self.out_of_reach.iter().filter_map(|node| nodes.get(node));
+        if failed.filter(|node| node.has_read.contains(&job.id)).count() >= NODES_MAX {
+            return true;
+        }
+        let have_all_tried = readers.nodes.iter().all(|node| self.out_of_reach.contains(node));
+        have_all_tried && !self.awaits_starting_node(*now, readers)
+    }
+}
+
+impl ActiveJob {
+    /// Leases each of `inputs`, which are set aside, to its next node if its retry is due.
+    pub(crate) fn lease_retries(&mut self, now: Time, readers: &Readers, inputs: &InputSet) {
+        let mut due: BTreeMap<NodeId, Vec<Arc<Input>>> = BTreeMap::new();
+        for input in inputs.indexes() {
+            if let Some(node) = self.retries.next_node(now, readers, input) {
+                due.entry(node).or_default().push(self.retries.inputs[&input].input.clone());
+            }
+        }
+        for (node, described) in due {
+            self.leases.grant(&node, described);
+        }
+    }
+
+    /// Returns the input whose turn it is to serve as a probe, among the inputs that are set aside.
+    pub(crate) fn retry_for_probe(&mut self, now: Time, is_outage: bool) -> Option<Arc<Input>> {
+        self.retries.probe_count += 1;
+        let turn = self.retries.probe_count.checked_rem(self.leases.set_aside.count())?;
+        let input = self.leases.set_aside.indexes().nth(turn)?;
+        // Probes must not keep an input that is due from the nodes that can read.
+        if !is_outage && !self.retries.blame.is_waiting(now, input) {
+            return None;
+        }
+        Some(self.retries.inputs[&input].input.clone())
     }
 }
 
 impl Scheduler {
-    /// Returns the nodes that must try an input of `active` before it gets an error row.
-    pub(crate) fn readers(&self, active: &ActiveJob) -> Readers {
-        // A node whose task is late may hang forever, and no input must wait for its strike.
-        let can_read = |node: &WorkerRecord| node.can_run(active) && !node.is_late();
-        let nodes = self.nodes.iter().filter(|(_, node)| can_read(node));
-        Readers {
-            nodes: nodes.map(|(name, _)| name.clone()).collect(),
-            is_one_starting: self.nodes.values().any(|node| node.is_starting(active)),
+    /// Once per round, leases the inputs of `job` that are set aside and due.
+    pub(crate) fn plan_retries(
+        &mut self,
+        now: Time,
+        job: JobId,
+        readers: &Readers,
+        timer: &mut Timer,
+    ) {
+        let active = self.jobs.get_mut(&job).expect("the job is active");
+        if active.leases.failed.is_empty() {
+            active.retries.next_round = None;
+            return;
         }
-    }
-
-    /// Reserves each input whose retry is due for one node.
-    pub(crate) fn plan_retries(&mut self, now: Time, jobs: &Jobs) {
+        let round = *active.retries.next_round.get_or_insert(now + RETRY_INTERVAL);
+        if now < round {
+            return timer.wake_at(round);
+        }
         let smallest = self.furthest_behind();
-        let waiting = self.jobs.values().filter(|active| active.backlog.has_deferred());
-        for (id, readers) in Vec::from_iter(waiting.map(|active| (active.id, self.readers(active))))
+        let active = self.jobs.get_mut(&job).expect("the job is active");
+        if let Some(smallest) = &smallest
+            && !active.runnable
         {
-            let (Some(active), Some(job)) = (self.jobs.get_mut(&id), jobs.job(id)) else {
-                continue;
-            };
-            if let Some(smallest) = &smallest
-                && !active.runnable
-            {
-                active.fairness.give_up_lag(smallest);
-            }
-            let ActiveJob { backlog, blame, .. } = active;
-            blame.forget_finished(job);
-            backlog.reserve_deferred(|input| blame.next_reader(now, &readers, input));
-            self.retry_at = Some(now + RETRY_INTERVAL);
+            active.fairness.give_up_lag(smallest);
         }
-        self.competition_stale = true;
-        self.wake();
-    }
-
-    /// Returns a free node whose recheck is due, with the job and the inputs of the recheck. A control
-    /// alone would not do, because all controls may have been deleted.
-    pub(crate) fn next_recheck(&self, now: Time) -> Option<(NodeId, JobId, Vec<u32>)> {
-        self.free_nodes().find_map(|(name, node)| {
-            node.misses.iter().find_map(|(job, misses)| {
-                let active = self.jobs.get(job)?;
-                let is_wanted =
-                    !active.is_throttled() && active.backlog.uncomputed(active.row_count) > 0;
-                if now < misses.recheck_at? || !is_wanted || !node.is_ready_for(active) {
-                    return None;
-                }
-                // Rechecks must not keep an input that is due from the nodes that can read.
-                let is_spare = |input| {
-                    active.blame.is_waiting(now, input)
-                        || !self.nodes.values().any(|node| node.can_run(active))
-                };
-                let input = active.backlog.select_for_recheck(self.counter as usize, is_spare);
-                Some((name.clone(), *job, Vec::from_iter(input)))
-            })
-        })
-    }
-
-    /// Returns the control that a task with these `inputs` needs on `node`, if any.
-    pub(crate) fn choose_control(&self, job: &Job, node: &NodeId, inputs: &[u32]) -> Option<u32> {
-        let active = &self.jobs[&job.id];
-        let is_needed = self.nodes[node].misses.contains_key(&job.id)
-            || inputs.iter().any(|input| active.blame.is_set_aside(*input));
-        // A control is computed again for nothing, so only a task that follows a failure has one.
-        if !is_needed || job.controls.is_empty() {
-            return None;
-        }
-        let age = active.controls.failures % job.controls.len();
-        Some(job.controls[age].index)
-    }
-
-    /// Records what the `outcomes` of a task show about its node, and returns what they show about
-    /// the source.
-    pub(crate) fn weigh_outcomes(
-        &mut self,
-        now: Time,
-        job: &Job,
-        node: &NodeId,
-        task: &Task,
-        outcomes: &[(u32, Outcome)],
-        suspended: &[u32],
-    ) -> Evidence {
-        let (Some(active), Some(record)) = (self.jobs.get_mut(&job.id), self.nodes.get_mut(node))
-        else {
-            return Evidence::Inconclusive;
-        };
-        let rows = outcomes.iter().filter(|(_, outcome)| outcome.row().is_ok());
-        let read = rows.map(|(input, _)| input).chain(suspended);
-        if read.clone().next().is_some() {
-            record.has_read.insert(job.id);
-        }
-        // A URL says nothing about the files and objects of its list.
-        let outcomes = outcomes.iter().filter(|(input, _)| !active.backlog.is_url(*input));
-        let mut read = read.filter(|input| !active.backlog.is_url(**input));
-        let has_read = read.clone().next().is_some();
-        let has_read_control = read.any(|input| task.control == Some(*input));
-        active.controls.failures += usize::from(task.control.is_some() && !has_read_control);
-        let was_cut_off = record.cut_off(job.id).is_some();
-        let reason = outcomes.rev().find_map(|(_, outcome)| match outcome {
-            Outcome::Unavailable(reason) | Outcome::Postponed(reason) => Some(reason.clone()),
-            _ => None,
-        });
-        if let Some(reason) = &reason {
-            active.last_read_failure = Some(format!("on {node}, {reason}"));
-        }
-        if has_read || failpoints::is_active(Failpoint::OutageBlamedOnInputs) {
-            record.misses.remove(&job.id);
-        } else if let Some(reason) = reason {
-            // A recheck of a source that hangs must leave the node time for other jobs.
-            let pause = RETRY_INTERVAL.max(2 * now.since(task.dispatched));
-            // Misses without a control may just be a run of bad inputs.
-            let is_repeated = task.control.is_some() && record.misses.contains_key(&job.id);
-            let recheck_at = is_repeated.then_some(now + pause);
-            record.misses.insert(job.id, Misses { reason, recheck_at });
-        }
-        self.competition_stale |= was_cut_off != record.cut_off(job.id).is_some();
-        if has_read_control || failpoints::is_active(Failpoint::OutageBlamedOnInputs) {
-            // Only the control counts. The node may have had another input in memory during an
-            // outage.
-            Evidence::SourceWorks
-        } else if job.controls.is_empty() && !has_read {
-            Evidence::NeverRead
-        } else {
-            Evidence::Inconclusive
-        }
-    }
-
-    /// Returns those of the new `rows` of `job` whose inputs should become controls.
-    pub(crate) fn new_controls(
-        &mut self,
-        now: Time,
-        job: &Job,
-        rows: &[(u32, Outcome)],
-    ) -> Vec<ControlInput> {
-        let (Some(active), Some(files)) = (self.jobs.get_mut(&job.id), self.files.get(&job.id))
-        else {
-            return Vec::new();
-        };
-        let is_due = active.controls.renew_at <= now;
-        // A new job takes all its controls at once, so that one deleted file does not look like an
-        // outage. After that they are renewed one at a time, to keep the log small.
-        let count = (CONTROLS_MAX - job.controls.len()).max(is_due.into());
-        let read = rows.iter().rev().filter(|(_, outcome)| outcome.row().is_ok());
-        let read = read.filter(|(input, _)| !active.backlog.is_url(*input)).take(count);
-        let control = |(index, _): &(u32, Outcome)| {
-            let mut content = files.pages.input(job, *index);
-            if let InputRef::Shared(file) = &mut content {
-                file.is_control = true;
-            }
-            ControlInput { index: *index, content }
-        };
-        let controls = Vec::from_iter(read.map(control));
-        if !controls.is_empty() {
-            active.controls.renew_at = now + CONTROL_INTERVAL;
-        }
-        controls
+        active.lease_retries(now, readers, &active.leases.set_aside.clone());
+        active.retries.next_round = Some(now + RETRY_INTERVAL);
+        timer.wake_at(now + RETRY_INTERVAL);
     }
 }

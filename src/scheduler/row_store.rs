@@ -7,13 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::held::{HoldOrder, PartFailure, PartOrder, PartReport, PartTarget, RowHead};
-use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
+use dlc_protocol::held::{HoldOrder, PartFailure, PartOrder, PartReport, PartTarget};
+use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::TaskResult;
 use dlc_protocol::types::{BlobId, JobId, NodeId, Time, WallTime};
 use rangemap::RangeSet;
 
@@ -32,8 +30,6 @@ const UPLOAD_TIME_FACTOR: u32 = 12;
 #[derive(Clone, Debug, Default)]
 pub struct RowStore {
     jobs: BTreeMap<JobId, JobRows>,
-    /// Set while a task runs whose rows are to be held: the heads of those rows, by input.
-    heads: Option<BTreeMap<u32, RowHead>>,
     prune_at: Time,
 }
 
@@ -89,10 +85,8 @@ pub enum OrderAction {
 }
 
 impl RowStore {
-    /// Prepares for the result of a task of `job`. `hold` is `None` if the job logs its rows.
-    pub(crate) fn begin_task(&mut self, job: JobId, hold: Option<&HoldOrder>) {
-        self.heads = None;
-        let Some(hold) = hold else { return };
+    /// Prepares for the rows of a task of `job`.
+    pub(crate) fn begin_task(&mut self, job: JobId, hold: &HoldOrder) {
         let own = self.jobs.entry(job).or_insert_with(|| JobRows::new(hold.submitted));
         if own.submitted != hold.submitted {
             *own = JobRows::new(hold.submitted);
@@ -102,33 +96,16 @@ impl RowStore {
             own.ordered.clear();
         }
         own.drop_count = hold.drop_count;
-        self.heads = Some(hold.heads.iter().map(|head| (head.index, head.clone())).collect());
     }
 
-    /// Moves the values out of the `result` of a task of `job`, if its rows are to be held.
-    pub(crate) fn end_task(&mut self, job: JobId, result: &mut TaskResult) {
-        let Some(mut heads) = self.heads.take() else { return };
-        for (input, reported) in &mut result.rows {
-            let outcome = match reported {
-                Outcome::Row(values) => {
-                    Outcome::Row(std::mem::replace(values, RowBytes(Arc::default())))
-                }
-                // Only the leader knows whether a failure is final, and so becomes an error row.
-                Outcome::Error(reason)
-                | Outcome::Unavailable(reason)
-                | Outcome::Unreadable(reason) => Outcome::Error(reason.clone()),
-                Outcome::Postponed(_) | Outcome::Retained => continue,
-            };
-            // A control has no head, and the job may have ended during the task.
-            let Some(head) = heads.remove(input) else { continue };
-            let Some(own) = self.jobs.get_mut(&job) else { continue };
-            let row = head.complete(outcome);
-            result.held_bytes += row.bytes() as u64;
-            // The leader may have accepted the result of an earlier task.
-            let has_result = own.rows.get(input).is_some_and(|old| !old.outcome.is_error());
-            if !has_result {
-                own.rows.insert(*input, row);
-            }
+    /// Keeps a `row` of a task of `job`.
+    pub(crate) fn hold(&mut self, job: JobId, row: Row) {
+        // The job may have ended during the task.
+        let Some(own) = self.jobs.get_mut(&job) else { return };
+        // The leader may have accepted the result of an earlier task.
+        let has_result = own.rows.get(&row.index).is_some_and(|old| !old.outcome.is_error());
+        if !has_result {
+            own.rows.insert(row.index, row);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Moves the rows that the leader has into files in SDFS, and ends a job whose rows are all sealed.
 //!
-//! The leader has the logged rows, and the rows that the listing has settled. Logged rows are safe
+//! The leader has the logged rows, and the [settled](crate::settled) rows. Logged rows are safe
 //! already, so they are sealed when their page is complete. The leader stores one such file at a
 //! time for each job. All other rows are sealed by their workers: see
 //! [`part_orders`](crate::part_orders).
@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::held::PART_BYTES;
+use dlc_protocol::held::{PART_BYTES, PART_ROWS};
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::results::{ResultSummary, Row};
@@ -17,7 +17,6 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{JobId, Time};
 use dlc_protocol::v2;
 
-use crate::holdings::Holdings;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs};
 use crate::listing::Lister;
@@ -26,20 +25,19 @@ use crate::pages::{Pages, pages_with_logged_rows};
 use crate::part_orders::PartOrders;
 use crate::timer::{NextAttempt, Timer};
 use crate::writers::Supervisor;
-use crate::{Holders, Scheduler, SchedulerOutput};
+use crate::{ActiveJob, Scheduler, SchedulerOutput};
 
 /// The leader's work on the files of one unfinished job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobFiles {
     pub(crate) pages: Pages,
     pub(crate) lister: Lister,
-    pub(crate) holdings: Holdings,
     pub(crate) part_orders: PartOrders,
     loading: NextAttempt,
     /// Of a part, or of the summary.
     sealing: NextAttempt,
-    losses: Losses,
-    supervisor: Supervisor,
+    pub(crate) losses: Losses,
+    pub(crate) supervisor: Supervisor,
     /// Whether the job [is outdated](Job::is_outdated), and its failure is proposed.
     is_failing: bool,
     /// Why the last file was not stored.
@@ -48,7 +46,7 @@ pub(crate) struct JobFiles {
 
 impl JobFiles {
     /// Starts loading the page that begins with input `needed_page`, if that is due.
-    fn plan_load(
+    pub(crate) fn plan_load(
         &mut self,
         now: Time,
         job: &Job,
@@ -69,7 +67,13 @@ impl JobFiles {
     }
 
     /// Starts storing the next part or the summary, if one is due.
-    fn plan_store(&mut self, now: Time, job: &Job, timer: &mut Timer) -> Option<SchedulerOutput> {
+    pub(crate) fn plan_store(
+        &mut self,
+        now: Time,
+        job: &Job,
+        active: Option<&mut ActiveJob>,
+        timer: &mut Timer,
+    ) -> Option<SchedulerOutput> {
         // Rows stay where they are until their part is committed, so a second part would
         // take the same rows.
         if !self.sealing.is_due(now) {
@@ -77,14 +81,14 @@ impl JobFiles {
             return None;
         }
         let content = logged_part(job, &self.pages)
-            .or_else(|| settled_part(job, &self.pages))
+            .or_else(|| settled_part(now, job, active?, timer))
             .or_else(|| summary(job, &self.losses))?;
         self.sealing = NextAttempt::AfterRunning;
         Some(SchedulerOutput::Store(JobFile { job: job.id, content }))
     }
 
     /// Fails an unfinished job of release 0.2. A leader's proposal is lost only with its term.
-    fn plan_outdated(&mut self, job: &Job) -> Option<SchedulerOutput> {
+    pub(crate) fn plan_outdated(&mut self, job: &Job) -> Option<SchedulerOutput> {
         if std::mem::replace(&mut self.is_failing, true) {
             return None;
         }
@@ -94,40 +98,13 @@ impl JobFiles {
 
     /// Says what is wrong with the files of `job`, if anything is.
     pub(crate) fn explain(&self, job: &Job) -> Option<String> {
-        self.losses.describe(job, &self.pages).or_else(|| self.part_orders.explain(job)).or_else(
-            || Some(format!("its files cannot be stored in SDFS: {}", self.refusal.as_ref()?)),
-        )
+        self.losses.describe(job).or_else(|| self.part_orders.explain(job)).or_else(|| {
+            Some(format!("its files cannot be stored in SDFS: {}", self.refusal.as_ref()?))
+        })
     }
 }
 
 impl Scheduler {
-    /// Queues the outputs that list, load and store the files of all jobs, and sets the timer.
-    pub(super) fn plan_files(&mut self, now: Time, jobs: &Jobs, holders: Holders) {
-        let mut timer = Timer::default();
-        for job in jobs.unfinished() {
-            let active = self.jobs.get(&job.id);
-            let files = self.files.entry(job.id).or_default();
-            if job.is_outdated() {
-                self.outputs.extend(files.plan_outdated(job));
-                continue;
-            }
-            let next_input = active.map_or(0, |active| active.backlog.window_end());
-            let needed_page = files.pages.next_to_load(job, next_input);
-            let remedies = files.losses.plan(now, job, needed_page, holders, &mut timer);
-            self.outputs.extend(remedies.into_iter().map(SchedulerOutput::Log));
-            self.outputs.extend(files.plan_load(now, job, needed_page, &mut timer));
-            self.outputs.extend(files.plan_store(now, job, &mut timer));
-            let command = files.supervisor.plan(now, job, jobs, &self.nodes, &mut timer);
-            self.outputs.extend(command.map(SchedulerOutput::Log));
-            self.plan_part_orders(now, job, jobs.uptime, &mut timer);
-            self.plan_listing(now, job, &mut timer);
-            self.balance_holdings(job);
-            self.plan_downloads(now, job, &mut timer);
-        }
-        self.plan_drains(jobs);
-        self.files_timer = timer;
-    }
-
     /// Completes a [`SchedulerOutput::LoadPage`]. `files` is `None` if the page could not be read.
     pub fn handle_page(
         &mut self,
@@ -154,12 +131,18 @@ impl Scheduler {
         let next = NextAttempt::after(now, result.is_ok());
         files.refusal = result.err();
         match file.content {
-            JobFileContent::Page { .. } => files.lister.handle_stored(next),
+            JobFileContent::Page { .. } => {
+                if files.refusal.is_some()
+                    && let Some(active) = self.jobs.get_mut(&file.job)
+                {
+                    active.new_splits.handle_failed_store(next);
+                }
+            }
             JobFileContent::Part(_) | JobFileContent::Notes(_) | JobFileContent::Summary(_) => {
                 files.sealing = next
             }
         }
-        self.files_stale = true;
+        self.needs_visit = true;
     }
 
     /// Returns whether `job` has given up waiting for a file of its model.
@@ -170,11 +153,11 @@ impl Scheduler {
     /// Returns the next logged rows from input `from` on, as many of one page as fit into a reply.
     /// Returns `None` while that page is not loaded.
     pub fn unsealed_rows(&self, job: &Job, from: u32) -> Option<Vec<Row>> {
-        // Any other job logs only failures about which its writer has yet to decide.
-        let Some(first) = job.first_logged_row(from).filter(|_| job.spec.logs_rows()) else {
+        // A job of release 0.2 has also logged rows about which its writer has yet to decide.
+        let Some(first) = job.first_logged_row(from).filter(|_| job.logs_rows()) else {
             return Some(Vec::new());
         };
-        let page = job.page_of(first);
+        let page = job.split_of(first);
         let pages = &self.files.get(&job.id)?.pages;
         pages.has(job, &page).then(|| logged_rows(job, pages, first..page.end, RESULT_BYTES_MAX))
     }
@@ -183,7 +166,7 @@ impl Scheduler {
 fn logged_rows(job: &Job, pages: &Pages, inputs: Range<u32>, bytes_max: usize) -> Vec<Row> {
     let rows = job.rows.range(inputs);
     take_bytes(
-        rows.map(|(input, outcome)| pages.head(job, *input).complete(outcome.clone())),
+        rows.map(|(input, outcome)| pages.input(job, *input).head.complete(outcome.clone())),
         bytes_max,
     )
 }
@@ -207,22 +190,26 @@ fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     let page = pages_with_logged_rows(job)
         .find(|page| (job.cancelled || is_complete(page)) && pages.has(job, page))?;
     let rows = logged_rows(job, pages, page, PART_BYTES as usize);
-    Some(if job.spec.logs_rows() {
-        JobFileContent::Part(rows)
-    } else {
-        JobFileContent::Notes(rows)
-    })
+    Some(file_of_rows(job, rows))
 }
 
-/// Returns the rows that need no task, from the first page that lacks some.
-fn settled_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
-    // A cancelled job refuses new rows, so the part would be stored again and again.
-    if job.cancelled {
+/// Returns the settled rows that are due.
+fn settled_part(
+    now: Time,
+    job: &Job,
+    active: &mut ActiveJob,
+    timer: &mut Timer,
+) -> Option<JobFileContent> {
+    let due = active.due_settled_rows(now, job, timer);
+    if due.is_empty() {
         return None;
     }
-    let page = pages.next_to_settle(job)?;
-    let rows = take_bytes(pages.settled_rows(job, page), PART_BYTES as usize);
-    Some(JobFileContent::Notes(rows))
+    let rows = due.into_iter().take(PART_ROWS as usize).cloned();
+    Some(file_of_rows(job, take_bytes(rows, PART_BYTES as usize)))
+}
+
+fn file_of_rows(job: &Job, rows: Vec<Row>) -> JobFileContent {
+    if job.writing.is_some() { JobFileContent::Notes(rows) } else { JobFileContent::Part(rows) }
 }
 
 fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {

@@ -5,28 +5,35 @@ mod endings;
 mod harness;
 mod held_rows;
 mod jobs;
+mod leader;
+mod lockstep;
+mod scripts;
 mod sealing;
 mod shards;
 mod sizes;
+mod transcript;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::client::JobStats;
+use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::leases::{LeaseUpdate, LeaseVersion};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, FinishedTask, InputRef, LoadFailure, LoggedRow,
-    RunningTask, TaskResult, WorkerReport, WorkerStatus,
+    Assignment, AssignmentId, FinishedTask, HeldByTask, JobControl, LoadFailure, LoggedRow,
+    SchedulerMessage, WorkerReport,
 };
-use dlc_protocol::types::{BlobId, JobId, NodeId, Rng, Term, Time, WallTime};
+use dlc_protocol::task::TaskResult;
+use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node, row};
 
+use self::leader::Leader;
 use super::fairness::StrideState;
 use super::jobs::Jobs;
 use super::worker::Worker;
-use super::{Scheduler, SchedulerOutput};
 use crate::jobs::Inputs;
+use crate::pages::Pages;
+use crate::worker::WorkerOutput;
 
 pub(crate) fn prediction(label: &str) -> Outcome {
     row(format!("{label} 0.25"))
@@ -41,7 +48,7 @@ pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -
         warnings: Default::default(),
         rows: rows.into_iter().map(|(input, outcome)| (input, LoggedRow::Small(outcome))).collect(),
         controls: Vec::new(),
-        held_bytes: 0,
+        held: HeldByTask::default(),
     }
 }
 
@@ -142,22 +149,57 @@ fn the_bound_is_one_batch_without_failures() {
 
 // The worker.
 
-fn assignment(term: u64, token: u64) -> Assignment {
-    let content = InputRef::Stored(inputs(1).remove(0));
-    let input = AssignedInput { index: 4, content, holder_indexes: Vec::new() };
+/// Returns a task of job 0, together with the lease of its `indexes`.
+fn assignment(term: u64, token: u64, indexes: &[u32]) -> Assignment {
+    let inputs = InputSet::from_iter(indexes.iter().copied());
+    let jobs = one_job(10, 1);
+    let job = jobs.job(JobId(0)).expect("submitted");
+    let lease = LeaseUpdate {
+        job: job.id,
+        version: LeaseVersion { term: Term(term), counter: 1 },
+        inputs: inputs.clone(),
+        described: Pages::default().describe(job, &inputs),
+        reads: Vec::new(),
+    };
     Assignment {
         id: AssignmentId { term: Term(term), counter: 1 },
         token,
-        job: JobId(0),
-        model: model("lenet").key(),
-        inputs: vec![input],
+        job: job.id,
+        model: job.model.key(),
         output: OutputSpec::default(),
         parameters: None,
+        lease: Some(lease),
+        inputs,
+        control: None,
+        controls_wanted: 0,
         hold: None,
-        hints: Vec::new(),
-        holders: Vec::new(),
+        upcoming: Vec::new(),
         isolates_decoder: false,
-        suspended_jobs: Vec::new(),
+    }
+}
+
+/// Returns a worker that has loaded the model `lenet`.
+fn ready_worker(parallelism: u16) -> Worker {
+    let mut worker = Worker::new(parallelism, vec!["/data".into()]);
+    worker.models.handle_loaded(Time(0), model("lenet").key(), Ok("the CPU".into()));
+    worker
+}
+
+/// Returns the next report of `worker` with its receiver, if a report is due.
+pub(crate) fn poll_report(worker: &mut Worker, now: Time) -> Option<(NodeId, WorkerReport)> {
+    match worker.poll_output(now)? {
+        WorkerOutput::Send(to, SchedulerMessage::WorkerReport(report)) => Some((to, *report)),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_worker_offers_its_lease_to_a_new_leader_unless_the_log_was_rebuilt() {
+    for (term, leases) in [(2, 1), (1 + Term::REBUILD_SKIP, 0)] {
+        let mut worker = ready_worker(1);
+        worker.handle_lease(&node("old"), assignment(1, 0, &[4]).lease.unwrap());
+        worker.handle_leader(Term(term), Some(node("new")));
+        assert_eq!(poll_report(&mut worker, Time(0)).unwrap().1.leases.len(), leases);
     }
 }
 
@@ -167,8 +209,9 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     let now = Time(1);
     let leader = node("leader");
     worker.handle_leader(Term(5), Some(leader.clone()));
-    let accepts =
-        |worker: &mut Worker, term, token| worker.accept(now, &leader, &assignment(term, token));
+    let accepts = |worker: &mut Worker, term, token| {
+        worker.accept(now, &leader, assignment(term, token, &[4])).is_some()
+    };
     assert!(!accepts(&mut worker, 5, 0), "the model is not loaded");
     let key = model("lenet").key();
     let result = Ok("the CPU".into());
@@ -177,13 +220,13 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     assert!(!accepts(&mut worker, 4, 0), "deposed");
     assert!(accepts(&mut worker, 5, 0));
     assert!(!accepts(&mut worker, 5, 0), "busy");
-    let id = assignment(5, 0).id;
+    let id = assignment(5, 0, &[4]).id;
     let rows = vec![(4, prediction("4"))];
     let waited = Duration::ZERO;
     worker.handle_result(TaskResult::new(id, rows, waited));
     assert!(!accepts(&mut worker, 5, 0), "finished");
     let report = |worker: &mut Worker, now| {
-        let (to, report) = worker.poll_output(now)?;
+        let (to, report) = poll_report(worker, now)?;
         Some((to, report.status.token, report.result.is_some()))
     };
     assert_eq!(report(&mut worker, now), Some((leader.clone(), 1, true)));
@@ -195,176 +238,6 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
 }
 
 // The scheduler.
-
-/// In a larger cluster, only this many nodes have replicas, and the test checks the invariants itself.
-const SMALL_CLUSTER: usize = 8;
-
-/// A scheduler with one job. The test acts as its workers.
-#[derive(Default)]
-struct Leader {
-    jobs: Jobs,
-    scheduler: Scheduler,
-    now: Time,
-    /// The assignment that each node works on.
-    tasks: BTreeMap<NodeId, Assignment>,
-    /// Number of assignments sent, including retransmissions.
-    sent: usize,
-    proposals: Vec<Vec<FinishedTask>>,
-    /// The outputs that concern the files of jobs.
-    file_outputs: Vec<SchedulerOutput>,
-    /// Values that the workers report.
-    parallelism: u16,
-    waited: Duration,
-    /// Every node has replicas of the inputs from this index on.
-    held_from: u64,
-    /// The files that nobody has.
-    lost: Vec<BlobId>,
-    /// The number of files that were stored for the job.
-    stored_count: u64,
-}
-
-impl Leader {
-    /// Creates a leader to which no node has reported yet.
-    fn elected(jobs: Jobs, nodes: &str) -> Leader {
-        let scheduler = Scheduler::new(Term(1), Time(0));
-        let mut leader = Leader { jobs, scheduler, parallelism: 1_000, ..Leader::default() };
-        leader.set_members(nodes, true);
-        leader
-    }
-
-    /// Creates a leader to which all nodes have reported. Each letter of `nodes` names a node.
-    fn new(count: u32, batch: u32, nodes: &str) -> Leader {
-        let mut leader = Leader::elected(one_job(count, batch), nodes);
-        for name in nodes.chars() {
-            leader.report(name, leader.status(0), None);
-        }
-        leader
-    }
-
-    fn set_members(&mut self, nodes: &str, others_died: bool) {
-        let staying = nodes.chars().map(node_id).collect();
-        let scheduler = &mut self.scheduler;
-        scheduler.handle_members(self.now, &self.jobs, &staying, &|_| others_died);
-        self.drain();
-    }
-
-    fn status(&self, token: u64) -> WorkerStatus {
-        let models = [(model("lenet").key(), "the CPU".into())].into();
-        WorkerStatus {
-            term: Term(1),
-            token,
-            models,
-            parallelism: self.parallelism,
-            ..WorkerStatus::default()
-        }
-    }
-
-    fn report(&mut self, name: char, status: WorkerStatus, result: Option<TaskResult>) {
-        let scheduler = &mut self.scheduler;
-        let report = WorkerReport { status, result };
-        scheduler.handle_report(self.now, &self.jobs, &node_id(name), report);
-        self.drain();
-    }
-
-    /// Reports that the node is running these inputs, for this leader or for an earlier one.
-    fn report_running(&mut self, name: char, inputs: &[u32]) {
-        let task = self.tasks.get(&node_id(name)).cloned().unwrap_or(assignment(0, 0));
-        let mut status = self.status(task.token);
-        status.running = Some(RunningTask { id: task.id, job: task.job, inputs: inputs.to_vec() });
-        self.report(name, status, None);
-    }
-
-    /// Finishes the node's task with this outcome for every input, and returns the inputs of its
-    /// next task.
-    fn finish_task(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
-        let task = self.tasks.remove(&node_id(name)).expect("a task");
-        let rows = task.inputs.iter().map(|input| (input.index, outcome.clone())).collect();
-        let id = task.id;
-        let waited = self.waited;
-        self.report(name, self.status(task.token + 1), Some(TaskResult::new(id, rows, waited)));
-        self.inputs(name)
-    }
-
-    fn isolates(&self, name: char) -> bool {
-        self.tasks[&node_id(name)].isolates_decoder
-    }
-
-    fn succeed(&mut self, name: char) -> Vec<u32> {
-        self.finish_task(name, prediction("0"))
-    }
-
-    /// Advances the clock, and fires each timeout on the way.
-    fn wait(&mut self, millis: u64) {
-        let end = self.now + Duration::from_millis(millis);
-        while let Some(due) = self.scheduler.poll_timeout().filter(|due| *due <= end) {
-            self.now = due;
-            self.scheduler.handle_timeout(due, &self.jobs);
-            self.drain();
-        }
-        self.now = end;
-    }
-
-    /// Each node finishes a task every 100 ms, and the log applies the rows.
-    fn work_for(&mut self, time: Duration) {
-        for _ in 0..time.as_millis() / 100 {
-            self.wait(90);
-            self.succeed('a');
-            self.succeed('b');
-            self.wait(10);
-            for task in std::mem::take(&mut self.proposals).concat() {
-                finish(&mut self.jobs, &task, self.now.millis());
-            }
-        }
-    }
-
-    fn stats(&self, job: u64) -> JobStats {
-        let job = self.jobs.job(JobId(job)).expect("submitted");
-        self.scheduler.stats(job, self.now, self.now.since(Time(0)))
-    }
-
-    fn drain(&mut self) {
-        let nodes: Vec<NodeId> = self.scheduler.nodes.keys().cloned().collect();
-        let holders = |file: BlobId| {
-            let is_held = file.counter >= self.held_from && !self.lost.contains(&file);
-            if is_held { nodes[..nodes.len().min(SMALL_CLUSTER)].to_vec() } else { Vec::new() }
-        };
-        while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holders) {
-            match output {
-                SchedulerOutput::Assign(to, task) => {
-                    self.tasks.insert(to, *task);
-                    self.sent += 1;
-                }
-                SchedulerOutput::Propose(tasks) => self.proposals.push(tasks),
-                other => self.file_outputs.push(other),
-            }
-        }
-        // This visits every running input, which would take minutes in a large cluster.
-        if nodes.len() <= SMALL_CLUSTER {
-            self.scheduler.check_invariants(&self.jobs);
-        }
-    }
-
-    fn inputs(&self, name: char) -> Vec<u32> {
-        let task = self.tasks.get(&node_id(name)).into_iter();
-        task.flat_map(|task| &task.inputs).map(|input| input.index).collect()
-    }
-
-    fn hints(&self, name: char) -> Vec<u32> {
-        let hints = self.tasks[&node_id(name)].hints.iter();
-        hints.flat_map(|hint| &hint.inputs).map(|input| input.index).collect()
-    }
-
-    fn rows(&self) -> Vec<(u32, LoggedRow)> {
-        let tasks = self.proposals.iter().flatten();
-        tasks.flat_map(|task| task.rows.clone()).collect()
-    }
-
-    /// Returns the warnings about nodes that `status` would print.
-    fn warnings(&self) -> String {
-        let late = self.scheduler.late_nodes(self.now).into_iter();
-        late.map(|node| format!("{} {}", node.name, node.reason)).collect()
-    }
-}
 
 fn node_id(name: char) -> NodeId {
     // Large clusters need more letters than a name may have.
@@ -397,7 +270,7 @@ fn task_duration_is_bounded_for_large_batches() {
     leader.parallelism = 4;
     leader.report('a', leader.status(0), None);
     assert_eq!(leader.inputs('a').len(), 4, "nothing is measured yet");
-    assert_eq!(leader.hints('a').len(), 8);
+    assert_eq!(leader.prefetches('a').len(), 8);
     leader.wait(80);
     assert_eq!(leader.succeed('a').len(), 48, "one second of work, in whole rounds");
 }
@@ -438,22 +311,24 @@ fn results_are_batched_and_the_last_are_proposed_immediately() {
 }
 
 #[test]
-fn hints_are_sent_once_and_honored() {
-    let mut leader = Leader::new(20, 2, "ab");
-    assert_eq!([leader.hints('a'), leader.hints('b')], [[2, 3, 4, 5], [8, 9, 10, 11]]);
-    assert_eq!(leader.inputs('b'), [6, 7], "not the inputs that the other node prefetches");
-    assert_eq!([leader.succeed('b'), leader.hints('b')], [[8, 9], [12, 13]]);
-    // The task and the hints of a dead node go to other nodes.
+fn a_node_decodes_the_next_inputs_of_its_lease_ahead_and_each_only_once() {
+    let mut leader = Leader::new(100, 2, "ab");
+    assert_eq!([leader.inputs('a'), leader.inputs('b')], [[0, 1], [10, 11]]);
+    assert_eq!([leader.prefetches('a'), leader.prefetches('b')], [[2, 3, 4, 5], [12, 13, 14, 15]]);
+    assert_eq!([leader.succeed('b'), leader.prefetches('b')], [[12, 13], [16, 17]]);
+    // The lease of a dead node is granted before any later input.
     leader.set_members("b", true);
-    assert_eq!(leader.succeed('b'), [0, 1]);
-    assert_eq!([leader.succeed('b'), leader.hints('b')], [[10, 11], [2, 3]]);
+    assert_eq!([leader.succeed('b'), leader.succeed('b')], [[14, 15], [0, 1]]);
 }
 
 #[test]
-fn no_hints_for_inputs_that_other_nodes_get_first() {
-    for (count, has_hints) in [(16, false), (18, true)] {
+fn no_node_prefetches_inputs_that_other_nodes_get_first() {
+    for (count, has_prefetches) in [(16, false), (18, true)] {
         let tasks = Leader::new(count, 2, "abcdef").tasks;
-        assert_eq!(tasks.values().any(|task| !task.hints.is_empty()), has_hints);
+        assert_eq!(
+            tasks.values().any(|task| task.prefetches.iter().any(|next| !next.inputs.is_empty())),
+            has_prefetches
+        );
     }
 }
 
@@ -512,13 +387,10 @@ fn inputs_without_a_result_are_requeued_first_and_isolated_if_their_node_died() 
         assert_eq!(leader.succeed('b'), [0, 1]);
         assert_eq!(leader.isolates('b'), died);
     }
-    // The result was lost in transit, or the node has restarted.
-    for (token, died) in [(1, false), (1 << 32, true)] {
-        let mut leader = Leader::new(4, 2, "a");
-        leader.report('a', leader.status(token), None);
-        assert_eq!((leader.sent, leader.inputs('a')), (2, vec![0, 1]));
-        assert_eq!(leader.isolates('a'), died);
-    }
+    let mut leader = Leader::new(4, 2, "a");
+    leader.report('a', leader.status(1 << 32), None);
+    assert_eq!((leader.sent, leader.inputs('a')), (2, vec![0, 1]));
+    assert!(leader.isolates('a'), "the node has restarted");
 }
 
 #[test]
@@ -532,15 +404,39 @@ fn no_number_of_deaths_gives_an_input_an_error_row() {
 }
 
 #[test]
-fn isolation_ends_with_the_suspects_of_the_first_death_only() {
+fn suspicion_expires_however_many_nodes_have_died() {
     let mut leader = Leader::new(2_000, 5, "ab");
-    for (incarnation, stays_isolated) in [(1, false), (2, true)] {
+    for incarnation in 1..4 {
         leader.report('b', leader.status(incarnation << 32), None);
-        leader.work_for(Duration::from_secs(1));
-        assert!(leader.isolates('a'));
-        leader.work_for(Duration::from_secs(4));
-        assert_eq!(leader.isolates('a'), stays_isolated);
+        assert_eq!([leader.isolates('a'), leader.isolates('b')], [false, true]);
+        leader.work_for(Duration::from_secs(2));
+        assert_eq!([leader.isolates('a'), leader.isolates('b')], [false, false]);
     }
+}
+
+#[test]
+fn only_a_suspect_that_may_have_crashed_its_decoder_prolongs_the_isolation() {
+    for (outcome, is_prolonged) in
+        [(Outcome::Error("crashes".into()), true), (Outcome::Undecodable("empty".into()), false)]
+    {
+        let mut leader = Leader::new(2_000, 5, "ab");
+        leader.report('b', leader.status(1 << 32), None);
+        leader.finish_task('b', outcome);
+        leader.work_for(Duration::from_secs(3));
+        assert_eq!(leader.isolates('a'), is_prolonged);
+    }
+}
+
+#[test]
+fn after_a_takeover_a_paused_job_does_not_isolate_other_jobs() {
+    let mut leader = Leader::elected(one_job(100, 2), "a");
+    leader.scheduler.handle_takeover(&leader.jobs);
+    leader.report('a', leader.status(0), None);
+    assert!(leader.isolates('a'));
+    leader.jobs.control(JobId(0), JobControl::Pause).unwrap();
+    let other = submit(&mut leader.jobs, 100, 2);
+    leader.succeed('a');
+    assert_eq!((leader.tasks[&node_id('a')].job, leader.isolates('a')), (other, false));
 }
 
 #[test]
@@ -604,7 +500,7 @@ fn a_stored_input_waits_a_minute_for_a_node_with_a_replica() {
         if let Some(task) = leader.tasks.remove(&node_id('a')) {
             let rows = vec![(0, unread.clone()), (1, prediction("control"))];
             let result = TaskResult::new(task.id, rows, Duration::ZERO);
-            leader.report('a', leader.status(task.token + 1), Some(result));
+            leader.report('a', leader.next_status('a'), Some(result));
         }
         assert!(leader.now.millis() < 63_000);
     }
@@ -622,6 +518,7 @@ fn late_task_is_reassigned_and_its_node_stays_busy() {
     assert_eq!(leader.warnings(), "");
     leader.wait(1);
     assert!(leader.warnings().starts_with("a has made no progress for 10 s"));
+    assert_eq!(leader.succeed('b'), [14, 15], "its lease is long enough for this task");
     assert_eq!([leader.succeed('b'), leader.inputs('a')], [[0, 1], [0, 1]]);
 }
 
@@ -662,9 +559,8 @@ fn one_free_node_speculatively_runs_a_straggling_task() {
 #[test]
 fn a_task_may_be_reported_before_a_new_leader_has_applied_its_inputs() {
     let mut leader = Leader::elected(Jobs::default(), "ab");
-    let id = AssignmentId { term: Term(0), counter: 1 };
-    let running = Some(RunningTask { id, job: JobId(0), inputs: vec![0] });
-    leader.report('a', WorkerStatus { running, ..leader.status(0) }, None);
+
+    leader.report_running('a', &[0]);
     submit(&mut leader.jobs, 2, 1);
     leader.report('b', leader.status(0), None);
     assert_eq!(leader.inputs('b'), [1]);

@@ -1,4 +1,4 @@
-//! When the leader next attends to the files of its jobs.
+//! When the leader next [visits](crate::visit) its jobs.
 //!
 //! Each visit begins with an empty [`Timer`]. So whatever waits for a time must set the timer in
 //! every visit, or its job stands still until an unrelated event.
@@ -10,7 +10,7 @@ use dlc_protocol::types::Time;
 /// The delay before a file that could not be stored or loaded is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The earliest time at which the files of some job need attention.
+/// The earliest time at which some job needs a visit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Timer(Option<Time>);
 

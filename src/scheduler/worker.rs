@@ -1,4 +1,11 @@
-//! The worker side of scheduling: accepts assignments and reports results to the leader.
+//! The worker side of scheduling: keeps this node's leases, runs tasks, and reports to the leader.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `lease` | the inputs of one job that the node owns |
+//! | `shard_reader` | reads ranges of shards, and keeps their inputs until the node gets their lease |
+//! | `downloads` | chooses which of the leased URLs the node downloads next |
+//! | `task_report` | turns the result of a task into held rows and a small report |
 //!
 //! A worker runs one task at a time (guarantee P8). It accepts an assignment only if it comes from
 //! the newest known leader (fencing, guarantee P10), carries the current token, and names a loaded
@@ -14,20 +21,35 @@
 //! ```
 //!
 //! If a leader expects token 7 and receives token 8 without a result, the result went to another
-//! leader, or was lost in transit or in a crash. The leader then reassigns the inputs.
+//! leader, or was lost in transit or in a crash. The leader then leases the inputs again.
+
+mod downloads;
+mod lease;
+mod shard_reader;
+mod task_report;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::leases::LeaseUpdate;
+use dlc_protocol::listing::ListRequest;
 use dlc_protocol::parts::WriterStatus;
-use dlc_protocol::scheduler::{Assignment, RunningTask, TaskResult, WorkerReport, WorkerStatus};
+use dlc_protocol::scheduler::{
+    Assignment, ControlInput, SchedulerMessage, TaskReport, UpcomingJob, WorkerReport, WorkerStatus,
+};
+use dlc_protocol::splits::ReadOrder;
+use dlc_protocol::task::{Listed, Prefetch, Task, TaskInput, TaskResult};
 use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 
+use crate::jobs::Jobs;
 use crate::loaded_models::LoadedModels;
 use crate::row_store::RowStore;
 use crate::sources::Sources;
+use crate::worker::lease::{LeasedInput, OwnLease};
+use crate::worker::shard_reader::ShardReader;
+use crate::worker::task_report::AcceptedTask;
 
 /// Interval at which a worker reports its status.
 pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,17 +57,37 @@ pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// The bits of a token from this position upward hold the node's incarnation.
 pub(super) const INCARNATION_SHIFT: u32 = 32;
 
-/// One node's scheduling state: its leader, its token and its running task.
+/// The leases of all jobs keep at most this many bytes of images. Tasks read any other image again.
+const IMAGE_BYTES_MAX: usize = 768 << 20;
+
+/// An action for the driver of a [`Worker`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum WorkerOutput {
+    /// Send the message to this leader, which may be the node itself.
+    Send(NodeId, SchedulerMessage),
+    /// Read this range of a shard, and call [`Worker::handle_shard_read`].
+    Read(ListRequest),
+    /// Start and drop downloads, and call [`Worker::handle_downloads`].
+    Download(DownloadOrder),
+}
+
+/// One node's scheduling state: its leader, its leases, its running task and its rows.
 #[derive(Clone, Debug, Default)]
 pub struct Worker {
     term: Term,
     leader: Option<NodeId>,
     token: u64,
-    running: Option<RunningTask>,
+    running: Option<AcceptedTask>,
+    leases: BTreeMap<JobId, OwnLease>,
+    shard_readers: BTreeMap<JobId, ShardReader>,
+    /// The revision of the jobs with which the leases were last compared.
+    revision: u64,
+    /// The ended jobs whose downloads the driver has yet to drop.
+    ended_downloads: Vec<JobId>,
     /// Whether the driver was asked to end the running task early.
     is_stopping: bool,
     /// Sent with the next report.
-    result: Option<TaskResult>,
+    result: Option<TaskReport>,
     /// The node's models. Call [`Worker::report_now`] after changing them.
     pub models: LoadedModels,
     /// The directories that the node can read. Call [`Worker::report_now`] after they change.
@@ -63,6 +105,8 @@ pub struct Worker {
     /// Number of images that this node processes in parallel.
     parallelism: u16,
     report_at: Time,
+    /// From when a report must have all leases again.
+    full_report_at: Time,
 }
 
 impl Worker {
@@ -85,6 +129,12 @@ impl Worker {
         // A term has at most one leader, so it stays valid while Raft has merely lost touch with
         // it.
         if term > self.term || (term == self.term && leader.is_some() && leader != self.leader) {
+            // A rebuilt log may give the same indexes to other inputs, or the same id to another
+            // job.
+            if term.follows_rebuild_since(self.term) {
+                self.drop_jobs(|_| true);
+            }
+            self.full_report_at = Time(0);
             self.term = term;
             self.leader = leader;
             self.report_now();
@@ -96,40 +146,155 @@ impl Worker {
         self.report_at = Time(0);
     }
 
-    /// Returns whether the assignment is accepted. If so, the caller must run the task and then
-    /// call [`Worker::handle_result`].
-    pub fn accept(&mut self, now: Time, from: &NodeId, assignment: &Assignment) -> bool {
-        // The sender is deposed, and may not know that yet (guarantee P10).
-        if assignment.id.term < self.term {
-            return false;
+    /// Returns whether the sender of an order may still be the leader (guarantee P10).
+    fn follows(&mut self, from: &NodeId, term: Term) -> bool {
+        // Only a leader gives orders, and an order may arrive before Raft announces its sender.
+        self.handle_leader(term, Some(from.clone()));
+        term == self.term
+    }
+
+    /// Handles a change of this node's lease in one job.
+    pub fn handle_lease(&mut self, from: &NodeId, update: LeaseUpdate) {
+        if !self.follows(from, update.version.term) {
+            return;
         }
-        // Only a leader assigns tasks, and its assignment may arrive before Raft announces it.
-        self.handle_leader(assignment.id.term, Some(from.clone()));
+        let job = update.job;
+        let has_images = !update.reads.is_empty();
+        let lease = self.leases.entry(job).or_default();
+        lease.update(update, self.shard_readers.get_mut(&job));
+        // The leader sends further URLs only once the node has confirmed these.
+        if lease.has_urls() || self.running.is_none() {
+            self.report_now();
+        }
+        if has_images {
+            self.limit_images(job);
+        }
+    }
+
+    /// Drops images until the leases fit into their memory. Other jobs than the `newest` may be
+    /// paused, so their images go first.
+    fn limit_images(&mut self, newest: JobId) {
+        let total: usize = self.leases.values().map(OwnLease::image_bytes).sum();
+        let mut excess = total.saturating_sub(IMAGE_BYTES_MAX);
+        let mut leases = Vec::from_iter(&mut self.leases);
+        leases.sort_by_key(|(job, _)| **job == newest);
+        for (_, lease) in leases {
+            excess = excess.saturating_sub(lease.drop_images(excess));
+        }
+    }
+
+    /// Handles an order to read ranges of shards.
+    pub fn handle_read_order(&mut self, now: Time, from: &NodeId, order: ReadOrder) {
+        if order.wanted.first().is_none_or(|read| self.follows(from, read.id.term)) {
+            self.shard_readers.entry(order.job).or_default().handle_order(now, order);
+        }
+    }
+
+    /// Completes a [`WorkerOutput::Read`]. `listed` is `None` if this node cannot read the job's
+    /// root.
+    pub fn handle_shard_read(&mut self, now: Time, request: &ListRequest, listed: Option<Listed>) {
+        if let Some((reader, id)) = self.shard_readers.get_mut(&request.job).zip(request.read) {
+            reader.handle_read(now, id, listed);
+        }
+    }
+
+    /// Completes a [`WorkerOutput::Download`].
+    pub fn handle_downloads(&mut self, now: Time, report: DownloadReport) {
+        let Some(lease) = self.leases.get_mut(&report.job) else { return };
+        // A busy node reports when its task ends.
+        if lease.handle_downloads(now, report) && self.running.is_none() {
+            self.report_now();
+        }
+    }
+
+    /// Frees the inputs of the jobs that take no more rows.
+    pub fn handle_applied(&mut self, jobs: &Jobs) {
+        if self.revision != jobs.revision() {
+            self.revision = jobs.revision();
+            self.drop_jobs(|job| {
+                jobs.has_ended(job) || jobs.job(job).is_some_and(|job| job.cancelled)
+            });
+        }
+    }
+
+    fn drop_jobs(&mut self, has_ended: impl Fn(JobId) -> bool) {
+        self.shard_readers.retain(|job, _| !has_ended(*job));
+        for (job, lease) in self.leases.extract_if(.., |job, _| has_ended(*job)) {
+            if lease.has_urls() {
+                self.ended_downloads.push(job);
+            }
+        }
+    }
+
+    /// Returns the task of `assignment`, if the node accepts it. The caller must then fill in
+    /// [`Task::holders`], run the task, and call [`Worker::handle_result`].
+    pub fn accept(&mut self, now: Time, from: &NodeId, mut assignment: Assignment) -> Option<Task> {
+        if !self.follows(from, assignment.id.term) {
+            return None;
+        }
+        if let Some(update) = assignment.lease.take() {
+            self.handle_lease(from, update);
+        }
         // An old token marks the retransmission of a task that has ended.
-        let busy = self.running.is_some() || assignment.token != self.token;
-        if busy && !failpoints::is_active(Failpoint::TwoTasksAtOnce)
-            || assignment.inputs.is_empty()
+        let is_busy = self.running.is_some() || assignment.token != self.token;
+        if is_busy && !failpoints::is_active(Failpoint::TwoTasksAtOnce)
             || !self.models.loaded().contains_key(&assignment.model)
         {
             // Correct the leader's view of this worker.
             self.report_now();
-            return false;
+            return None;
         }
         self.models.mark_needed(&assignment.model);
         // The next periodic report confirms the task, unless its result comes first.
         self.report_at = now + STATUS_INTERVAL;
-        let inputs = assignment.inputs.iter().map(|input| input.index).collect();
-        self.running = Some(RunningTask { id: assignment.id, job: assignment.job, inputs });
         self.is_stopping = false;
-        self.rows.begin_task(assignment.job, assignment.hold.as_deref());
-        true
+        if let Some(hold) = &assignment.hold {
+            self.rows.begin_task(assignment.job, hold);
+        }
+        let task = self.begin_task(assignment);
+        // The update that describes the inputs was lost, and the leader must lease them again.
+        if task.inputs.is_empty() {
+            self.handle_result(TaskResult::new(task.id, Vec::new(), Duration::ZERO));
+            return None;
+        }
+        Some(task)
+    }
+
+    fn begin_task(&mut self, assignment: Assignment) -> Task {
+        let lease = self.leases.entry(assignment.job).or_default();
+        let leased = lease.begin_task(&assignment.inputs);
+        let mut inputs = Vec::from_iter(leased.iter().map(LeasedInput::for_task));
+        self.running = Some(AcceptedTask::new(&assignment, leased));
+        let Assignment { id, job, model, output, parameters, isolates_decoder, .. } = assignment;
+        if let Some((ControlInput { index, content }, holders)) = assignment.control {
+            inputs.push(TaskInput { index, content, holders, image: None });
+        }
+        let mut prefetches = Vec::new();
+        for UpcomingJob { job, model, decoding, depth } in assignment.upcoming {
+            let Some(lease) = self.leases.get_mut(&job) else { continue };
+            prefetches.push(Prefetch { model, decoding, inputs: lease.prefetch(depth as usize) });
+        }
+        let unfinished = self.leases.iter().filter(|(_, lease)| lease.has_unfinished());
+        let unfinished_jobs = unfinished.map(|(job, _)| *job).collect();
+        Task {
+            id,
+            job,
+            model,
+            output,
+            parameters,
+            inputs,
+            prefetches,
+            holders: BTreeMap::new(),
+            isolates_decoder,
+            unfinished_jobs,
+        }
     }
 
     /// Returns whether the caller should now end the running task early, because its job
     /// `has_ended`. It returns `true` at most once for each task.
     pub fn poll_stop(&mut self, has_ended: impl FnOnce(JobId) -> bool) -> bool {
         let Some(running) = &self.running else { return false };
-        if self.is_stopping || !has_ended(running.job) {
+        if self.is_stopping || !has_ended(running.assigned.job) {
             return false;
         }
         self.is_stopping = true;
@@ -137,32 +302,70 @@ impl Worker {
     }
 
     /// Ends the running task and reports its result. Results of other tasks are ignored.
-    pub fn handle_result(&mut self, mut result: TaskResult) {
-        if let Some(task) = self.running.take_if(|running| running.id == result.id) {
-            self.token += 1;
-            result.limit();
-            self.rows.end_task(task.job, &mut result);
-            self.result = Some(result);
-            self.report_now();
+    pub fn handle_result(&mut self, result: TaskResult) {
+        let Some(task) = self.running.take_if(|task| task.assigned.id == result.id) else { return };
+        self.token += 1;
+        let report = task.report(result, &mut self.rows);
+        if let Some(lease) = self.leases.get_mut(&task.assigned.job) {
+            lease.end_task(&report);
         }
+        self.result = Some(report);
+        self.report_now();
     }
 
-    /// Returns the leader, which may be this node, and the report for it if one is due.
-    pub fn poll_output(&mut self, now: Time) -> Option<(NodeId, WorkerReport)> {
+    /// Returns the next action. After each event, call it until it returns `None`.
+    pub fn poll_output(&mut self, now: Time) -> Option<WorkerOutput> {
+        if let Some(job) = self.ended_downloads.pop() {
+            return Some(WorkerOutput::Download(DownloadOrder {
+                job,
+                inputs: Vec::new(),
+                urls: Vec::new(),
+            }));
+        }
+        for (job, lease) in &mut self.leases {
+            if let Some(order) = lease.poll_downloads(now, *job) {
+                return Some(WorkerOutput::Download(order));
+            }
+        }
+        for (job, reader) in &mut self.shard_readers {
+            if let Some(request) = reader.poll_read() {
+                return Some(WorkerOutput::Read(request));
+            }
+            // Without a leader, nobody awaits the replies.
+            if let Some(replies) = reader.poll_replies(now)
+                && let Some(leader) = self.leader.clone()
+            {
+                return Some(WorkerOutput::Send(
+                    leader,
+                    SchedulerMessage::ShardsRead(*job, replies),
+                ));
+            }
+        }
         if now < self.report_at {
             return None;
         }
         let leader = self.leader.clone()?;
-        self.report_at = now + STATUS_INTERVAL;
-        let status = self.status(now);
-        let result = self.result.take();
-        Some((leader, WorkerReport { status, result }))
+        Some(WorkerOutput::Send(leader, SchedulerMessage::WorkerReport(self.report(now).into())))
     }
 
-    /// Returns when the next report or the next check of a directory is due.
+    fn report(&mut self, now: Time) -> WorkerReport {
+        self.report_at = now + STATUS_INTERVAL;
+        // Any report may be lost, so all leases are repeated from time to time.
+        if self.full_report_at <= now {
+            self.full_report_at = now + STATUS_INTERVAL;
+            self.leases.values_mut().for_each(OwnLease::report_all);
+        }
+        let leases =
+            self.leases.iter_mut().filter_map(|(job, lease)| lease.take_report(*job)).collect();
+        WorkerReport { status: self.status(now), result: self.result.take(), leases }
+    }
+
+    /// Returns when the next output, or the next check of a directory, is due.
     pub fn poll_timeout(&self) -> Option<Time> {
         let report_at = self.leader.as_ref().map(|_| self.report_at);
-        [report_at, self.sources.poll_timeout()].into_iter().flatten().min()
+        let downloads = self.leases.values().map(OwnLease::poll_timeout);
+        let replies = self.shard_readers.values().map(ShardReader::poll_timeout);
+        downloads.chain(replies).chain([report_at, self.sources.poll_timeout()]).flatten().min()
     }
 
     fn status(&self, now: Time) -> WorkerStatus {
@@ -171,7 +374,7 @@ impl Worker {
         WorkerStatus {
             term: self.term,
             token: self.token,
-            running: self.running.clone(),
+            running: self.running.as_ref().map(|task| task.assigned.clone()),
             models: self.models.loaded().clone(),
             failed_models: failed
                 .map(|(model, failure)| (model.clone(), failure.clone()))

@@ -270,7 +270,7 @@ impl Scheduler {
         let writer = Situation::new(job, &self.nodes)?.writer?;
         let root = &job.spec.parts()?.root;
         let awaits_lookup =
-            self.files.get(&job.id).is_some_and(|files| files.lister.awaits_lookup());
+            self.jobs.get(&job.id).is_some_and(|active| active.new_splits.awaits_lookup());
         let work = if job.awaits_destination() || awaits_lookup {
             "reading the earlier parts in"
         } else if job.is_final() || job.is_ahead_of_writer() {

@@ -29,6 +29,8 @@ pub struct EarlierRows {
     starts: Vec<usize>,
     /// The serials of all rows with a result.
     pub(crate) results: RangeSet<u64>,
+    /// The serials of the results, and of the error rows that a new attempt would only repeat.
+    lasting: RangeSet<u64>,
     /// The serials of all error rows.
     errors: RangeSet<u64>,
     /// The revisions of each shard that have rows.
@@ -92,6 +94,9 @@ impl EarlierRows {
             rows,
             starts,
             results: result_serials(earlier),
+            lasting: range_set(
+                spans().filter(|span| !span.is_error || span.is_undecodable()).map(Span::serials),
+            ),
             errors: range_set(spans().filter(|span| span.is_error).map(Span::serials)),
             shards,
             last_members: last_members.map(|span| span.first.serial()).collect(),
@@ -233,7 +238,7 @@ impl EarlierRows {
         // bytes. Pruning replaces the rows of other revisions by name, without a claim.
         let serial = member.serial();
         let mut revisions = self.shards.get(&(member.key, member.variant)).into_iter().flatten();
-        if self.results.contains(&serial) {
+        if self.lasting.contains(&serial) {
             Verdict { state: InputState::Unchanged, claimed: serial..serial + 1, known_as: None }
         } else if self.errors.contains(&serial) {
             unclaimed(InputState::Failed)
@@ -244,16 +249,22 @@ impl EarlierRows {
         }
     }
 
-    /// A shard need not be read if it has a result at every position up to its last member.
+    /// A shard need not be read if it has a lasting row at every position up to its last member.
     fn lookup_shard(&self, shard: &Identity) -> Verdict {
+        let Some(revisions) = self.shards.get(&(shard.key, shard.variant)) else {
+            return unclaimed(InputState::New);
+        };
+        if !revisions.contains(&shard.revision) {
+            return unclaimed(InputState::Changed);
+        }
         let first = shard.serial();
-        // If this shard's last member has no row, this finds that of another shard. The range then
-        // has a gap, so the shard is read.
+        // If the shard's last member has no row, the search returns a row of another shard. The
+        // range then has a gap, so the shard is read.
         match self.last_members.range(first..).next().map(|last| first..last + 1) {
-            Some(claimed) if covers(&self.results, &claimed) => {
+            Some(claimed) if covers(&self.lasting, &claimed) => {
                 Verdict { state: InputState::Unchanged, claimed, known_as: None }
             }
-            _ => unclaimed(InputState::New),
+            _ => unclaimed(InputState::Incomplete),
         }
     }
 }
@@ -264,7 +275,10 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
     let is_same = |new, old| new != Identity::UNKNOWN && new == old;
     let is_same_row = is_same(input.revision, row.first.revision);
     let is_same_image = is_same(input.content, row.first.content);
-    let state = if row.is_error {
+    let state = if row.is_undecodable() && is_same_row && is_same_image {
+        // The same decoder would refuse the same bytes again.
+        InputState::Unchanged
+    } else if row.is_error {
         // The cause may be gone even if the file is the same, so every run tries again.
         InputState::Failed
     } else if is_same_row && is_same_image {

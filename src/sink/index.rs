@@ -1,10 +1,11 @@
 //! The index of a part, which says for each row which input it belongs to.
 
+use std::num::NonZero;
 use std::ops::Range;
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::omissions::Tally;
-use dlc_protocol::outcome::{RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_protocol::outcome::{DECODER_VERSION, Outcome, RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_protocol::parts::{Identity, IdentityKind, SourceColumns, hash};
 use dlc_protocol::results::Row;
 use serde::{Deserialize, Serialize};
@@ -52,9 +53,25 @@ pub(crate) struct Span {
     pub(crate) first: Identity,
     pub(crate) rows: u32,
     pub(crate) is_error: bool,
+    /// If the rows are [`Outcome::Undecodable`], the [`DECODER_VERSION`] that has found this.
+    #[serde(deserialize_with = "dlc_protocol::stored::since_v3")]
+    refused_by: Option<NonZero<u16>>,
 }
 
 impl Span {
+    fn of(row: &Row) -> Span {
+        let refused_by = match row.outcome {
+            Outcome::Undecodable(_) => NonZero::new(DECODER_VERSION),
+            _ => None,
+        };
+        Span { first: identity_of(row), rows: 1, is_error: row.outcome.is_error(), refused_by }
+    }
+
+    /// Returns whether the rows are errors that this program would repeat for the same images.
+    pub(crate) fn is_undecodable(&self) -> bool {
+        self.refused_by == NonZero::new(DECODER_VERSION)
+    }
+
     pub(crate) fn serials(&self) -> Range<u64> {
         let first = self.first.serial();
         first..first + u64::from(self.rows)
@@ -75,6 +92,7 @@ impl Span {
         self.first.kind.is_member()
             && self.identity(self.rows) == next.first
             && self.is_error == next.is_error
+            && self.refused_by == next.refused_by
     }
 }
 
@@ -106,7 +124,7 @@ impl PartIndex {
     pub(crate) fn new(rows: &[Row], columns: SourceColumns, lengths: Lengths) -> PartIndex {
         let mut index = PartIndex { columns, lengths, ..PartIndex::default() };
         for row in rows {
-            let span = Span { first: identity_of(row), rows: 1, is_error: row.outcome.is_error() };
+            let span = Span::of(row);
             index.names.extend(span.shard().map(|shard| hash(&(shard, &row.file))));
             index.row_bytes = index.row_bytes.saturating_add(row.bytes() as u32);
             if let Err(cause) = row.outcome.row() {

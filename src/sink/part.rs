@@ -19,6 +19,7 @@
 use dlc_protocol::held::PartFormat;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, PartFile, SourceColumns};
 use dlc_protocol::results::Row;
 use dlc_protocol::stored::{PREVIOUS_VERSION, VERSION, decode_version};
@@ -218,10 +219,15 @@ impl PartIndex {
             return Err(DamagedPart::Changed);
         }
         let mut truths = self.truths.into_iter();
-        let identities =
-            self.spans.iter().flat_map(|span| (0..span.rows).map(|row| span.identity(row)));
-        for (row, identity) in rows.iter_mut().zip(identities) {
-            row.identity = Some(identity);
+        let places = self.spans.iter().flat_map(|span| (0..span.rows).map(move |at| (span, at)));
+        for (row, (span, offset)) in rows.iter_mut().zip(places) {
+            // A row that is written again must not lose what Parquet does not say about its error.
+            if span.is_undecodable()
+                && let Outcome::Error(reason) = &mut row.outcome
+            {
+                row.outcome = Outcome::Undecodable(std::mem::take(reason));
+            }
+            row.identity = Some(span.identity(offset));
             row.truth = truths.next().flatten();
         }
         Ok(rows)

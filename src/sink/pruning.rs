@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::kept::KeptColumn;
 use dlc_protocol::parts::{Identity, PartFile, PartName};
 use rangemap::RangeSet;
 
@@ -19,8 +20,19 @@ use crate::index::{PartIndex, ShardId, ShardRecord, identity_of};
 use crate::table::{Part, Table, count, covers, range_set, result_serials};
 use crate::unclaimed::{Fate, Unclaimed};
 
-/// The parts that a pass has not finished, the oldest one last.
-pub(crate) struct Pruning(Vec<Candidate>);
+/// One pass over some parts.
+pub(crate) struct Pruning {
+    /// The parts that the pass has not finished, with the oldest part last.
+    candidates: Vec<Candidate>,
+    /// Finding the schema visits all parts, so it is kept until a part changes.
+    schema: Option<CommonSchema>,
+}
+
+/// What all parts must declare, or Arrow cannot read them as one table.
+struct CommonSchema {
+    kept: Vec<KeptColumn>,
+    embedding_length: Option<u32>,
+}
 
 struct Candidate {
     file: PartFile,
@@ -61,11 +73,11 @@ impl Pruning {
                 records: BTreeMap::new(),
             });
         }
-        Pruning(candidates)
+        Pruning { candidates, schema: None }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.0.is_empty()
+        self.candidates.is_empty()
     }
 
     /// Compares the next part with one rival, or else rewrites it. `unclaimed` judges the rows that
@@ -75,12 +87,12 @@ impl Pruning {
         editor: &mut Editor,
         unclaimed: Option<&mut Unclaimed>,
     ) -> Result<(), WriteError> {
-        let Some(mut candidate) = self.0.pop() else { return Ok(()) };
+        let Some(mut candidate) = self.candidates.pop() else { return Ok(()) };
         let Some(rival) = candidate.rivals.pop_first() else {
-            return candidate.rewrite(editor, unclaimed);
+            return candidate.rewrite(editor, unclaimed, &mut self.schema);
         };
         candidate.compare(editor, rival)?;
-        self.0.push(candidate);
+        self.candidates.push(candidate);
         Ok(())
     }
 }
@@ -134,6 +146,7 @@ impl Candidate {
         mut self,
         editor: &mut Editor,
         unclaimed: Option<&mut Unclaimed>,
+        schema: &mut Option<CommonSchema>,
     ) -> Result<(), WriteError> {
         if failpoints::is_active(Failpoint::ReplacedRowKept) {
             self.replaced.clear();
@@ -148,12 +161,16 @@ impl Candidate {
         if overwritten.is_empty()
             && part.serials.iter().all(|serials| covers(&self.replaced, serials))
         {
+            *schema = None;
             return editor.rewrite(name, &[]);
         }
         let mut unclaimed = unclaimed.filter(|unclaimed| unclaimed.concerns(part, &self.replaced));
-        // All parts must declare the same length and types, or Arrow cannot read them as one table.
-        let mut kept = part.index.columns.kept.iter().zip(editor.columns().kept);
-        let has_other_schema = part.index.declared_length != table.lengths().common()
+        let common = schema.get_or_insert_with(|| CommonSchema {
+            kept: editor.columns().kept,
+            embedding_length: table.lengths().common(),
+        });
+        let mut kept = part.index.columns.kept.iter().zip(&common.kept);
+        let has_other_schema = part.index.declared_length != common.embedding_length
             || kept.any(|(own, common)| own.kind != common.kind);
         // Release 0.2 may have written a row beside its own replacement.
         let row_count = part.index.rows();
@@ -184,6 +201,7 @@ impl Candidate {
         // The copy is queued first, so that a crash between the two changes loses no result.
         editor.save_removed(name, &removed)?;
         if staying.len() as u64 != row_count || has_other_schema {
+            *schema = None;
             editor.rewrite(name, &staying)?;
         }
         Ok(())

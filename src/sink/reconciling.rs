@@ -31,6 +31,9 @@ enum Stage {
     Removing(Pruning, Box<Unclaimed>),
     /// Removes the rows that the error rows of doubts have replaced.
     Tidying(Option<Pruning>),
+    /// Counts the undecodable images that have kept their error rows. With the earlier parts that
+    /// have errors, and are not counted yet.
+    CountingErrors(Vec<PartName>),
 }
 
 pub(crate) struct Reconciling {
@@ -38,7 +41,7 @@ pub(crate) struct Reconciling {
     claimed: RangeSet<u64>,
     /// The serials of the rows that the run has written.
     written: RangeSet<u64>,
-    /// Those of its notes. After a takeover, an input may have several rows and notes.
+    /// The serials of the run's notes. After a takeover, an input may have several rows and notes.
     noted: RangeSet<u64>,
     /// The number of inputs that must have one of the two.
     input_count: u64,
@@ -113,8 +116,12 @@ impl Reconciling {
             }
             Stage::Removing(pruning, unclaimed) => pruning.step(editor, Some(unclaimed))?,
             Stage::Tidying(Some(pruning)) if pruning.is_done() => {
-                return Ok(Some(self.finish(editor.destination)));
+                self.begin_counting_errors(editor.destination);
             }
+            Stage::CountingErrors(names) => match names.pop() {
+                Some(name) => self.count_errors(editor, name)?,
+                None => return Ok(Some(self.finish(editor.destination))),
+            },
             Stage::Tidying(pruning) => {
                 pruning.get_or_insert_with(|| Pruning::new(parts)).step(editor, None)?
             }
@@ -126,6 +133,37 @@ impl Reconciling {
         let unclaimed = Unclaimed::new(editor, self.claimed.clone(), self.doubts.clone(), vanished);
         let pruning = Pruning::new(&editor.destination.table.parts);
         self.stage = Stage::Removing(pruning, unclaimed.into());
+    }
+
+    fn begin_counting_errors(&mut self, Destination { lease, table, .. }: &Destination) {
+        let (earlier, _) = table.split(lease.record.first_epoch);
+        let with_errors = earlier.iter().rev().filter(|part| part.index.errors.total() > 0);
+        self.stage = Stage::CountingErrors(with_errors.map(|part| part.file.name).collect());
+    }
+
+    /// Counts the error rows of an earlier part whose inputs the dataset still has.
+    fn count_errors(&mut self, editor: &mut Editor, name: PartName) -> Result<(), WriteError> {
+        let index = &editor.destination.table.part(name).index;
+        let errors = Vec::from_iter(
+            index.spans.iter().filter(|span| span.is_error).map(|span| span.serials()),
+        );
+        if errors.iter().all(|serials| covers(&self.claimed, serials)) {
+            self.summary.errors.merge(&index.errors);
+            return Ok(());
+        }
+        if !errors.iter().any(|serials| self.claimed.overlaps(serials)) {
+            return Ok(());
+        }
+        // `--append` has also kept the errors of vanished inputs, and only the rows tell which is
+        // which.
+        for row in editor.read_rows(name)? {
+            if let Err(cause) = row.outcome.row()
+                && self.claimed.contains(&identity_of(&row).serial())
+            {
+                self.summary.errors.add(cause, &row.file);
+            }
+        }
+        Ok(())
     }
 
     fn add_notes(&mut self, Notes { carried, doubts }: Notes) {

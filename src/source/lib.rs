@@ -36,6 +36,7 @@ mod lookup;
 mod managed_tables;
 mod memory;
 pub mod names;
+mod parallel;
 mod progress;
 mod read_ahead;
 mod revisions;

@@ -41,7 +41,7 @@ impl Listing {
     /// # Errors
     /// The root is unreadable or empty, the glob is malformed, or the dataset is refused.
     pub fn new(source: Source, cursor: Cursor) -> Result<Listing, RootError> {
-        let after = (!cursor.0.is_empty()).then(|| RelativePath(cursor.0.clone()));
+        let after = (!cursor.position.is_empty()).then(|| RelativePath(cursor.position.clone()));
         let source = if after.is_none() { source.detect_format()? } else { source };
         // These requests must not use up the time of the first page.
         let mut tables = TableCheck::default();
@@ -81,7 +81,7 @@ impl Listing {
     /// The root has failed, vanished or been replaced, or its shards lack a selected column. The
     /// listing cannot continue then.
     pub fn next_page(&mut self) -> Result<ListedPage, RootError> {
-        let is_first = self.cursor.0.is_empty();
+        let is_first = self.cursor.position.is_empty();
         let deadline = Instant::now() + if is_first { FIRST_PAGE_TIME } else { PAGE_TIME };
         // All gaps may come at once.
         let inputs_max =
@@ -163,7 +163,7 @@ impl Listing {
                     page.files.push(input);
                 }
             }
-            self.cursor = Cursor(path.0);
+            self.cursor = Cursor::at(path.0);
             if is_full(&page, bytes) {
                 page.findings.next = Some(self.cursor.clone());
                 break;

@@ -11,7 +11,7 @@ pub(crate) enum Phase {
     Queued,
     /// With the time of its last progress.
     Running(Instant),
-    /// It does not wait for the store: see [`while_computing`].
+    /// It does not wait for the store: see [`without_stalling`].
     Computing,
     Finished,
 }
@@ -30,9 +30,12 @@ pub(crate) fn record_progress() {
 
 /// Runs `work`, which has a time limit of its own and does not touch the store. However long it
 /// takes, the store does not count as stalled.
-pub(crate) fn while_computing<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn without_stalling<T>(work: impl FnOnce() -> T) -> T {
     enter(Phase::Computing);
+    // The progress of requests to another store must not start the clock again.
+    let operation = CURRENT.take();
     let result = work();
+    CURRENT.set(operation);
     record_progress();
     result
 }

@@ -1,58 +1,52 @@
 //! Finds the revisions of the files and objects that a list names, so that a later run notices when
 //! one has changed. A URL has none: once it has a row, it is not downloaded again.
 
-use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::Duration;
+use std::collections::BTreeMap;
 
 use dlc_protocol::address::{is_in_bucket, is_url};
 use dlc_protocol::listing::{FileStamp, ListedFile, ListedPage, Locator};
 
-use crate::error::{RootError, SourceError};
-use crate::progress::record_progress;
+use crate::error::SourceError;
+use crate::progress::{record_progress, without_stalling};
 use crate::shares::Shares;
-
-/// The number of objects that are examined at once, each on a thread.
-const EXAMINED_AT_ONCE: usize = 64;
-/// A request has timeouts of its own, so waiting for it is no stall of the list's share.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Adds the size and the time of its file to the identity of each entry of `page`. May block.
 ///
 /// An entry that this node cannot examine usually becomes a task, because another node may read it.
 pub fn revise_entries(shares: &Shares, page: &mut ListedPage) {
-    let mut objects = Vec::new();
+    let mut buckets = BTreeMap::new();
     for entry in page.files.iter_mut().filter(|file| file.identity.is_some()) {
         let Ok(Locator::Address(address)) = entry.locator.clone() else { continue };
-        if is_in_bucket(&address) {
-            objects.push((address, entry));
-        } else if !is_url(&address) {
+        if is_url(&address) {
+            continue;
+        }
+        if !is_in_bucket(&address) {
             revise_file(shares, &address, entry);
+            continue;
+        }
+        let Ok((store, path)) = shares.locate(&address) else {
+            set_stamp(entry, None);
+            continue;
+        };
+        let (_, objects) = buckets.entry(store.path().to_owned()).or_insert((store, Vec::new()));
+        objects.push((path, entry));
+    }
+    for (store, objects) in buckets.into_values() {
+        let paths = Vec::from_iter(objects.iter().map(|(path, _)| path.clone()));
+        // A request has timeouts of its own, so waiting for it is no stall of the list's share.
+        let stamps = without_stalling(|| store.stamp_all(&paths));
+        // The next page tries the store again.
+        if let Some(outage) = stamps.outage {
+            page.outage = Some(outage.to_string());
+        }
+        for (path, entry) in objects {
+            set_stamp(entry, stamps.found.get(&path).copied());
         }
     }
-    for batch in objects.chunks_mut(EXAMINED_AT_ONCE) {
-        let mut stamps = vec![None; batch.len()];
-        let mut failures = Vec::new();
-        if page.outage.is_none() {
-            let addresses = batch.iter().map(|(address, _)| &**address);
-            for (index, stamp) in stamp_objects(shares, addresses) {
-                match stamp {
-                    Err(SourceError::Root(RootError::Bucket { address, cause }))
-                        if cause.is_transient() =>
-                    {
-                        failures.push(RootError::Bucket { address, cause })
-                    }
-                    stamp => stamps[index] = stamp.ok(),
-                }
-            }
-        }
-        // The client has retried each request. The next page tries the store again.
-        if failures.len() == batch.len() {
-            page.outage = Some(failures[0].to_string());
-        }
-        for ((_, entry), stamp) in batch.iter_mut().zip(stamps) {
-            entry.identity = entry.identity.map(|identity| identity.stamped(stamp));
-        }
-    }
+}
+
+fn set_stamp(entry: &mut ListedFile, stamp: Option<FileStamp>) {
+    entry.identity = entry.identity.map(|identity| identity.stamped(stamp));
 }
 
 fn revise_file(shares: &Shares, path: &str, entry: &mut ListedFile) {
@@ -64,28 +58,5 @@ fn revise_file(shares: &Shares, path: &str, entry: &mut ListedFile) {
     {
         entry.locator = Err(error.to_string());
     }
-    entry.identity = entry.identity.map(|identity| identity.stamped(stamp.ok()));
-}
-
-/// Returns the stamp of each object with its index, in any order.
-fn stamp_objects<'a>(
-    shares: &Shares,
-    addresses: impl Iterator<Item = &'a str>,
-) -> Vec<(usize, Result<FileStamp, SourceError>)> {
-    std::thread::scope(|scope| {
-        let (sender, receiver) = channel();
-        for (index, address) in addresses.enumerate() {
-            let sender = sender.clone();
-            scope.spawn(move || drop(sender.send((index, shares.stamp_address(address)))));
-        }
-        drop(sender);
-        let mut stamps = Vec::new();
-        loop {
-            record_progress();
-            match receiver.recv_timeout(PROGRESS_INTERVAL) {
-                Err(RecvTimeoutError::Disconnected) => return stamps,
-                stamp => stamps.extend(stamp),
-            }
-        }
-    })
+    set_stamp(entry, stamp.ok());
 }

@@ -154,7 +154,10 @@ impl Shares {
     }
 
     /// Opens the share of an absolute path or an S3 address, and returns the path below it.
-    fn locate(&self, address: &str) -> Result<(Arc<dyn Store>, RelativePath), SourceError> {
+    pub(crate) fn locate(
+        &self,
+        address: &str,
+    ) -> Result<(Arc<dyn Store>, RelativePath), SourceError> {
         let (store, root) = match self.containing(address) {
             // Links may then lead anywhere, and an empty share is no sign of an outage.
             _ if self.trusts_lists && !is_in_bucket(address) => self.top_store(address)?,

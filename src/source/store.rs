@@ -1,5 +1,6 @@
 //! Storage apart from any format: a store lists files, and reads ranges of their bytes.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -58,6 +59,12 @@ pub trait Store: Send + Sync {
     /// It is missing or is no regular file, or the root has failed.
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError>;
 
+    /// Returns the current stamps of many files, as far as they can be examined.
+    fn stamp_all(&self, files: &[RelativePath]) -> Stamps {
+        let found = files.iter().filter_map(|file| Some((file.clone(), self.stamp(file).ok()?)));
+        Stamps { found: found.collect(), outage: None }
+    }
+
     /// Reads the bytes that [`FilePart::span`] names.
     ///
     /// # Errors
@@ -86,6 +93,15 @@ pub trait Store: Send + Sync {
             }
         }
     }
+}
+
+/// The result of [`Store::stamp_all`].
+#[derive(Default)]
+pub struct Stamps {
+    /// The stamp of each file that could be examined.
+    pub found: BTreeMap<RelativePath, FileStamp>,
+    /// Set if the store has stopped answering.
+    pub outage: Option<RootError>,
 }
 
 /// Identifies a directory on this machine. Other machines have other ids for it.

@@ -67,7 +67,7 @@ impl Tree {
 
     /// Returns the key of each input of a job, followed by `!` if it gets an error row.
     fn inputs(&self, path: &str, after: Option<&str>) -> Vec<String> {
-        let cursor = after.map(|path| Cursor(path.as_bytes().into()));
+        let cursor = after.map(|path| Cursor::at(path.as_bytes().into()));
         let files = self.listing(path, cursor).next_page().unwrap().files.into_iter();
         files.map(|file| file.key + if file.locator.is_err() { "!" } else { "" }).collect()
     }

@@ -217,7 +217,7 @@ mod tests {
             inside.wait();
             inside.wait();
         };
-        let operation = threads.submit(|| crate::progress::while_computing(work)).unwrap();
+        let operation = threads.submit(|| crate::progress::without_stalling(work)).unwrap();
         barrier.wait();
         assert_eq!(operation.silence(), Duration::ZERO);
         barrier.wait();

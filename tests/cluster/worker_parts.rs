@@ -106,6 +106,19 @@ fn no_embedding_reaches_the_coordinator_or_the_lease_holder() {
     );
     assert!(received.max(read) < row_bytes / 6);
     assert_eq!(files(out.as_ref()), dataset.names());
+
+    // The members of shards need no list either. Each worker also reports twice a second, which
+    // must not count for much on a busy machine, so this job is larger.
+    let images =
+        Vec::from_iter(dataset.names().iter().map(|name| Path::new(&dataset.path).join(name)));
+    let shard = test_support::embeddings::tar_of(images.iter());
+    for number in 0..4 {
+        fs::write(format!("{}/{number}.tar", dataset.path), &shard).unwrap();
+    }
+    let received = bytes_received(&cluster);
+    cluster.ok("n1", &infer(&format!("{}/*.tar", dataset.path), &format!("{tables}/shards/"), &[]));
+    let received = (bytes_received(&cluster) - received) / (4 * ROWS);
+    assert!(received < 100, "the coordinator has received {received} bytes per embedding");
 }
 
 #[test]

@@ -259,7 +259,11 @@ class Nights(stateful.RuleBasedStateMachine):
         has_one_version_each = len(versions(before)) == len(files(results(before)))
         if not self.dataset.has_shards and has_one_version_each:
             new = versions(actual) - versions(before)
-            assert counts["computed"] == counts["errors"] + new.total()
+            # Only an image that was undecodable before may keep its error row without a task.
+            errors_before = files(row for row in before if row.image == BAD)
+            undecodable = files(row for row in self.dataset.inputs() if row.image == BAD)
+            spared = counts["errors"] + new.total() - counts["computed"]
+            assert 0 <= spared <= (errors_before & undecodable).total()
 
 
 def stop(process, how):

@@ -246,7 +246,7 @@ def test_the_debug_log_says_why_an_input_is_computed_again(monkeypatch):
     Path("images/0.png").write_bytes(b"")
     monkeypatch.setenv("RUST_LOG", "debug")
     assert "computes 0.png again: its file has changed" in run("images", status=3)
-    assert "computes 0.png again: its row is an error" in run("images", status=3)
+    assert "computes 0.png again" not in run("images", status=3)
 
 
 def test_python_prints_the_summary_of_the_command_line(capsys):

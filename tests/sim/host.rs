@@ -527,7 +527,7 @@ impl Sim {
             Output::Write(orders) => self.send_orders(id, *orders),
             Output::WritePart { order, rows } => self.write_part(id, *order, rows),
             // Encoding takes no time here.
-            Output::LimitPart(_) => {}
+            Output::LimitParts(_) => {}
             Output::StopWriter(job) => self.stop_writer(id, job),
             Output::Load { files, needed } => self.load_model(id, files, needed),
             Output::Unload(model) => {

@@ -9,6 +9,7 @@ use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::results::{ResultSummary, Row, page_name, stored_parts_prefix};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::splits::SplitContent;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{FileName, JobId, REPLICAS};
 use dlc_raft::{Entry, Payload};
@@ -26,7 +27,14 @@ impl Sim {
         let change = LogCommand::from_stored(bytes).expect("a command").change;
         let Change::Job(command) = change else { return };
         match command {
-            JobCommand::AddPage(page) => self.check_job_file_durability(page.file),
+            JobCommand::AddSplits(splits) => {
+                for split in splits {
+                    match split.content {
+                        SplitContent::Page { file, .. } => self.check_job_file_durability(file),
+                        SplitContent::Shard(_) => self.count("splits without a page"),
+                    }
+                }
+            }
             JobCommand::Completed { summary, .. } => self.check_job_file_durability(summary),
             JobCommand::CommitPart(part) => {
                 self.check_job_file_durability(part.kind.is_in_sdfs().then_some(part.file));

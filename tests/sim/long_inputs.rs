@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dlc_protocol::leases::InputRef;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{Assignment, InputRef};
+use dlc_protocol::task::Task;
 use dlc_protocol::types::{JobId, Time};
 
 use crate::event_loop::Sim;
@@ -46,7 +47,7 @@ impl Sim {
     pub fn suspend_long_inputs(
         &mut self,
         id: HostId,
-        assignment: &Assignment,
+        assignment: &Task,
         rows: &mut Vec<(u32, Outcome)>,
     ) -> Vec<u32> {
         let job = assignment.job;
@@ -54,7 +55,7 @@ impl Sim {
         starts.entry(job).or_default().push(self.now);
         let process = self.hosts[id].process_mut().expect("node is running");
         let mut earlier = process.progress.remove(&job).unwrap_or_default();
-        process.progress.retain(|job, _| assignment.suspended_jobs.contains(job));
+        process.progress.retain(|job, _| assignment.unfinished_jobs.contains(job));
         for input in &assignment.inputs {
             if matches!(&input.content, InputRef::Shared(file) if file.is_control) {
                 earlier.remove(&input.index);

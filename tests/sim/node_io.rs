@@ -11,12 +11,14 @@ use std::time::Duration;
 
 use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::accuracy::Accuracy;
+use dlc_protocol::leases::InputRef;
 use dlc_protocol::listing::{ListedFile, Locator};
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::scheduler::{AssignedInput, Assignment, InputRef, LoadFailure, TaskResult};
+use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
 use dlc_protocol::stored::Stored as _;
+use dlc_protocol::task::{Task, TaskInput, TaskResult};
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, NodeId, Time};
 use dlc_raft::LogWrite;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
@@ -251,16 +253,12 @@ impl Sim {
     }
 
     /// Reads the inputs of a task for node `id`, as [`Sim::read_blobs`] does.
-    fn read_inputs(
-        &mut self,
-        id: HostId,
-        assignment: &Assignment,
-    ) -> (Duration, Vec<Option<Arc<[u8]>>>) {
-        let holder = |index: &u16| assignment.holders[usize::from(*index)].clone();
-        let locate = |input: &AssignedInput| match &input.content {
+    fn read_inputs(&mut self, id: HostId, assignment: &Task) -> (Duration, Vec<Option<Arc<[u8]>>>) {
+        let holder = |node: &NodeId| assignment.holders.get(node).cloned();
+        let locate = |input: &TaskInput| match &input.content {
             InputRef::Stored(blob) => LocatedBlob {
                 blob: blob.clone(),
-                holders: input.holder_indexes.iter().map(holder).collect(),
+                holders: input.holders.iter().filter_map(holder).collect(),
             },
             InputRef::Shared(_) => unreachable!("a job has only one kind of input"),
         };
@@ -268,10 +266,10 @@ impl Sim {
     }
 
     /// Reads the inputs of a task from wherever they are, and predicts their labels.
-    fn attempt_task(&mut self, id: HostId, assignment: &Assignment) -> Attempt {
+    fn attempt_task(&mut self, id: HostId, assignment: &Task) -> Attempt {
         if let InputRef::Shared(_) = assignment.inputs[0].content {
             let (elapsed, fault) = self.use_mount(id);
-            let read = |AssignedInput { index, content, .. }: &AssignedInput| match content {
+            let read = |TaskInput { index, content, .. }: &TaskInput| match content {
                 InputRef::Shared(file)
                     if fault.is_none() || matches!(file.locator, Ok(Locator::Address(_))) =>
                 {
@@ -291,7 +289,7 @@ impl Sim {
     }
 
     /// Models the infer thread: reads a task's inputs and classifies them.
-    pub fn run_task(&mut self, id: HostId, assignment: Assignment) {
+    pub fn run_task(&mut self, id: HostId, assignment: Task) {
         self.trace.host_event(self.now, id, "run", || format!("{assignment:?}"));
         let process = self.hosts[id].process_mut().expect("node is running");
         if let Some(running) = process.running_task {
@@ -332,7 +330,8 @@ impl Sim {
             {
                 sim.handle_node(id, NodeEvent::ModelsEvicted(vec![exited_model]));
             }
-            let result = TaskResult { suspended, ..TaskResult::new(task, rows, Duration::ZERO) };
+            let result =
+                TaskResult { unfinished: suspended, ..TaskResult::new(task, rows, Duration::ZERO) };
             sim.handle_node(id, NodeEvent::TaskDone(result));
         });
     }

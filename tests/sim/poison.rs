@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dlc_protocol::leases::InputRef;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{AssignedInput, Assignment, InputRef};
+use dlc_protocol::task::{Task, TaskInput};
 use dlc_protocol::types::{Digest, JobId};
 
 use crate::event_loop::Sim;
@@ -66,7 +67,7 @@ impl Poison {
 }
 
 impl Sim {
-    fn find_poison(&self, input: &AssignedInput) -> Option<PoisonId> {
+    fn find_poison(&self, input: &TaskInput) -> Option<PoisonId> {
         self.poison.downtime?;
         match &input.content {
             InputRef::Stored(blob) => {
@@ -83,7 +84,7 @@ impl Sim {
     pub fn survives_decoding(
         &mut self,
         id: HostId,
-        assignment: &Assignment,
+        assignment: &Task,
         rows: &mut [(u32, Outcome)],
     ) -> bool {
         let mut found = None;
@@ -93,7 +94,7 @@ impl Sim {
                 found = Some(poison);
             }
         }
-        let mut hinted = assignment.hints.iter().flat_map(|hint| &hint.inputs);
+        let mut hinted = assignment.prefetches.iter().flat_map(|hint| &hint.inputs);
         let prefetched = hinted.find_map(|input| self.find_poison(input));
         let prefetched = prefetched.filter(|_| self.streams.devices.chance(50));
         let Some(poison) = found.or(prefetched) else {

@@ -16,6 +16,7 @@ use dlc_protocol::listing::{
 };
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::selection::Selection;
+use dlc_protocol::task::Listed;
 use dlc_protocol::types::{Digest, JobId, Rng, Time};
 
 use crate::event_loop::Sim;
@@ -64,6 +65,9 @@ pub struct Shares {
     broken: BTreeMap<HostId, (Access, Time)>,
     /// The stamp with which each input was assigned.
     listed: BTreeMap<(JobId, u32), FileStamp>,
+    /// The members of shards as each job has first found them. A real shard changes only as a
+    /// whole.
+    members: BTreeMap<(JobId, u8), ListedFile>,
     damaged: BTreeSet<u32>,
     hidden: BTreeMap<HostId, Range<u32>>,
     /// The duration of an outage that has not begun.
@@ -207,7 +211,7 @@ impl Sim {
     pub fn list_page(&mut self, id: HostId, request: ListRequest) {
         let (delay, fault) = self.use_mount(id);
         // A cursor is the number of files before it.
-        let first = request.cursor.0.first().copied().unwrap_or(0);
+        let first = request.cursor.position.first().copied().unwrap_or(0);
         let night = request.source.selection.glob.as_deref().and_then(Night::of_dataset);
         let mut page = match request.id {
             _ if let Some(night) = night => night.list(&request),
@@ -215,13 +219,14 @@ impl Sim {
             _ => self.list_shard(id, request.job, first),
         };
         web::replace_with_urls(&request, &mut page);
-        let page = fault.is_none().then_some(page);
+        // Tasks read each image again, so that the members of shards meet all faults too.
+        let listed = fault.is_none().then_some(Listed { page, images: Vec::new() }.into());
         self.count("pages listed");
         self.after_in_process(delay, self.boot_id(id), move |sim| {
             if let Some(access) = fault {
                 sim.handle_node(id, NodeEvent::SourceChecked { job: request.job, access });
             }
-            sim.handle_node(id, NodeEvent::Listed { request, page });
+            sim.handle_node(id, NodeEvent::Listed { request, listed });
         });
     }
 
@@ -231,7 +236,7 @@ impl Sim {
         let count = 1 + self.streams.devices.below(PAGE_FILES_MAX) as u8;
         let count = request.lost_inputs.as_ref().map_or(count, |inputs| inputs.len() as u8);
         let indexes = first..(FILES as u8).min(first + count);
-        let next = (indexes.len() == usize::from(count)).then(|| Cursor([indexes.end].into()));
+        let next = (indexes.len() == usize::from(count)).then(|| Cursor::at([indexes.end].into()));
         let selection = Selection::clone(&request.source.selection);
         let mut page = ListedPage {
             findings: Findings { next, ..Findings::default() },
@@ -239,7 +244,7 @@ impl Sim {
         };
         if selection.glob.is_some() {
             let starts = indexes.filter(|index| index.is_multiple_of(SHARD_FILES));
-            page.findings.shards = starts.map(|index| Cursor([index].into())).collect();
+            page.findings.shards = starts.map(|index| Cursor::at([index].into())).collect();
         } else {
             page.files = indexes.map(|index| self.shares.listed_file(index)).collect();
         }
@@ -262,10 +267,17 @@ impl Sim {
             let failure = Some(ShardFailure { has_reached_store: !is_down });
             return ListedPage { files, failure, ..ListedPage::default() };
         }
-        let next = (indexes.end < shard_end).then(|| Cursor([indexes.end].into()));
-        let files = indexes.map(|index| self.shares.listed_file(index)).collect();
+        let next = (indexes.end < shard_end).then(|| Cursor::at([indexes.end].into()));
+        if self.shares.members.contains_key(&(job, first)) {
+            self.count("ranges of shards read again");
+        }
+        let mut files = Vec::new();
+        for index in indexes {
+            let file = self.shares.listed_file(index);
+            files.push(self.shares.members.entry((job, index)).or_insert(file).clone());
+        }
         let findings = Findings { next, ..Findings::default() };
-        ListedPage { files, findings, is_held: true, ..ListedPage::default() }
+        ListedPage { files, findings, has_images: true, ..ListedPage::default() }
     }
 
     /// Returns whether the whole source is down. An outage may begin now.

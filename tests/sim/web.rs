@@ -94,7 +94,7 @@ pub fn replace_with_urls(request: &ListRequest, page: &mut ListedPage) {
     if request.source.selection.glob.as_deref() != LIST.rsplit('/').next() {
         return;
     }
-    page.is_held = false;
+    page.has_images = false;
     for file in &mut page.files {
         let number = file_number(&file.key);
         if let Some(number) = number.filter(|number| EntryKind::of(*number) != EntryKind::File) {
@@ -107,7 +107,7 @@ pub fn replace_with_urls(request: &ListRequest, page: &mut ListedPage) {
 impl Sim {
     /// Models the downloader.
     pub fn follow_download_order(&mut self, id: HostId, order: DownloadOrder) {
-        let job = order.id.job;
+        let job = order.job;
         let web = &mut self.shares.web;
         let downloads = &mut self.hosts[id].process_mut().expect("node is running").downloads;
         downloads.retain(|(other, index), _| *other != job || order.inputs.contains(index));
@@ -131,7 +131,7 @@ impl Sim {
             Some(_) => DownloadState::Unreachable,
         };
         let states = order.inputs.iter().map(state).collect();
-        let event = NodeEvent::Downloads(DownloadReport { id: order.id, states, delay: None });
+        let event = NodeEvent::Downloads(DownloadReport { job, states, delay: None });
         let delay = self.channel_delay();
         self.after_in_process(delay, self.boot_id(id), move |sim| sim.handle_node(id, event));
     }

@@ -60,3 +60,12 @@ pub fn writer_thread(node: &Process) -> Option<PathBuf> {
     let mut paths = threads.flatten().map(|thread| thread.path());
     paths.find(|path| fs::read_to_string(path.join("comm")).is_ok_and(|name| name == "writer\n"))
 }
+
+/// Returns a tar archive whose members are `images`, under their numbers.
+pub fn tar_of<'a>(images: impl Iterator<Item = &'a PathBuf>) -> Vec<u8> {
+    let mut builder = tar::Builder::new(Vec::new());
+    for (number, path) in images.enumerate() {
+        builder.append_path_with_name(path, format!("{number}.jpg")).expect("read the image");
+    }
+    builder.into_inner().expect("it is in memory")
+}

@@ -62,6 +62,17 @@ pub struct Process {
 }
 
 impl Process {
+    /// Returns the CPU time of the process, including its threads that have ended.
+    pub fn cpu_time(&self) -> Duration {
+        let fields = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))
+            .expect("the process runs");
+        // These are the ticks in user mode and in the kernel, of which Linux reports 100 per
+        // second.
+        let ticks =
+            fields.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<u64>().expect("ticks"));
+        Duration::from_millis(10 * ticks.sum::<u64>())
+    }
+
     /// Starts `command` with stderr appended to `log`, and waits for it to report its address.
     ///
     /// # Errors

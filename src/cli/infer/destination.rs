@@ -136,8 +136,8 @@ fn cancel(client: &mut Client, job: JobId) {
 enum DestinationError {
     /// A job has written its parts, with error rows.
     #[error(
-        "this run has written {} to {out}: see the column `error`. The same command tries those \
-         inputs again", counted(*.errors, "error row")
+        "{out} has {} for this dataset: see the column `error`. The same command tries those inputs \
+         again, except for broken images that have not changed", counted(*.errors, "error row")
     )]
     PartsErrorRows { out: String, errors: u64 },
     /// The user has interrupted `infer --out DIR/`, whose job remains in the cluster.

@@ -3,7 +3,6 @@
 //! Any access to a destination can hang, so nobody waits for such a thread. The state machine
 //! limits their number: see [`dlc_scheduler::row_store`].
 
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 
@@ -12,7 +11,7 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::held::{PartFailure, PartOrder, PartReport, PartTarget, StagingArea};
 use dlc_protocol::results::{LoggedPart, PartKind, Row};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::BlobId;
+use dlc_protocol::types::JobId;
 use dlc_sink::part::encode_part;
 use dlc_sink::{Staging, StagingError};
 use dlc_source::Writable;
@@ -27,17 +26,23 @@ pub(crate) struct PartThreads {
     writable: Writable,
     scrubber: Scrubber,
     results: Sender<NodeEvent>,
-    running: BTreeMap<BlobId, (JoinHandle<()>, Cancellation)>,
+    running: Vec<RunningPart>,
+}
+
+struct RunningPart {
+    job: JobId,
+    thread: JoinHandle<()>,
+    cancellation: Cancellation,
 }
 
 impl PartThreads {
     pub(crate) fn new(writable: Writable, scrubber: Scrubber, results: Sender<NodeEvent>) -> Self {
-        PartThreads { writable, scrubber, results, running: BTreeMap::new() }
+        PartThreads { writable, scrubber, results, running: Vec::new() }
     }
 
     /// Starts writing a part. Returns its report if no thread can be started.
     pub(crate) fn start(&mut self, order: PartOrder, rows: Vec<Row>) -> Option<NodeEvent> {
-        self.running.retain(|_, (thread, _)| !thread.is_finished());
+        self.running.retain(|part| !part.thread.is_finished());
         let PartOrder { job, id, .. } = order;
         let report = move |result| {
             NodeEvent::PartWritten(PartReport { job, id, result: Some(result) }.into())
@@ -59,7 +64,7 @@ impl PartThreads {
         });
         match spawned {
             Ok(thread) => {
-                self.running.insert(id, (thread, cancellation));
+                self.running.push(RunningPart { job, thread, cancellation });
                 None
             }
             Err(cause) => {
@@ -68,10 +73,11 @@ impl PartThreads {
         }
     }
 
-    /// Limits the time for encoding the part `id`, if that is being written.
-    pub(crate) fn limit(&self, id: BlobId) {
-        if let Some((_, cancellation)) = self.running.get(&id) {
-            cancellation.request();
+    /// Limits the time for encoding the parts of `job`. That includes the parts that the coordinator
+    /// has given up because they took too long.
+    pub(crate) fn limit(&self, job: JobId) {
+        for part in self.running.iter().filter(|part| part.job == job) {
+            part.cancellation.request();
         }
     }
 }

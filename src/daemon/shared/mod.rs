@@ -3,7 +3,7 @@
 mod connections;
 mod handshakes;
 mod inference_activity;
-mod suspended;
+mod unfinished;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -19,7 +19,7 @@ use self::connections::Connections;
 pub(crate) use self::connections::{ConnectionId, Pool, PoolFull};
 pub(crate) use self::handshakes::PendingHandshakes;
 use self::inference_activity::InferenceActivity;
-pub(crate) use self::suspended::{Resumption, SuspendedImages};
+pub(crate) use self::unfinished::{Resumption, UnfinishedImages};
 use crate::clock::Clock;
 use crate::counters::Counters;
 use crate::history::History;
@@ -32,7 +32,7 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
     pub(crate) history: History,
     pub(crate) inference: InferenceActivity,
-    pub(crate) suspended: SuspendedImages,
+    pub(crate) unfinished: UnfinishedImages,
     pub(crate) connections: Connections,
     /// This node's name and storage id. Unused by an introducer.
     pub(crate) me: ServerId,
@@ -60,7 +60,7 @@ impl Shared {
             counters: Counters::default(),
             history: History::default(),
             inference: InferenceActivity::default(),
-            suspended: SuspendedImages::default(),
+            unfinished: UnfinishedImages::default(),
             connections: Connections::new(),
             me,
             advertised_addr: RwLock::new(advertised_addr),

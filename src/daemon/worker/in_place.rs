@@ -16,7 +16,7 @@ use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_predictor::decoder::{self, DecodeSpec, Decoded};
 use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::types::JobId;
+use dlc_protocol::task::EncodedImage;
 use dlc_source::{Body, IoThreads, Operation, RootError, Shares, Source, SourceError};
 use dlc_util::compute_threads;
 
@@ -32,7 +32,7 @@ const RUNNING_CHUNKS_PER_THREAD: usize = 2;
 /// Maximum size of a chunk with several files.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of inputs in a chunk of images that are in memory already.
-const HELD_CHUNK_INPUTS_MAX: usize = 8;
+const MEMORY_CHUNK_INPUTS_MAX: usize = 8;
 /// The limits of a chunk whose inputs come from one shard, with one request.
 const SHARD_CHUNK_INPUTS_MAX: usize = 64;
 const SHARD_CHUNK_BYTES_MAX: u64 = 16 << 20;
@@ -47,6 +47,8 @@ const SILENCE_FAILURE: Duration = Duration::from_secs(50);
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
     pub(crate) input: SharedFile,
+    /// See [`TaskInput::image`](dlc_protocol::task::TaskInput::image).
+    pub(crate) image: Option<EncodedImage>,
     pub(crate) spec: Arc<DecodeSpec>,
 }
 
@@ -99,8 +101,8 @@ impl Origin {
 struct ExpectedFile {
     origin: Origin,
     locator: Locator,
-    /// The job for which this node may hold the image.
-    held_for: Option<JobId>,
+    /// The image, if the node has read it together with its shard.
+    image: Option<EncodedImage>,
     /// The image of a URL, which a task never requests itself.
     downloaded: Option<Arc<Body>>,
 }
@@ -252,8 +254,11 @@ impl InPlaceReader {
     }
 
     /// Returns `None` if the request fails without a read. The next poll reports that.
-    fn locate(&mut self, ReadRequest { key, input, spec }: ReadRequest) -> Option<QueuedRead> {
-        match expect(&self.sources, input) {
+    fn locate(
+        &mut self,
+        ReadRequest { key, input, image, spec }: ReadRequest,
+    ) -> Option<QueuedRead> {
+        match expect(&self.sources, input, image) {
             Ok(file) => Some(QueuedRead { key, file, spec, is_alone: false }),
             Err(failure) => {
                 self.finished.push(FinishedRead { key, decoded: Err(failure) });
@@ -282,10 +287,8 @@ impl InPlaceReader {
     /// Returns how many of the first queued reads can share an operation on `threads`.
     fn chunk_length(&self, threads: &IoThreads) -> usize {
         let first = &self.queue[0].file;
-        let held = self.sources.held.lock();
-        let is_held = first.held_for.is_some_and(|job| held.contains(job, &first.locator));
         let (files_max, bytes_max) = match first.locator.shard() {
-            Some(_) if is_held => (HELD_CHUNK_INPUTS_MAX, CHUNK_BYTES_MAX),
+            Some(_) if first.image.is_some() => (MEMORY_CHUNK_INPUTS_MAX, CHUNK_BYTES_MAX),
             Some(_) => (SHARD_CHUNK_INPUTS_MAX, SHARD_CHUNK_BYTES_MAX),
             None => (threads.reads_per_operation(), CHUNK_BYTES_MAX),
         };
@@ -348,22 +351,25 @@ fn fail(reads: &[QueuedRead], outcome: Outcome) -> impl Iterator<Item = Finished
         .map(move |read| FinishedRead { key: read.key.clone(), decoded: Err(outcome.clone()) })
 }
 
-fn expect(sources: &JobSources, input: SharedFile) -> Result<ExpectedFile, Outcome> {
-    let SharedFile { job, index, locator, is_control } = input;
+fn expect(
+    sources: &JobSources,
+    input: SharedFile,
+    image: Option<EncodedImage>,
+) -> Result<ExpectedFile, Outcome> {
+    let SharedFile { job, index, locator, .. } = input;
     let locator = locator.map_err(error_row)?;
     let root = sources.verified_root(job).map_err(|fault| Outcome::Postponed(fault.to_string()))?;
     let origin = match &locator {
         Locator::Address(address) => Origin::Address(address.clone()),
         _ => Origin::Job(root),
     };
-    let held_for = (locator.shard().is_some() && !is_control).then_some(job);
     let downloaded = match locator.url().map(|url| sources.downloader.result(job, index, url)) {
         None => None,
         Some(Some(Ok(body))) => Some(body),
         Some(Some(Err(error))) => return Err(Outcome::Unreadable(error.to_string())),
         Some(None) => return Err(Outcome::Postponed("the URL is not downloaded yet".into())),
     };
-    let file = ExpectedFile { origin, locator, held_for, downloaded };
+    let file = ExpectedFile { origin, locator, image, downloaded };
     check_file_size(file.bytes())?;
     Ok(file)
 }
@@ -372,7 +378,7 @@ fn expect(sources: &JobSources, input: SharedFile) -> Result<ExpectedFile, Outco
 fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Outcome>> {
     let take = |QueuedRead { file, .. }: &QueuedRead| match &file.downloaded {
         Some(body) => Some(body.bytes().to_vec()),
-        None => sources.held.lock().take(file.held_for?, &file.locator),
+        None => file.image.as_ref().map(|image| image.0.to_vec()),
     };
     let held = Vec::from_iter(reads.iter().map(take));
     let others = reads.iter().zip(&held).filter(|(_, image)| image.is_none());

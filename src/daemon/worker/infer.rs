@@ -11,7 +11,8 @@ use dlc_node::io::NodeEvent;
 use dlc_predictor::{Pass, PassResult, RowSize, RunnerDeaths};
 use dlc_protocol::Counter;
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::{AssignmentId, TaskResult};
+use dlc_protocol::scheduler::AssignmentId;
+use dlc_protocol::task::TaskResult;
 use dlc_protocol::types::{JobId, Time};
 use dlc_util::priority::Priority;
 
@@ -19,10 +20,10 @@ use super::inputs::error_row;
 use super::load::ModelCache;
 use crate::shared::{Resumption, Shared};
 
-/// A task works on tiles and crops for this long. It then suspends its images, so that the node can
-/// serve other jobs, and does not look hung.
+/// A task works on tiles and crops for this long. It then leaves its images unfinished, so that the
+/// node can serve other jobs, and does not look hung.
 const TIME_SLICE: Duration = Duration::from_secs(2);
-/// How often an idle node looks for suspended images to drop.
+/// How often an idle node looks for unfinished images to drop.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(30);
 
 /// A task whose inputs are on their way.
@@ -42,7 +43,7 @@ impl InferenceTask {
     fn run(&mut self, deaths: &mut RunnerDeaths, shared: &Shared) -> TaskResult {
         self.pass.time_slice = TIME_SLICE;
         self.pass.row_size = RowSize::Limited;
-        let PassResult { mut outcomes, failed_batches, suspended, warnings, times } =
+        let PassResult { mut outcomes, failed_batches, unfinished, warnings, times } =
             self.pass.run(|size| {
                 shared.inference.begin_batch();
                 shared.counters.add(Counter::ImagesClassified, size as u64);
@@ -70,12 +71,12 @@ impl InferenceTask {
             result.warnings.insert(index, warning.to_string());
         }
         if let Some(resumption) = self.resumption.take() {
-            result.suspended = suspended.iter().map(|(index, _)| *index).collect();
-            result.regions_left = suspended
+            result.unfinished = unfinished.iter().map(|(index, _)| *index).collect();
+            result.regions_left = unfinished
                 .iter()
                 .map(|(_, image)| image.regions_left() as u32)
                 .fold(0, u32::saturating_add);
-            shared.suspended.keep(finished, self.job, resumption, suspended);
+            shared.unfinished.keep(finished, self.job, resumption, unfinished);
         }
         result
     }
@@ -90,7 +91,7 @@ pub(crate) fn run(
     Priority::Feeder.apply();
     let mut deaths = RunnerDeaths::default();
     loop {
-        shared.suspended.drop_expired(shared.clock.now());
+        shared.unfinished.drop_expired(shared.clock.now());
         let mut task = match tasks.recv_timeout(EXPIRY_PERIOD) {
             Ok(task) => task,
             Err(RecvTimeoutError::Timeout) => continue,

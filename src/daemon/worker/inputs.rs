@@ -8,12 +8,13 @@ use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_image::{FILE_BYTES_MAX, check_memory};
 use dlc_predictor::decoder::{self, DecodeSpec, Decoded};
 use dlc_protocol::job::Decoding;
+use dlc_protocol::leases::InputRef;
 use dlc_protocol::listing::SharedFile;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{AssignedInput, InputRef};
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{BlobId, Digest, Member};
+use dlc_protocol::task::{EncodedImage, TaskInput};
+use dlc_protocol::types::{BlobId, Digest, Member, NodeId};
 use dlc_util::compute_threads;
 
 use crate::storage::reader::{ReplicaReader, read_local};
@@ -36,7 +37,7 @@ pub(crate) fn unavailable(reason: impl ToString) -> Outcome {
 /// What [`read_and_decode`] has made of an input.
 pub(crate) enum Fetched {
     Decoded(Decoded),
-    InPlace(SharedFile),
+    InPlace(SharedFile, Option<EncodedImage>),
 }
 
 /// Identifies the content of an input.
@@ -71,27 +72,27 @@ pub(crate) struct InputKey {
 /// An input, and the members that hold it.
 pub(crate) enum LocatedInput {
     Stored(LocatedBlob),
-    Shared(SharedFile),
+    /// A file on a share, with its image if the node has read that together with its shard.
+    Shared(SharedFile, Option<EncodedImage>),
 }
 
 impl LocatedInput {
-    /// Resolves `input.holder_indexes`, which are indices into `holders`.
-    pub(crate) fn new(input: &AssignedInput, holders: &[Member]) -> LocatedInput {
-        let holder = |index: &u16| holders.get(usize::from(*index)).cloned();
-        let own_holders = input.holder_indexes.iter().filter_map(holder);
+    /// Finds the holders of `input` among the live `holders`.
+    pub(crate) fn new(input: &TaskInput, holders: &BTreeMap<NodeId, Member>) -> LocatedInput {
+        let own_holders = input.holders.iter().filter_map(|node| holders.get(node).cloned());
         match &input.content {
             InputRef::Stored(blob) => LocatedInput::Stored(LocatedBlob {
                 blob: blob.clone(),
                 holders: own_holders.collect(),
             }),
-            InputRef::Shared(file) => LocatedInput::Shared(file.clone()),
+            InputRef::Shared(file) => LocatedInput::Shared(file.clone(), input.image.clone()),
         }
     }
 
     pub(crate) fn id(&self) -> InputId {
         match self {
             LocatedInput::Stored(file) => InputId::Stored(file.blob.id),
-            LocatedInput::Shared(file) => InputId::Shared(file.clone()),
+            LocatedInput::Shared(file, _) => InputId::Shared(file.clone()),
         }
     }
 }
@@ -141,8 +142,8 @@ pub(crate) fn read_and_decode(
                 fetched.insert(position, Fetched::Decoded(decoded));
             }
             LocatedInput::Stored(_) => {}
-            LocatedInput::Shared(file) => {
-                fetched.insert(position, Fetched::InPlace(file.clone()));
+            LocatedInput::Shared(file, image) => {
+                fetched.insert(position, Fetched::InPlace(file.clone(), image.clone()));
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use dlc_model::postprocess::classification::LabelSet;
-use dlc_protocol::scheduler::Assignment;
+use dlc_protocol::task::Task;
 use dlc_protocol::types::{BlobId, FileName};
 
 use crate::storage::reader::{ReadError, ReplicaReader};
@@ -38,7 +38,7 @@ impl LabelSets {
     pub(crate) fn get(
         &mut self,
         reader: &mut ReplicaReader,
-        assignment: &Assignment,
+        assignment: &Task,
     ) -> Result<Option<Arc<LabelSet>>, LabelSetError> {
         let Some(file) = &assignment.output.parameters else {
             return Ok(None);

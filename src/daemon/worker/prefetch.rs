@@ -1,39 +1,38 @@
 //! A bounded cache of inputs that the `preprocess` thread reads and decodes ahead of their tasks.
 //!
-//! It is driven by the scheduler's hints, which list the inputs that this node is likely to be
-//! assigned next.
+//! Each task names the next inputs of the node's leases: see [`Task::prefetches`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use dlc_predictor::Lookahead;
 use dlc_predictor::decoder::Prepared;
-use dlc_protocol::scheduler::Assignment;
+use dlc_protocol::task::Task;
 use dlc_protocol::types::Time;
 
 use super::inputs::{InputKey, LocatedInput, Preparation, batch_length};
 
-/// Maximum number of queued inputs. Further hints are ignored.
+/// Maximum number of queued inputs. Further inputs are ignored.
 const PENDING_MAX: usize = 8_192;
-/// When the cache is full, inputs and hints older than this are dropped: their job has ended, or
-/// other nodes have processed them.
+/// When the cache is full, decoded and queued inputs older than this are dropped: their job has
+/// ended, or other nodes have processed them.
 const STALE_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(crate) struct Prefetcher {
     decoded: Lookahead<InputKey>,
-    pending: VecDeque<Hint>,
+    pending: VecDeque<QueuedInput>,
 }
 
-struct Hint {
+struct QueuedInput {
     preparation: Preparation,
     input: LocatedInput,
     received: Time,
 }
 
-impl Hint {
+impl QueuedInput {
     fn is_shared(&self) -> bool {
-        matches!(self.input, LocatedInput::Shared(_))
+        matches!(self.input, LocatedInput::Shared(..))
     }
 }
 
@@ -45,19 +44,19 @@ impl Prefetcher {
 
     /// Returns whether the next batch is on a share, so that starting it does not block.
     pub(crate) fn is_next_shared(&self) -> bool {
-        self.pending.front().is_some_and(Hint::is_shared)
+        self.pending.front().is_some_and(QueuedInput::is_shared)
     }
 
-    /// Moves the hints out of a task.
-    pub(crate) fn add_hints(&mut self, assignment: &mut Assignment, now: Time) {
-        for hint in std::mem::take(&mut assignment.hints) {
-            let preparation = Preparation { model: hint.model, decoding: hint.decoding };
-            for input in &hint.inputs {
+    /// Moves the inputs to prefetch out of a task.
+    pub(crate) fn enqueue(&mut self, assignment: &mut Task, now: Time) {
+        for queued in std::mem::take(&mut assignment.prefetches) {
+            let preparation = Preparation { model: queued.model, decoding: queued.decoding };
+            for input in &queued.inputs {
                 if self.pending.len() >= PENDING_MAX {
                     return;
                 }
                 let input = LocatedInput::new(input, &assignment.holders);
-                self.pending.push_back(Hint {
+                self.pending.push_back(QueuedInput {
                     preparation: preparation.clone(),
                     input,
                     received: now,
@@ -71,9 +70,9 @@ impl Prefetcher {
         self.decoded.take(key)
     }
 
-    /// Drops the hints for the inputs that a task reads itself.
+    /// Drops the queued inputs that a task reads itself.
     pub(crate) fn cancel(&mut self, is_read: impl Fn(&InputKey) -> bool) {
-        self.pending.retain(|hint| !is_read(&hint.preparation.key(hint.input.id())));
+        self.pending.retain(|queued| !is_read(&queued.preparation.key(queued.input.id())));
     }
 
     /// Returns the next batch to prefetch and its preparation, unless the cache has `capacity` bytes. The
@@ -91,15 +90,17 @@ impl Prefetcher {
         }
         let first = self.pending.front()?;
         let preparation = first.preparation.clone();
-        let is_alike =
-            |hint: &&Hint| hint.preparation == preparation && hint.is_shared() == first.is_shared();
-        let count = batch_length(self.pending.iter().take_while(is_alike).map(|hint| &hint.input));
-        Some((preparation, self.pending.drain(..count).map(|hint| hint.input).collect()))
+        let is_alike = |queued: &&QueuedInput| {
+            queued.preparation == preparation && queued.is_shared() == first.is_shared()
+        };
+        let count =
+            batch_length(self.pending.iter().take_while(is_alike).map(|queued| &queued.input));
+        Some((preparation, self.pending.drain(..count).map(|queued| queued.input).collect()))
     }
 
     fn drop_stale(&mut self, now: Time) {
         self.decoded.drop_expired(now);
-        while self.pending.pop_front_if(|hint| hint.received + STALE_AFTER <= now).is_some() {}
+        while self.pending.pop_front_if(|queued| queued.received + STALE_AFTER <= now).is_some() {}
     }
 
     /// Returns the unprocessed inputs of a batch to the front of the queue.
@@ -110,7 +111,7 @@ impl Prefetcher {
         now: Time,
     ) {
         for input in inputs.into_iter().rev() {
-            self.pending.push_front(Hint {
+            self.pending.push_front(QueuedInput {
                 preparation: preparation.clone(),
                 input,
                 received: now,
@@ -127,8 +128,10 @@ impl Prefetcher {
 mod tests {
     use dlc_image::InputSpec;
     use dlc_protocol::job::Decoding;
+    use dlc_protocol::leases::InputRef;
     use dlc_protocol::model::ModelKey;
-    use dlc_protocol::scheduler::{AssignedInput, AssignmentId, InputRef, PrefetchHint};
+    use dlc_protocol::scheduler::AssignmentId;
+    use dlc_protocol::task::{Prefetch, TaskInput};
     use dlc_protocol::types::{Blob, Digest, JobId, Term};
 
     use super::*;
@@ -136,36 +139,35 @@ mod tests {
 
     const CAPACITY: usize = 1 << 20;
 
-    fn input(counter: u64) -> AssignedInput {
-        AssignedInput {
+    fn input(counter: u64) -> TaskInput {
+        TaskInput {
             index: counter as u32,
             content: InputRef::Stored(Blob {
                 id: test_fixtures::blob(1, counter),
                 ..test_fixtures::inputs(1).remove(0)
             }),
-            holder_indexes: Vec::new(),
+            image: None,
+            holders: Vec::new(),
         }
     }
 
-    fn assignment(inputs: std::ops::Range<u64>) -> Assignment {
+    fn assignment(inputs: std::ops::Range<u64>) -> Task {
         let id = AssignmentId { term: Term(1), counter: 1 };
-        Assignment {
-            hold: None,
+        Task {
             id,
-            token: 0,
             job: JobId(0),
             model: model(1),
             output: Default::default(),
             parameters: None,
             inputs: Vec::new(),
-            hints: vec![PrefetchHint {
+            prefetches: vec![Prefetch {
                 model: model(1),
                 decoding: Decoding::Reduced,
                 inputs: inputs.map(input).collect(),
             }],
-            holders: Vec::new(),
+            holders: Default::default(),
             isolates_decoder: false,
-            suspended_jobs: Vec::new(),
+            unfinished_jobs: Vec::new(),
         }
     }
 
@@ -203,7 +205,7 @@ mod tests {
     #[test]
     fn cache_hits_require_the_same_model() {
         let mut prefetcher = Prefetcher::default();
-        prefetcher.add_hints(&mut assignment(0..4), second(0));
+        prefetcher.enqueue(&mut assignment(0..4), second(0));
         decode(&mut prefetcher, second(0), 2);
         assert_eq!(take(&mut prefetcher, &model(2), &[0, 1]), [None, None]);
         let taken = take(&mut prefetcher, &model(1), &[3, 9, 0, 2]);
@@ -215,8 +217,8 @@ mod tests {
     #[test]
     fn two_jobs_with_the_same_model_and_inputs_both_get_them() {
         let mut prefetcher = Prefetcher::default();
-        prefetcher.add_hints(&mut assignment(0..2), second(0));
-        prefetcher.add_hints(&mut assignment(0..2), second(0));
+        prefetcher.enqueue(&mut assignment(0..2), second(0));
+        prefetcher.enqueue(&mut assignment(0..2), second(0));
         decode(&mut prefetcher, second(0), 2);
         for _ in 0..2 {
             let taken = take(&mut prefetcher, &model(1), &[0, 1]);
@@ -229,7 +231,7 @@ mod tests {
     fn cache_miss_cancels_the_pending_prefetch() {
         let mut prefetcher = Prefetcher::default();
         let last = BATCH_INPUTS_MAX as u64;
-        prefetcher.add_hints(&mut assignment(0..last + 1), second(0));
+        prefetcher.enqueue(&mut assignment(0..last + 1), second(0));
         decode(&mut prefetcher, second(0), 2);
         let taken = take(&mut prefetcher, &model(1), &[0, last]);
         assert_eq!(taken, [Some(0.0), None]);
@@ -240,11 +242,11 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_stale_inputs_are_dropped() {
         let mut prefetcher = Prefetcher::default();
-        prefetcher.add_hints(&mut assignment(0..PENDING_MAX as u64 + 9), second(0));
+        prefetcher.enqueue(&mut assignment(0..PENDING_MAX as u64 + 9), second(0));
         assert_eq!(prefetcher.pending.len(), PENDING_MAX);
         decode(&mut prefetcher, second(0), CAPACITY / BATCH_INPUTS_MAX);
         assert!(prefetcher.next_batch(second(2), CAPACITY).is_none() && !prefetcher.is_idle());
-        prefetcher.add_hints(&mut assignment(9_000..9_003), second(2));
+        prefetcher.enqueue(&mut assignment(9_000..9_003), second(2));
         assert_eq!(prefetcher.next_batch(second(3), CAPACITY).expect("room").1.len(), 3);
         assert_eq!(prefetcher.decoded.bytes(), 0);
         assert_eq!(take(&mut prefetcher, &model(1), &[0]), [None]);

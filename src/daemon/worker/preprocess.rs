@@ -4,7 +4,7 @@
 //! ```text
 //! the task's inputs ──┐                    ┌──► Feed ──► infer
 //!                     ├──► read ─► decode ─┤      ▲
-//! hinted inputs ──────┘                    └──► Prefetcher
+//! the next inputs ────┘                    └──► Prefetcher
 //! ```
 //!
 //! The task's inputs go first, and each stage stops while the next one is full. An image that cannot
@@ -20,8 +20,8 @@ use dlc_node::io::NodeEvent;
 use dlc_predictor::decoder::DecodeSpec;
 use dlc_predictor::{Feed, Pass, RowSpec, decoder};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{AssignedInput, Assignment, TaskResult};
-use dlc_protocol::types::{Member, Time};
+use dlc_protocol::task::{Task, TaskInput, TaskResult};
+use dlc_protocol::types::{Member, NodeId, Time};
 
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
 use super::infer::InferenceTask;
@@ -40,7 +40,7 @@ const READ_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A task that this node has accepted.
 pub(crate) struct AssignedTask {
-    pub(crate) assignment: Assignment,
+    pub(crate) assignment: Task,
     /// When this node received it.
     pub(crate) assigned_at: Time,
     /// The `node` thread raises this when the task's job has ended.
@@ -48,7 +48,7 @@ pub(crate) struct AssignedTask {
 }
 
 impl AssignedTask {
-    pub(crate) fn new(assignment: Assignment, assigned_at: Time) -> AssignedTask {
+    pub(crate) fn new(assignment: Task, assigned_at: Time) -> AssignedTask {
         AssignedTask { assignment, assigned_at, stop: StopSignal::default() }
     }
 }
@@ -72,7 +72,12 @@ struct OpenTask {
 
 impl OpenTask {
     /// Passes on those of `inputs` that are prefetched, and awaits the others.
-    fn add(&mut self, inputs: &[AssignedInput], holders: &[Member], prefetcher: &mut Prefetcher) {
+    fn add(
+        &mut self,
+        inputs: &[TaskInput],
+        holders: &BTreeMap<NodeId, Member>,
+        prefetcher: &mut Prefetcher,
+    ) {
         for input in inputs {
             let key = self.preparation.key(InputId::from(&input.content));
             if let Some(prepared) = prefetcher.take(&key) {
@@ -207,7 +212,7 @@ impl PreprocessThread {
             total_waited: inference.waited.clone(),
             feed: inference.pass.feed.clone(),
         };
-        for (index, image) in self.shared.suspended.resume(&mut assignment) {
+        for (index, image) in self.shared.unfinished.resume(&mut assignment) {
             task.feed.push(index, Ok(image));
         }
         // The model starts on the first batch while the other inputs are looked up.
@@ -220,12 +225,12 @@ impl PreprocessThread {
             self.prefetcher.cancel(|key| task.awaited.contains_key(key));
             self.task = Some(task);
         }
-        self.prefetcher.add_hints(&mut assignment, assigned_at);
+        self.prefetcher.enqueue(&mut assignment, assigned_at);
     }
 
     /// Returns all inputs of a task to the coordinator.
-    fn postpone(&self, assignment: &Assignment, reason: &str) {
-        let row = |input: &AssignedInput| (input.index, Outcome::Postponed(reason.into()));
+    fn postpone(&self, assignment: &Task, reason: &str) {
+        let row = |input: &TaskInput| (input.index, Outcome::Postponed(reason.into()));
         let rows = assignment.inputs.iter().map(row).collect();
         let result = TaskResult::new(assignment.id, rows, Duration::ZERO);
         let _ = self.results.send(NodeEvent::TaskDone(result));
@@ -258,11 +263,11 @@ impl PreprocessThread {
         true
     }
 
-    /// Reads and decodes the next batch of hinted inputs, or only queues those that are on a share.
-    /// Stops early when a task arrives.
+    /// Reads and decodes the next batch of upcoming inputs, or only queues those that are on a
+    /// share. Stops early when a task arrives.
     fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
         let now = self.shared.clock.now();
-        // Hints come with a task, so there are none before the first feed.
+        // Prefetches come with a task, so there are none before the first feed.
         let Some(feed) = &self.feed else { return false };
         let Some((preparation, inputs)) = self.prefetcher.next_batch(now, feed.room()) else {
             return false;
@@ -295,8 +300,8 @@ impl PreprocessThread {
             let key = preparation.key(inputs[position].id());
             match fetched {
                 Fetched::Decoded(decoded) => self.pass_on(FinishedRead { key, decoded }),
-                Fetched::InPlace(input) => {
-                    requests.push(ReadRequest { key, input, spec: spec.clone() })
+                Fetched::InPlace(input, image) => {
+                    requests.push(ReadRequest { key, input, image, spec: spec.clone() })
                 }
             }
         }

@@ -13,6 +13,7 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::downloads::DownloadOrder;
 use dlc_protocol::listing::{self, Access, Cursor, CursorId, ListRequest, ListedPage, Witness};
 use dlc_protocol::selection::{Selection, UPLOADED_BYTES_MAX};
+use dlc_protocol::task::{EncodedImage, Listed};
 use dlc_protocol::types::{Digest, JobId};
 use dlc_source::{
     Decompressors, Downloader, Listing, Operation, ReadAhead, RootError, RootId, ShardPage, Shares,
@@ -20,7 +21,6 @@ use dlc_source::{
 };
 use parking_lot::Mutex;
 
-use super::held_images::HeldImages;
 use crate::storage::reader::{ReadError, ReplicaReader};
 use crate::storage::scrub::Scrubber;
 
@@ -67,7 +67,6 @@ impl NodeFault {
 pub(crate) struct JobSources {
     pub(crate) shares: Shares,
     pub(crate) downloader: Downloader,
-    pub(crate) held: Arc<Mutex<HeldImages>>,
     jobs: Arc<Mutex<BTreeMap<JobId, Arc<JobSource>>>>,
 }
 
@@ -120,7 +119,6 @@ impl JobSources {
         // `rebuild` may reuse the id of a job.
         if source.root != *root {
             *source = create();
-            self.held.lock().forget(job);
         }
         let mut state = source.state.lock();
         state.renewed = Some(Instant::now());
@@ -135,7 +133,6 @@ impl JobSources {
         };
         let ended: Vec<_> = self.jobs.lock().extract_if(.., has_ended).collect();
         for (job, _) in &ended {
-            self.held.lock().forget(*job);
             self.downloader.forget(*job);
         }
         // This closes directories, so it must not hold the lock.
@@ -289,7 +286,7 @@ pub(crate) struct SourcesThread {
 }
 
 impl SourcesThread {
-    /// Runs until `commands` is closed. The state machine has at most one check and one page in
+    /// Runs until `commands` is closed. The state machine has at most one check and a few pages in
     /// progress per job.
     pub(crate) fn run(self, commands: Receiver<SourceCommand>) {
         let mut running: Vec<RunningCommand> = Vec::new();
@@ -344,7 +341,7 @@ impl SourcesThread {
             }
             Some(SourceCommand::List(request)) => self
                 .list(directory, &request)
-                .map(|page| NodeEvent::Listed { request, page: Some(page) }),
+                .map(|listed| NodeEvent::Listed { request, listed: Some(listed.into()) }),
             Some(SourceCommand::Download(_)) | None => return,
         };
         match event {
@@ -358,7 +355,7 @@ impl SourcesThread {
         }
     }
 
-    fn list(&self, directory: &JobSource, request: &ListRequest) -> Result<ListedPage, NodeFault> {
+    fn list(&self, directory: &JobSource, request: &ListRequest) -> Result<Listed, NodeFault> {
         if request.source.selection.uploaded.is_some() && directory.state.lock().uploaded.is_none()
         {
             let read = |file| ReplicaReader::new(&self.scrubber).read(file, UPLOADED_BYTES_MAX);
@@ -367,11 +364,12 @@ impl SourcesThread {
             directory.state.lock().uploaded = Some(content.into());
         }
         if request.id == CursorId::ROOT {
-            return directory.list_root(request);
+            return Ok(Listed { page: directory.list_root(request)?, images: Vec::new() });
         }
         let ShardPage { page, images, .. } = directory.list_shard(request)?;
-        self.sources.held.lock().insert(request.job, images);
-        Ok(page)
+        let images =
+            images.into_iter().map(|(locator, image)| (locator, EncodedImage(image.into())));
+        Ok(Listed { page, images: images.collect() })
     }
 
     fn fail(&self, unanswered: &Unanswered, fault: NodeFault) {
@@ -382,7 +380,7 @@ impl SourcesThread {
             }
             Some(SourceCommand::List(request)) => {
                 self.send(self.sources.record_fault(request.job, fault));
-                self.send(NodeEvent::Listed { request, page: None });
+                self.send(NodeEvent::Listed { request, listed: None });
             }
             Some(SourceCommand::Download(_)) | None => {}
         }

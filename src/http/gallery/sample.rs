@@ -150,7 +150,7 @@ impl Tile {
         let row = Digest::of(file.as_bytes()).to_string()[..ROW_ID_DIGITS].into();
         let tile = Tile { row, file, truth, ..Tile::default() };
         let completed = match kind {
-            _ if let Outcome::Error(error) = &outcome => Err(error.to_string()),
+            _ if let Err(error) = outcome.row() => Err(error.to_string()),
             OutputKind::Classification | OutputKind::MultiLabel => {
                 label_of(&outcome).map(|label| (None, label))
             }

@@ -256,6 +256,7 @@ impl Coordinator {
                 | JobCommand::DropRows { .. }
                 | DropHeldRows { .. }
                 | AddPage(_)
+                | AddSplits(_)
                 | CommitPart(_)
                 | Fail { .. }
                 | Writer { .. }

@@ -10,14 +10,13 @@ use std::sync::Arc;
 
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::Refusal;
-use dlc_protocol::downloads::DownloadReport;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
 use dlc_protocol::parts::LookupReply;
 use dlc_protocol::peer::ForwardId;
-use dlc_protocol::results::page_name;
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
+use dlc_protocol::splits::ReadReply;
 use dlc_protocol::types::{BlobId, FileName, Index, JobId, NodeId, ServerId};
 use dlc_scheduler::job_file::JobFile;
 use dlc_scheduler::jobs::Job;
@@ -142,7 +141,9 @@ impl Coordinator {
 
     /// Starts reading the page of `job` that begins with input `first`.
     pub(super) fn load_page(&mut self, ctx: &mut Context, job: JobId, first: u32) {
-        match ctx.state.catalog.newest(&page_name(job, first)) {
+        let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
+        let page = listing.and_then(|listing| listing.split_of(first).page);
+        match page.and_then(|page| ctx.state.catalog.record(&page)) {
             Some(record) => {
                 let file = ctx.locate_blob(record);
                 ctx.outputs.push_back(Output::ReadPage { job, first, file });
@@ -167,14 +168,15 @@ impl Coordinator {
         self.scheduler.handle_lookup_reply(reply);
     }
 
-    /// Handles a node's report on its downloads.
-    pub(crate) fn handle_downloads(
+    /// Handles the ranges of shards that a node has read.
+    pub(crate) fn handle_shards_read(
         &mut self,
         ctx: &Context,
         node: &NodeId,
-        report: DownloadReport,
+        job: JobId,
+        replies: Vec<ReadReply>,
     ) {
-        self.scheduler.handle_downloads(ctx.now, node, report);
+        self.scheduler.handle_shards_read(ctx.now, &ctx.state.jobs, node, job, replies);
     }
 
     /// Handles a page that a node has listed.
@@ -186,7 +188,7 @@ impl Coordinator {
         page: ListedPage,
     ) {
         if self.is_active(ctx) {
-            self.scheduler.handle_listed(ctx.now, &ctx.state.jobs, node, request, page);
+            self.scheduler.handle_listed(&ctx.state.jobs, node, request, page);
         }
     }
 }

@@ -32,11 +32,9 @@ use std::time::Duration;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{Assignment, InputRef, JobCommand, SchedulerMessage, WorkerReport};
+use dlc_protocol::scheduler::{JobCommand, SchedulerMessage, WorkerReport};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion, SdfsMessage, UploadedFile};
-use dlc_protocol::types::{
-    Blob, BlobId, Index, Member, NodeId, RequestId, ServerId, Term, Time, View,
-};
+use dlc_protocol::types::{BlobId, Index, Member, NodeId, RequestId, ServerId, Term, Time};
 use dlc_raft::{Entry, Payload, Role};
 use dlc_scheduler::{Scheduler, SchedulerOutput};
 use dlc_sdfs::pending_uploads::PendingUploads;
@@ -173,16 +171,16 @@ impl Coordinator {
         let staying = members.filter(|member| !member.health.is_leaving);
         let staying = staying.map(|member| member.node.clone()).collect();
         let has_failed = |node: &NodeId| ctx.view.failed.contains(node);
-        self.scheduler.handle_members(ctx.now, &ctx.state.jobs, &staying, &has_failed);
+        self.scheduler.handle_members(&ctx.state.jobs, &staying, &has_failed);
         self.uploads.handle_view(&ctx.view);
     }
 
     /// The failure detector may never remove a member that only this leader cannot reach, so such
     /// members are tracked separately.
     fn update_unreachable(&mut self, ctx: &Context) {
-        let members = ctx.view.members.values().map(Member::server_id);
-        let silent = members.filter(|server| !ctx.raft.is_responsive(server));
-        self.unreachable = silent.chain(ctx.unreachable.iter().cloned()).collect();
+        let silent =
+            ctx.raft.unresponsive().filter(|server| ctx.view.live_member(server).is_some());
+        self.unreachable = silent.chain(&ctx.unreachable).cloned().collect();
     }
 
     /// Makes every member write to its log, which is the only way to detect hanging disks.
@@ -397,18 +395,22 @@ impl Coordinator {
     fn handle_scheduler_output(&mut self, ctx: &mut Context, output: SchedulerOutput) {
         match output {
             SchedulerOutput::Assign(to, mut assignment) => {
-                add_sources(&mut assignment, &ctx.state, &ctx.view);
                 let parameters = assignment.output.parameters.as_ref();
                 assignment.parameters = parameters.and_then(|file| ctx.locate_file(file));
-                send_to_worker(ctx, &to, SchedulerMessage::Assign(*assignment));
+                send_to_worker(ctx, &to, SchedulerMessage::Assign(assignment));
             }
             SchedulerOutput::List(to, mut request) => {
                 let uploaded = request.source.selection.uploaded.as_ref();
                 request.uploaded = uploaded.and_then(|file| ctx.locate_file(file));
                 send_to_worker(ctx, &to, SchedulerMessage::List(request))
             }
-            SchedulerOutput::Download(to, order) => {
-                send_to_worker(ctx, &to, SchedulerMessage::Download(order))
+            SchedulerOutput::ReadShards(to, mut order) => {
+                let uploaded = order.source.selection.uploaded.as_ref();
+                order.uploaded = uploaded.and_then(|file| ctx.locate_file(file));
+                send_to_worker(ctx, &to, SchedulerMessage::ReadShards(order))
+            }
+            SchedulerOutput::Lease(to, update) => {
+                send_to_worker(ctx, &to, SchedulerMessage::Lease(update))
             }
             SchedulerOutput::Lookup(to, request) => {
                 send_to_worker(ctx, &to, SchedulerMessage::Lookup(request))
@@ -488,31 +490,5 @@ fn send_to_worker(ctx: &mut Context, to: &NodeId, message: SchedulerMessage) {
     // If the node has gone, the change of the view makes the scheduler reassign its work.
     if let Some(to) = ctx.view.members.get(to).map(Member::server_id) {
         ctx.send(to, PeerMessage::Scheduler(message));
-    }
-}
-
-fn stored_holders<'a>(state: &'a ReplicatedState, file: &Blob) -> &'a [ServerId] {
-    state.catalog.record(&file.id).map_or(&[], |record| &record.replicas)
-}
-
-/// Fills in the live holders of a task's inputs and of its prefetch hints.
-fn add_sources(assignment: &mut Assignment, state: &ReplicatedState, view: &View) {
-    let holders = &mut assignment.holders;
-    let hinted = assignment.hints.iter_mut().flat_map(|hint| &mut hint.inputs);
-    for input in assignment.inputs.iter_mut().chain(hinted) {
-        let servers = match &input.content {
-            InputRef::Stored(file) => stored_holders(state, file),
-            InputRef::Shared(_) => &[],
-        };
-        // A task has many inputs on few nodes, so each node is sent once and referred to by index.
-        for member in servers.iter().filter_map(|server| view.live_member(server)) {
-            let is_member = |holder: &Member| holder.node == member.node;
-            let known = holders.iter().position(is_member);
-            let position = known.unwrap_or_else(|| {
-                holders.push(member.clone());
-                holders.len() - 1
-            });
-            input.holder_indexes.extend(u16::try_from(position));
-        }
     }
 }

@@ -114,6 +114,17 @@ impl fmt::Debug for ServerId {
 )]
 pub struct Term(pub u64);
 
+impl Term {
+    /// A `rebuild` skips a random number of terms between this and twice this, so that two sides of
+    /// a partition that are both rebuilt do not end up in the same term.
+    pub const REBUILD_SKIP: u64 = 1 << 32;
+
+    /// Returns whether a `rebuild` lies between the `earlier` term and this term.
+    pub fn follows_rebuild_since(self, earlier: Term) -> bool {
+        self.0.saturating_sub(earlier.0) >= Term::REBUILD_SKIP / 2
+    }
+}
+
 /// A position in the replicated log. The first entry has index 1.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,

@@ -1,26 +1,26 @@
 //! The replicated state of one job. The module `rows` has the life of its rows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
 use std::time::Duration;
 
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::held::{PartFormat, TableFormat};
+use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::Model;
 use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::LoggedPart;
-use dlc_protocol::scheduler::{ControlInput, FinishedTask, LoggedPage};
+use dlc_protocol::scheduler::{ControlInput, FinishedTask};
+use dlc_protocol::selection::Format;
 use dlc_protocol::stages::JobStages;
 use dlc_protocol::stored::since_v3;
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
-use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, HeldRows, Inputs, PageRecord, WEIGHT_MAX, Writing};
+use super::{BATCH_MAX, HeldRows, Inputs, WEIGHT_MAX, Writing};
 use crate::latency::LatencyHistogram;
 use crate::prefixes::Prefixes;
 
@@ -55,9 +55,9 @@ pub struct Job {
     /// Number of inputs. It grows while they are listed.
     pub total: u64,
     /// The inputs that have a row. Empty once the job has ended.
-    pub(super) done: RangeSet<u32>,
+    pub(crate) done: InputSet,
     /// The inputs whose rows are in a part. Empty once the job has ended.
-    pub(super) sealed: RangeSet<u32>,
+    pub(super) sealed: InputSet,
     /// The committed parts, until the job's writer has put them into its table.
     /// Empty once the job has ended.
     pub parts: BTreeMap<BlobId, LoggedPart>,
@@ -115,7 +115,7 @@ impl Job {
         self.rows.range(from..).next().map(|(input, _)| *input)
     }
 
-    /// Returns whether further pages of inputs may come.
+    /// Returns whether further splits may come.
     pub fn is_listing(&self) -> bool {
         !self.cancelled && self.inputs.listing().is_some_and(|listing| !listing.cursors.is_empty())
     }
@@ -135,6 +135,17 @@ impl Job {
         !self.rows.is_empty() || !self.held.is_empty()
     }
 
+    /// Returns whether each row goes into the log, which gives it to the standbys at once. The rows
+    /// of any other job are [held](dlc_protocol::held) by their workers.
+    pub fn logs_rows(&self) -> bool {
+        // A logged row has no name, and only the reader of a shard knows the names of its members.
+        // Release 0.2 has stored those names in pages.
+        let format = self.inputs.listing().map(|listing| listing.source.selection.format());
+        let lacks_names =
+            matches!(format, Some(Format::Tar | Format::Parquet)) && !self.spec.is_from_v2;
+        self.writing.is_none() && self.spec.output.has_small_rows() && !lacks_names
+    }
+
     /// Returns how a part of the job is encoded now. The types of kept columns may still widen.
     pub fn part_format(&self) -> PartFormat {
         let listing = self.inputs.listing();
@@ -143,22 +154,6 @@ impl Job {
             embedding_length: parts.embedding_length,
         });
         PartFormat { model: self.spec.model.clone(), output: self.spec.output.clone(), table }
-    }
-
-    /// Returns the page of an existing input.
-    pub(crate) fn page_of(&self, input: u32) -> Range<u32> {
-        self.inputs.page_of(input, self.total as u32)
-    }
-
-    /// Iterates over the pages that the leader still needs, in order. Such a page has an input
-    /// without a row, or a logged row, which gets its name from the page.
-    pub(crate) fn open_pages(&self) -> impl Iterator<Item = Range<u32>> {
-        let page_from = |input: u32| {
-            let logged = self.first_logged_row(input).unwrap_or(u32::MAX);
-            let needed = self.next_without_row(input).min(logged);
-            (u64::from(needed) < self.total).then(|| self.page_of(needed))
-        };
-        std::iter::successors(page_from(0), move |page| page_from(page.end))
     }
 
     /// Returns the job's status.
@@ -280,8 +275,8 @@ impl Job {
             skipped_by_upload: inputs.stored().map(|list| list.skipped.clone()).unwrap_or_default(),
             total: inputs.stored().map_or(0, |list| list.files.len() as u64),
             inputs,
-            done: RangeSet::new(),
-            sealed: RangeSet::new(),
+            done: InputSet::default(),
+            sealed: InputSet::default(),
             parts: BTreeMap::new(),
             held: BTreeMap::new(),
             drop_count: 0,
@@ -301,35 +296,6 @@ impl Job {
             largest_task: 0,
             throughput: SlidingWindowRate::default(),
         }
-    }
-
-    pub(super) fn add_page(&mut self, page: &LoggedPage) -> bool {
-        let is_next = self.is_listing() && u64::from(page.inputs.start) == self.total;
-        let (Inputs::Listed(listing), true) = (&mut self.inputs, is_next) else {
-            return false;
-        };
-        // A page may be proposed twice. Its indexes do not show that if it has no inputs.
-        if page.number != listing.page_count || !listing.is_at(page.id, &page.cursor) {
-            return false;
-        }
-        listing.pages.extend(page.file.as_ref().map(|file| PageRecord {
-            first: page.inputs.start,
-            blob: file.blob.id,
-            digest: file.blob.digest,
-            id: page.id,
-            cursor: page.cursor.clone(),
-        }));
-        listing.advance(page.id, &page.findings);
-        // Each page may widen the types of the kept columns.
-        self.spec.output.kept = listing.source.selection.kept.clone();
-        self.total = page.inputs.end.into();
-        if listing.source.selection.room_after(self.total) == 0 {
-            listing.cursors.clear();
-        }
-        if let Some(writing) = &mut self.writing {
-            writing.unchanged += page.findings.unchanged;
-        }
-        true
     }
 
     /// Counts a `task` that has added this many `rows`.
@@ -367,8 +333,8 @@ impl Job {
         self.parts.clear();
         self.controls.clear();
         self.inputs.clear();
-        self.done.clear();
-        self.sealed.clear();
+        self.done = InputSet::default();
+        self.sealed = InputSet::default();
         self.prefixes = Prefixes::default();
         self.allocated.clear();
         true

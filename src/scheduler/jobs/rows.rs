@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::input_set::InputSet;
 use dlc_protocol::results::LoggedPart;
 use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
 use dlc_protocol::types::{BlobId, NodeId};
@@ -27,27 +28,7 @@ impl Job {
         if self.cancelled || self.completed.is_some() {
             return 0;
         }
-        let row_bytes = task.held_bytes / task.rows.len().max(1) as u64;
-        let mut added = 0;
-        for (input, row) in &task.rows {
-            // Every member applies this rule, so an input has one row however often it was computed
-            // or proposed (guarantee P7).
-            let is_repeated = self.has_row(*input) && !failpoints::is_active(Failpoint::RowTwice);
-            match row {
-                LoggedRow::Buffered => continue,
-                _ if is_repeated || u64::from(*input) >= self.total => continue,
-                LoggedRow::Small(_) | LoggedRow::Compressed { .. } => {
-                    self.rows.extend(self.prefixes.apply(row).map(|outcome| (*input, outcome)));
-                }
-                LoggedRow::Held | LoggedRow::HeldError => {
-                    let held = self.held.entry(task.node.clone());
-                    held.or_insert_with(|| HeldRows::new(uptime)).add(*input, row, row_bytes);
-                }
-            }
-            self.done.insert(*input..*input + 1);
-            self.errors += u64::from(row.is_error());
-            added += 1;
-        }
+        let added = self.log_rows(&task.rows) + self.hold_rows(task, uptime);
         self.row_count += added;
         task.controls.iter().for_each(|control| self.controls.push_front(control.clone()));
         self.controls.truncate(CONTROLS_MAX);
@@ -56,6 +37,42 @@ impl Job {
             self.record_statistics(task, computed, uptime);
         }
         added
+    }
+
+    /// Returns how many of `rows` are new. Every member lets the first row of an input win, so the
+    /// input has one row however often it was computed or proposed (guarantee P7).
+    fn log_rows(&mut self, rows: &[(u32, LoggedRow)]) -> u64 {
+        let mut added = 0;
+        for (input, row) in rows {
+            let is_repeated = self.has_row(*input) && !failpoints::is_active(Failpoint::RowTwice);
+            if is_repeated || u64::from(*input) >= self.total {
+                continue;
+            }
+            let Some(outcome) = self.prefixes.apply(row) else { continue };
+            self.errors += u64::from(outcome.is_error());
+            self.rows.insert(*input, outcome);
+            self.done.insert(*input..*input + 1);
+            added += 1;
+        }
+        added
+    }
+
+    /// Returns how many of the rows that the node of `task` holds are new. The first row wins here
+    /// too.
+    fn hold_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
+        let mut new = task.held.inputs.without(&self.done);
+        new.remove(self.total as u32..u32::MAX);
+        if new.is_empty() {
+            return 0;
+        }
+        let errors = new.common(&task.held.errors);
+        let held = self.held.entry(task.node.clone()).or_insert_with(|| HeldRows::new(uptime));
+        held.inputs.add(&new);
+        held.errors.add(&errors);
+        held.bytes += task.held.bytes;
+        self.done.add(&new);
+        self.errors += errors.count() as u64;
+        new.count() as u64
     }
 
     /// Seals the rows of `part`. Returns `false` if the job refuses the part.
@@ -77,13 +94,14 @@ impl Job {
             return false;
         }
 
+        let inputs = InputSet::from(part.inputs.clone());
         // The part has the final word on which of its rows are errors.
         if !self.plants_second_commit() {
-            self.errors -= self.forget_unsealed(&part.inputs, uptime);
+            self.errors -= self.forget_unsealed(&inputs, uptime);
         }
         self.errors += part.errors.total();
-        self.sealed.extend(part.inputs.iter().cloned());
-        self.done.extend(part.inputs.iter().cloned());
+        self.sealed.add(&inputs);
+        self.done.add(&inputs);
         if new_rows > 0 {
             self.row_count += new_rows;
             self.last_row_uptime = uptime;
@@ -105,36 +123,36 @@ impl Job {
     }
 
     /// Forgets the logged and held rows of `inputs`, and returns how many of them were errors.
-    fn forget_unsealed(&mut self, inputs: &[Range<u32>], uptime: Duration) -> u64 {
+    fn forget_unsealed(&mut self, inputs: &InputSet, uptime: Duration) -> u64 {
         let mut errors = 0;
-        for range in inputs {
+        for range in inputs.iter() {
             let logged = self.rows.extract_if(range.clone(), |_, _| true);
             errors += logged.filter(|(_, outcome)| outcome.is_error()).count() as u64;
         }
         for held in self.held.values_mut() {
             let sealed = held.take(inputs);
-            if sealed.count > 0 {
+            if sealed.count() > 0 {
                 errors += sealed.error_count();
                 // The remaining rows were computed while the part was written.
                 held.since = uptime;
             }
         }
-        self.held.retain(|_, held| held.count > 0);
+        self.held.retain(|_, held| held.count() > 0);
         errors
     }
 
     /// Drops the rows of `inputs` that `node` holds. Returns whether there were any.
     pub(super) fn drop_held_rows(&mut self, node: &NodeId, inputs: &[Range<u32>]) -> bool {
         let Some(held) = self.held.get_mut(node) else { return false };
-        let lost = held.take(inputs);
-        if held.count == 0 {
+        let lost = held.take(&inputs.to_vec().into());
+        if held.count() == 0 {
             self.held.remove(node);
         }
-        if lost.count == 0 {
+        if lost.count() == 0 {
             return false;
         }
         self.errors -= lost.error_count();
-        self.reopen(lost.inputs);
+        self.reopen(Vec::from(lost.inputs));
         true
     }
 
@@ -147,11 +165,11 @@ impl Job {
             self.reopen(part.inputs);
             return true;
         }
-        let mut pages = self.inputs.listing().into_iter().flat_map(|listing| &listing.pages);
-        let Some(page) = pages.find(|page| page.blob == file) else { return false };
+        let mut splits = self.inputs.listing().into_iter().flat_map(|all| all.splits.values());
+        let Some(split) = splits.find(|split| split.page == Some(file)) else { return false };
         // The names of these rows are lost with their page, so they could never be sealed, and
         // would keep the job from ending.
-        self.drop_logged_rows(self.page_of(page.first));
+        self.drop_logged_rows(split.inputs.clone());
         true
     }
 
@@ -163,7 +181,7 @@ impl Job {
         }
         for held in std::mem::take(&mut self.held).into_values() {
             self.errors -= held.error_count();
-            self.reopen(held.inputs);
+            self.reopen(Vec::from(held.inputs));
         }
         if !self.rows.is_empty() {
             self.drop_logged_rows(0..u32::MAX);
@@ -190,7 +208,7 @@ impl Job {
             self.sealed.remove(range.clone());
             self.done.remove(range);
         }
-        // The leader's backlog has moved past these inputs. This makes it look for them.
+        // The leader has forgotten these inputs. This makes it look for them.
         self.drop_count += 1;
     }
 }

@@ -75,6 +75,7 @@ impl<'de> Deserialize<'de> for Jobs {
         };
         for JobSnapshot { job, list } in snapshot.jobs {
             let mut job = job.into_owned();
+            job.end_last_page();
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
                 let list = list.filter(|list| list.files.len() as u64 == job.total);

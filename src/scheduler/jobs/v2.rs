@@ -2,16 +2,58 @@
 //!
 //! The entry of a segment needs nothing here. It acts like the entry of a part whose rows are new.
 
+use std::collections::BTreeMap;
+
+use dlc_protocol::listing::{Cursor, CursorId};
 use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
+use dlc_protocol::types::{BlobId, Digest};
 
 use super::Job;
+use crate::jobs::{Inputs, Split};
 
 /// Counts the rows of `task` that a coordinator has buffered. They count only for the statistics.
 pub(super) fn buffered_rows(task: &FinishedTask) -> u64 {
     task.rows.iter().filter(|(_, row)| *row == LoggedRow::Buffered).count() as u64
 }
 
+/// The pages of a listing, in order.
+#[derive(serde::Deserialize)]
+pub(super) struct Pages(Vec<Page>);
+
+#[derive(serde::Deserialize)]
+struct Page {
+    first: u32,
+    blob: BlobId,
+    digest: Digest,
+    id: CursorId,
+    cursor: Cursor,
+}
+
+impl From<Pages> for BTreeMap<u32, Split> {
+    /// A page ends where the next page begins. [`Job::end_last_page`] completes the last page.
+    fn from(pages: Pages) -> BTreeMap<u32, Split> {
+        let mut splits = BTreeMap::new();
+        let mut end = u32::MAX;
+        for Page { first, blob, digest, id, cursor } in pages.0.into_iter().rev() {
+            splits
+                .insert(first, Split { inputs: first..end, page: Some(blob), digest, id, cursor });
+            end = first;
+        }
+        splits
+    }
+}
+
 impl Job {
+    /// Makes the last page of a job of release 0.2 end with the job's last input.
+    pub(super) fn end_last_page(&mut self) {
+        if self.spec.is_from_v2
+            && let Inputs::Listed(listing) = &mut self.inputs
+            && let Some(last) = listing.splits.values_mut().next_back()
+        {
+            last.inputs.end = self.total as u32;
+        }
+    }
+
     /// Returns whether release 0.2 has left the job unfinished, and it has not failed for that yet.
     pub(crate) fn is_outdated(&self) -> bool {
         self.spec.is_from_v2 && !self.cancelled && !self.may_end()

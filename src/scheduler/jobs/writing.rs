@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_protocol::leases::TableRun;
 use dlc_protocol::parts::{Opened, PartsProgress, PartsSummary, WriterEvent};
 use dlc_protocol::selection::{Format, Run, Selection};
 use dlc_protocol::stored::since_v3;
@@ -61,6 +62,12 @@ impl Job {
     /// Returns whether the job writes a table, and has not closed it.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.as_ref().is_some_and(|writing| !writing.is_closed)
+    }
+
+    /// Returns what the job's rows need for their identities, once its table is open.
+    pub(crate) fn table_run(&self) -> Option<TableRun> {
+        let writing = self.writing.as_ref()?;
+        Some(TableRun { first_epoch: writing.first_epoch?, root_index: Some(writing.root_index) })
     }
 
     /// Returns whether the job waits for its destination to be opened.

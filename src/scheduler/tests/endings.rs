@@ -5,7 +5,8 @@ use dlc_protocol::held::PartFailure;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::Access;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{JobControl, TaskResult, WorkerStatus};
+use dlc_protocol::scheduler::{JobControl, WorkerStatus};
+use dlc_protocol::task::TaskResult;
 use dlc_protocol::types::{Digest, JobId, Rng, Time};
 use test_fixtures::{blob, inputs};
 
@@ -60,7 +61,7 @@ impl Leader {
                 let rows = Vec::from_iter(task.inputs.iter().map(|input| read(input.index)));
                 reads += rows.len() as u32;
                 let sources = [(JOB, Access::Ready)].into();
-                let status = WorkerStatus { sources, ..self.status(task.token + 1) };
+                let status = WorkerStatus { sources, ..self.next_status(name) };
                 self.report(name, status, Some(TaskResult::new(task.id, rows, self.waited)));
             }
             for task in std::mem::take(&mut self.proposals).concat() {
@@ -203,7 +204,7 @@ fn a_lost_page_is_listed_again_and_must_be_the_same() {
         leader.scheduler.handle_page(leader.now, &leader.jobs, JOB, 0, None);
         leader.drain();
         let (_, request) = leader.take_list_request();
-        assert_eq!((request.cursor.0.len(), &request.lost_inputs), (0, &Some(0..2)));
+        assert_eq!((request.cursor.position.len(), &request.lost_inputs), (0, &Some(0..2)));
         leader.send_page(&request, &page(&names, false));
         if names == ["x", "y"] {
             assert_eq!(leader.inputs('a'), [0, 1]);

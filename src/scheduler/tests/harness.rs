@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{Assignment, FinishedTask, JobControl, TaskResult, WorkerReport};
+use dlc_protocol::scheduler::{FinishedTask, JobControl, SchedulerMessage, WorkerReport};
+use dlc_protocol::task::{Task, TaskResult};
 use dlc_protocol::types::{BlobId, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 
@@ -54,8 +55,8 @@ pub(crate) struct Scenario {
 enum Event {
     Submit(usize),
     Control(JobId, JobControl),
-    ToWorker(NodeId, u64, NodeId, Assignment),
-    ToLeader(NodeId, NodeId, WorkerReport),
+    ToWorker(NodeId, u64, NodeId, Box<SchedulerMessage>),
+    ToLeader(NodeId, NodeId, Box<WorkerReport>),
     Computed(NodeId, u64, TaskResult),
     Loaded(NodeId, u64, &'static str),
     Apply(Vec<FinishedTask>),
@@ -227,15 +228,12 @@ impl Simulation {
                 // Refused if the job has ended.
                 let _ = self.jobs.control(job, control);
             }
-            Event::ToWorker(to, incarnation, from, task) => {
-                let machine = self.machine(&to, incarnation);
-                if machine.is_some_and(|machine| machine.worker.accept(now, &from, &task)) {
-                    self.compute(&to, task);
-                }
+            Event::ToWorker(to, incarnation, from, message) => {
+                self.receive(&to, incarnation, &from, *message)
             }
             Event::ToLeader(leader, from, report) => {
                 if let Some((_, scheduler)) = self.leaders.get_mut(&leader) {
-                    scheduler.handle_report(now, &self.jobs, &from, report);
+                    scheduler.handle_report(now, &self.jobs, &from, *report);
                 }
             }
             Event::Computed(name, incarnation, result) => {
@@ -264,7 +262,7 @@ impl Simulation {
             Event::View => {
                 let live: BTreeSet<NodeId> = self.machines.keys().cloned().collect();
                 for (_, scheduler) in self.leaders.values_mut() {
-                    scheduler.handle_members(now, &self.jobs, &live, &|_| true);
+                    scheduler.handle_members(&self.jobs, &live, &|_| true);
                 }
             }
             Event::ChangeLeader => self.change_leader(),
@@ -276,6 +274,20 @@ impl Simulation {
             Event::StopLeader(leader) => {
                 self.leaders.remove(&leader);
             }
+        }
+    }
+
+    fn receive(&mut self, to: &NodeId, incarnation: u64, from: &NodeId, message: SchedulerMessage) {
+        let now = self.now;
+        let Some(Machine { worker, .. }) = self.machine(to, incarnation) else { return };
+        match message {
+            SchedulerMessage::Lease(update) => worker.handle_lease(from, update),
+            SchedulerMessage::Assign(assignment) => {
+                if let Some(task) = worker.accept(now, from, *assignment) {
+                    self.compute(to, task);
+                }
+            }
+            other => panic!("{other:?}"),
         }
     }
 
@@ -323,7 +335,7 @@ impl Simulation {
         let name = node(&format!("leader{}", self.term));
         let mut scheduler = Scheduler::new(Term(self.term), self.now);
         let live: BTreeSet<NodeId> = self.machines.keys().cloned().collect();
-        scheduler.handle_members(self.now, &self.jobs, &live, &|_| true);
+        scheduler.handle_members(&self.jobs, &live, &|_| true);
         for former in self.leaders.keys().cloned().collect::<Vec<_>>() {
             let delay = self.rng.duration_between(Duration::ZERO, Duration::from_secs(2));
             self.schedule_after(delay, Event::StopLeader(former));
@@ -359,14 +371,21 @@ impl Simulation {
     fn drain(&mut self) {
         for name in self.machines.keys().cloned().collect::<Vec<_>>() {
             let machine = self.machines.get_mut(&name).expect("listed");
-            if let Some((leader, report)) = machine.worker.poll_output(self.now) {
-                self.transmit(|| Event::ToLeader(leader.clone(), name.clone(), report.clone()));
+            if let Some((leader, report)) = super::poll_report(&mut machine.worker, self.now) {
+                self.transmit(|| {
+                    Event::ToLeader(leader.clone(), name.clone(), report.clone().into())
+                });
             }
         }
         for name in self.leaders.keys().cloned().collect::<Vec<_>>() {
             while let Some(output) = self.poll_leader(&name) {
                 match output {
-                    SchedulerOutput::Assign(to, task) => self.send(&name, to, *task),
+                    SchedulerOutput::Assign(to, task) => {
+                        self.send(&name, to, SchedulerMessage::Assign(task))
+                    }
+                    SchedulerOutput::Lease(to, update) => {
+                        self.send(&name, to, SchedulerMessage::Lease(update))
+                    }
                     SchedulerOutput::Propose(tasks) => self.propose(&name, tasks),
                     // The simulator of whole clusters stores files. Here rows stay in the log.
                     _ => {}
@@ -375,10 +394,10 @@ impl Simulation {
         }
     }
 
-    fn send(&mut self, leader: &NodeId, to: NodeId, task: Assignment) {
+    fn send(&mut self, leader: &NodeId, to: NodeId, message: SchedulerMessage) {
         if let Some(incarnation) = self.machines.get(&to).map(|machine| machine.incarnation) {
             self.transmit(|| {
-                Event::ToWorker(to.clone(), incarnation, leader.clone(), task.clone())
+                Event::ToWorker(to.clone(), incarnation, leader.clone(), message.clone().into())
             });
         }
     }
@@ -403,7 +422,7 @@ impl Simulation {
         scheduler.poll_output(self.now, &self.jobs, &holders)
     }
 
-    fn compute(&mut self, name: &NodeId, task: Assignment) {
+    fn compute(&mut self, name: &NodeId, task: Task) {
         let now = self.now;
         let machine = self.machines.get_mut(name).expect("the machine accepted the task");
         assert!(!std::mem::replace(&mut machine.busy, true), "P8: {name} at {now}");

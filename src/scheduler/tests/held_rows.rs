@@ -1,20 +1,22 @@
 //! Tests of the rows that workers hold: when they are written, and what happens if that fails.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::held::{PART_BYTES, PartFailure, PartOrder, PartReport, PartTarget, StagingArea};
+use dlc_protocol::held::{
+    HoldOrder, PART_BYTES, PartFailure, PartOrder, PartReport, PartTarget, StagingArea,
+};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_protocol::parts::RunId;
 use dlc_protocol::results::{LoggedPart, RowSpan};
-use dlc_protocol::scheduler::{JobControl, TaskResult, WorkerStatus};
-use dlc_protocol::types::{BlobId, JobId, Time};
+use dlc_protocol::scheduler::JobControl;
+use dlc_protocol::types::{BlobId, JobId, Time, WallTime};
 use test_fixtures::{blob, inputs, row};
 
 use super::sealing::{leader, logged_part};
 use super::{Leader, NO_INPUTS, node_id};
 use crate::SchedulerOutput;
+use crate::pages::Pages;
 use crate::part_orders::PartRequest;
 use crate::row_store::{OrderAction, RowStore};
 
@@ -23,31 +25,22 @@ const JOB: JobId = JobId(0);
 /// A job of embeddings with one input per task, and the rows on its workers.
 struct Cluster {
     leader: Leader,
-    stores: BTreeMap<char, RowStore>,
 }
 
 impl Cluster {
     fn new(input_count: u32, nodes: &str) -> Cluster {
         let leader = leader(inputs(input_count).into(), OutputSpec::embedding(), nodes, 1);
-        Cluster { leader, stores: nodes.chars().map(|name| (name, RowStore::default())).collect() }
+        Cluster { leader }
     }
 
     fn store(&mut self, name: char) -> &mut RowStore {
-        self.stores.get_mut(&name).expect("a node")
+        &mut self.leader.worker(name).rows
     }
 
     /// Lets the task of a node end with `outcome` after a second, and applies the log.
     fn finish(&mut self, name: char, outcome: Outcome) {
         self.leader.wait(900);
-        let task = self.leader.tasks.remove(&node_id(name)).expect("a task");
-        let mut result =
-            TaskResult::new(task.id, vec![(task.inputs[0].index, outcome)], Duration::ZERO);
-        let store = self.store(name);
-        store.begin_task(JOB, task.hold.as_deref());
-        store.end_task(JOB, &mut result);
-        assert!(dlc_protocol::encode(&result).len() < 300, "the report has the row's values");
-        let status = WorkerStatus { held_jobs: store.jobs(), ..self.leader.status(task.token + 1) };
-        self.leader.report(name, status, Some(result));
+        self.leader.finish_task(name, outcome);
         self.leader.wait(100);
         self.leader.jobs.uptime = self.leader.now.since(Time(0));
         for task in std::mem::take(&mut self.leader.proposals).concat() {
@@ -206,9 +199,10 @@ fn the_rows_of_a_lost_worker_are_subtracted_and_computed_again() {
 fn a_new_leader_has_the_rows_of_its_predecessor_written() {
     let mut cluster = Cluster::new(2, "a");
     cluster.succeed('a');
+    let rows = cluster.store('a').clone();
     cluster.leader = Leader::elected(cluster.leader.jobs, "a");
-    let status = WorkerStatus { held_jobs: [JOB].into(), ..cluster.leader.status(5) };
-    cluster.leader.report('a', status, None);
+    *cluster.store('a') = rows;
+    cluster.leader.report('a', cluster.leader.status(5), None);
     cluster.succeed('a');
     assert_eq!(cluster.write_part('a'), [0, 1]);
 }
@@ -247,11 +241,12 @@ fn another_node_computes_the_rows_of_a_worker_whose_uploads_keep_failing() {
 #[test]
 fn a_failure_after_a_restart_does_not_stand_in_for_the_lost_result() {
     let mut cluster = Cluster::new(1, "a");
-    let task = cluster.leader.tasks[&node_id('a')].clone();
     cluster.succeed('a');
-    cluster.stores.insert('a', RowStore::default());
-    cluster.leader.tasks.insert(node_id('a'), task);
-    cluster.finish('a', Outcome::Unavailable("the mount is gone".into()));
+    let head = Pages::default().input(cluster.leader.job(), 0).head;
+    let store = cluster.store('a');
+    *store = RowStore::default();
+    store.begin_task(JOB, &HoldOrder { submitted: WallTime(0), drop_count: 0 });
+    store.hold(JOB, head.complete(Outcome::Error("the mount is gone".into())));
     let request = cluster.take_request();
     let order = cluster.order(&request);
     assert_eq!(cluster.failure('a', &order, 0), Some(PartFailure::RowsLost(request.inputs)));

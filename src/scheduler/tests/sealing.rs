@@ -62,7 +62,9 @@ impl Leader {
 
     pub(super) fn apply(&mut self, command: JobCommand) {
         match command {
-            JobCommand::AddPage(page) => assert!(self.jobs.add_page(&page)),
+            JobCommand::AddSplits(splits) => {
+                assert!(splits.iter().all(|split| self.jobs.add_split(split)))
+            }
             JobCommand::CommitPart(part) => assert!(self.jobs.commit_part(&part)),
             JobCommand::DropRows { job, file } => assert!(self.jobs.drop_rows(job, file)),
             JobCommand::DropHeldRows { job, node, inputs } => {
@@ -110,10 +112,6 @@ impl Leader {
     }
 
     pub(super) fn send_page(&mut self, request: &ListRequest, page: &ListedPage) {
-        self.send_page_from('a', request, page);
-    }
-
-    pub(super) fn send_page_from(&mut self, name: char, request: &ListRequest, page: &ListedPage) {
         let mut page = page.clone();
         let selection = Selection::clone(&request.source.selection);
         let path = RelativePath(b"shard"[..].into());
@@ -121,7 +119,7 @@ impl Leader {
         let witnesses = vec![Witness { path, stamp, digest: Some(Digest::of(b"")) }];
         let survey = Survey { witnesses, labelled_files: 0, selection };
         page.findings.survey = request.source.witnesses.is_none().then_some(survey);
-        self.scheduler.handle_listed(self.now, &self.jobs, &super::node_id(name), request, page);
+        self.scheduler.handle_listed(&self.jobs, &super::node_id('a'), request, page);
         self.drain();
     }
 
@@ -149,7 +147,7 @@ pub(super) fn page(names: &[&str], is_last: bool) -> ListedPage {
             FileStamp { bytes: 1, revision: 0 },
         ))),
     };
-    let next = (!is_last).then(|| Cursor(names.concat().as_bytes().into()));
+    let next = (!is_last).then(|| Cursor::at(names.concat().as_bytes().into()));
     let findings = Findings { next, ..Findings::default() };
     ListedPage { files: names.iter().map(file).collect(), findings, ..ListedPage::default() }
 }

@@ -1,121 +1,181 @@
-//! Who lists a shard, who runs its inputs, and when it is given up.
+//! Who reads a shard, who computes its images, and what that costs.
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::listing::{Access, Cursor, ListRequest, ListedPage, ShardFailure};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{TaskResult, WorkerStatus};
-use dlc_protocol::types::{Digest, JobId};
+use std::time::Duration;
 
-use super::sealing::{leader, page};
-use super::{Leader, NO_INPUTS, node_id, prediction};
-use crate::SchedulerOutput;
-use crate::jobs::Inputs;
+use dlc_protocol::job::JobSpec;
+use dlc_protocol::listing::{ListedFile, ListedPage, ShardFailure};
+use dlc_protocol::parts::{Identity, IdentityKind};
+use test_fixtures::node;
 
-const JOB: JobId = JobId(0);
-const PIECE_INPUTS: u32 = 40;
+use super::lockstep::{Lockstep, Shards, table_job};
 
-/// Returns the leader of the nodes `a` and `b`, whose job has found this many shards.
-fn with_shards(count: u8) -> Leader {
-    let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), "ab", 1);
-    leader.report_access('a', Access::Listable(Digest::of(b"")));
-    let (_, request) = leader.take_list_request();
-    let mut root = page(&[], true);
-    root.findings.shards = (0..count).map(|shard| Cursor([shard].into())).collect();
-    leader.send_page(&request, &root);
-    let Some(SchedulerOutput::Log(command)) = leader.file_outputs.pop() else { panic!() };
-    leader.apply(command);
-    "ab".chars().for_each(|name| leader.report_access(name, Access::Ready));
-    leader
+impl Lockstep {
+    fn reads(&self) -> Vec<usize> {
+        self.costs.reads.values().copied().collect()
+    }
+
+    fn total_reads(&self) -> usize {
+        self.costs.reads.values().sum()
+    }
+
+    fn set_query_time(&mut self, time: Duration) {
+        self.query_times.values_mut().for_each(|own| *own = time);
+    }
+
+    /// Returns the rows that have the name of a whole shard.
+    fn rows_of_shards(&self) -> Vec<&str> {
+        self.stored.values().map(String::as_str).filter(|file| file.ends_with(".tar")).collect()
+    }
 }
 
-impl Leader {
-    /// Takes the newest request for a page that the node has got.
-    fn request_of(&mut self, name: char) -> Option<ListRequest> {
-        let is_its =
-            |output: &mut _| matches!(output, SchedulerOutput::List(to, _) if *to == node_id(name));
-        match self.file_outputs.extract_if(.., is_its).last()? {
-            SchedulerOutput::List(_, request) => Some(request),
-            _ => None,
+/// Makes the shard `1.tar` unreadable, although its store answers.
+fn deny(page: &mut ListedPage) {
+    if page.files[0].key.starts_with("1.tar") {
+        let identity = Some(Identity::new(IdentityKind::Doubt, b"1.tar"));
+        let files =
+            vec![ListedFile { identity, ..ListedFile::new("1.tar".into(), Err("denied".into())) }];
+        let failure = Some(ShardFailure { has_reached_store: true });
+        *page = ListedPage { files, failure, ..ListedPage::default() };
+    }
+}
+
+#[test]
+fn two_thousand_small_shards_take_fewer_than_a_hundred_log_entries() {
+    for nodes in [1, 4] {
+        let shards = Shards { count: 2_000, ranges: 1, images: 2, bytes: 10_240 };
+        let mut cluster = Lockstep::new(table_job(None), shards, nodes);
+        cluster.tick = Duration::from_micros(500);
+        cluster.read_time = cluster.tick;
+        cluster.set_query_time(Duration::from_micros(100));
+        cluster.finish();
+        assert!(cluster.costs.log_entries < 100, "{:?}", cluster.costs);
+        assert_eq!(cluster.total_reads(), 2_000);
+    }
+}
+
+#[test]
+fn the_leader_receives_and_sends_a_few_bytes_per_embedding() {
+    let mut cluster = Lockstep::new(table_job(None), Shards::large(20, 8, 600), 4);
+    cluster.set_query_time(Duration::from_micros(500));
+    cluster.finish();
+    let costs = &cluster.costs;
+    assert!(costs.received_bytes + costs.sent_bytes < 10 * cluster.stored.len(), "{costs:?}");
+    assert_eq!(cluster.total_reads(), 20 * 8);
+}
+
+#[test]
+fn two_hundred_workers_finish_a_million_splits_and_the_state_does_not_grow() {
+    let mut cluster = Lockstep::new(table_job(None), Shards::large(10_000, 100, 1), 200);
+    // Parts are due after ten minutes at most, so each worker writes many of them.
+    cluster.tick = Duration::from_secs(5);
+    let mut largest_states = [0; 10];
+    cluster.run_until(|cluster| {
+        let tenth = cluster.job().row_count as usize / 100_001;
+        if cluster.now.millis().is_multiple_of(20_000) {
+            largest_states[tenth] =
+                dlc_protocol::frame_size(&cluster.jobs).max(largest_states[tenth]);
         }
-    }
+        cluster.job().is_final()
+    });
+    cluster.finish();
+    // The interval between two parts reaches its limit within the first half.
+    let (early, late) = largest_states.split_at(5);
+    let limit = early.iter().max().unwrap() * 11 / 10;
+    assert!(late.iter().all(|bytes| *bytes < limit), "{largest_states:?}");
+    assert!(dlc_protocol::frame_size(&cluster.jobs) < 50_000);
+    assert!(cluster.reads().iter().all(|reads| *reads > 4_000), "{:?}", cluster.reads());
+}
 
-    /// Has the node list the piece that it was asked for, and opens that page.
-    fn list_piece(&mut self, name: char, is_last: bool) -> ListRequest {
-        let request = self.request_of(name).expect("a request");
-        let mut piece = ListedPage { is_held: true, ..page(&["x"; PIECE_INPUTS as usize], true) };
-        piece.findings.next =
-            (!is_last).then(|| Cursor([&request.cursor.0[..], b"+"].concat().into()));
-        let first = self.job().total as u32;
-        self.send_page_from(name, &request, &piece);
-        self.commit_file();
-        self.scheduler.handle_page(self.now, &self.jobs, JOB, first, Some(piece.files.into()));
-        self.drain();
-        request
-    }
+#[test]
+fn one_large_shard_spreads_over_the_nodes_and_is_read_once() {
+    let mut cluster = Lockstep::new(table_job(None), Shards::large(1, 40, 64), 4);
+    cluster.finish();
+    assert_eq!(cluster.total_reads(), 40);
+    assert!(cluster.reads().iter().all(|reads| (9..=11).contains(reads)), "{:?}", cluster.reads());
+}
 
-    /// Finishes the node's task after `millis`, and returns the inputs of its next one.
-    fn work(&mut self, name: char, millis: u64) -> Vec<u32> {
-        self.wait(millis);
-        let task = self.tasks.remove(&node_id(name)).expect("a task");
-        let rows: Vec<(u32, Outcome)> =
-            task.inputs.iter().map(|input| (input.index, prediction("0"))).collect();
-        let sources = [(JOB, Access::Ready)].into();
-        let status = WorkerStatus { sources, ..self.status(task.token + 1) };
-        self.report(name, status, Some(TaskResult::new(task.id, rows, self.waited)));
-        self.inputs(name)
+#[test]
+fn a_node_has_as_many_reads_in_flight_as_its_rate_needs() {
+    // A range lasts for 640 ms.
+    for (read_millis, ahead) in [(100, 2..=4), (2_500, 5..=9)] {
+        let mut cluster = Lockstep::new(table_job(None), Shards::large(20, 5, 64), 1);
+        cluster.read_time = Duration::from_millis(read_millis);
+        cluster.run_until(|cluster| cluster.job().row_count >= 40 * 64);
+        let start = cluster.now;
+        cluster.run_until(|cluster| cluster.job().row_count >= 60 * 64);
+        assert!(cluster.now.since(start).as_millis() < 22 * 640, "the model has waited");
+        assert!(ahead.contains(&(cluster.total_reads() - 60)), "{}", cluster.total_reads());
     }
 }
 
 #[test]
-fn a_node_runs_what_it_has_listed_and_lists_one_piece_ahead() {
-    let mut leader = with_shards(3);
-    let first = leader.list_piece('a', false);
-    let other = leader.list_piece('b', false);
-    assert_ne!(first.id, other.id);
-    assert_eq!((leader.inputs('a'), leader.inputs('b')), (vec![0], vec![PIECE_INPUTS]));
-    assert_eq!(leader.list_piece('a', false).id, first.id, "it stays with its shard");
-    while leader.request_of('a').is_none() {
-        assert!(leader.work('a', 1)[0] < PIECE_INPUTS);
+fn a_single_node_without_a_table_keeps_the_order_of_the_shards() {
+    for bytes in [1 << 10, 1 << 30] {
+        let shards = Shards { count: 40, ranges: 3, images: 1, bytes };
+        let mut cluster = Lockstep::new(super::spec("lenet"), shards, 1);
+        cluster.finish();
+        let expected = (0..120).map(|input| format!("{}.tar/{}", input / 3, input % 3));
+        assert_eq!(Vec::from_iter(cluster.stored.into_values()), Vec::from_iter(expected));
     }
-    assert!(leader.inputs('a')[0] > PIECE_INPUTS - 5, "it has asked too early");
-    while leader.work('a', 1)[0] < PIECE_INPUTS {}
-    assert_eq!(leader.inputs('a'), [2 * PIECE_INPUTS]);
 }
 
 #[test]
-fn an_idle_node_takes_inputs_only_from_a_holder_that_is_slow_or_gone() {
-    let mut leader = with_shards(1);
-    leader.list_piece('a', true);
-    leader.work('a', 1);
-    assert_eq!(leader.inputs('b'), NO_INPUTS);
-    let mut slow = with_shards(1);
-    slow.list_piece('a', true);
-    slow.work('a', 500);
-    assert!(slow.inputs('b')[0] > PIECE_INPUTS / 2);
-
-    leader.set_members("b", true);
-    let mut count = 1;
-    while !leader.work('b', 1).is_empty() {
-        count += 1;
+fn at_the_end_an_idle_node_takes_over_from_a_node_that_is_slow_or_frozen() {
+    // Alone, the slow node would need 100 s, and the frozen node would be late after 10 s.
+    for query_time in [Duration::from_millis(500), Duration::from_secs(999)] {
+        let mut cluster = Lockstep::new(table_job(Some(2)), Shards::large(2, 1, 200), 2);
+        cluster.query_times.insert(node("n1"), query_time);
+        cluster.finish();
+        assert!(cluster.now.millis() < 7_000, "{query_time:?}: {}", cluster.now);
     }
-    assert!(count > PIECE_INPUTS - 10, "{count}");
+}
+
+#[test]
+fn two_jobs_over_shards_stay_within_ten_percent_with_a_batch_size_of_two() {
+    let mut cluster = Lockstep::new(table_job(Some(2)), Shards::large(20, 5, 50), 3);
+    cluster.read_time = Duration::from_millis(200);
+    cluster.query_times.insert(node("n1"), Duration::from_millis(50));
+    let other = cluster.submit(JobSpec { batch_size: Some(2), ..super::spec("lenet") });
+    for count in [200, 1_000, 4_000] {
+        cluster.run_until(|cluster| cluster.job().row_count >= count);
+        let other_count = cluster.jobs.job(other).unwrap().row_count;
+        assert!(other_count.abs_diff(count) < count / 10, "{count} and {other_count}");
+    }
 }
 
 #[test]
 fn a_shard_gets_its_error_row_after_all_nodes_have_tried_for_a_while() {
-    let mut leader = with_shards(1);
-    let failure = Some(ShardFailure { has_reached_store: true });
-    let failed = ListedPage { failure, ..page(&["shard"], true) };
-    let mut tried = String::new();
-    while !matches!(leader.file_outputs.last(), Some(SchedulerOutput::Store(_))) {
-        leader.wait(500);
-        for name in "ab".chars() {
-            if let Some(request) = leader.request_of(name) {
-                leader.send_page_from(name, &request, &failed);
-                tried.push(name);
-            }
+    let mut cluster = Lockstep::new(table_job(None), Shards::large(2, 1, 4), 2);
+    cluster.tamper = deny;
+    cluster.run();
+    assert_eq!(cluster.rows_of_shards(), ["1.tar"]);
+    assert!((15_000..20_000).contains(&cluster.now.millis()), "{}", cluster.now);
+    assert!(cluster.reads()[0] > 1 && cluster.total_reads() < 6, "{:?}", cluster.reads());
+}
+
+#[test]
+fn the_inputs_of_a_lost_worker_get_error_rows_if_their_shard_is_gone_or_has_changed() {
+    for tamper in [deny, |page: &mut ListedPage| page.files.reverse()] {
+        for spec in [table_job(None), super::spec("lenet")] {
+            let mut cluster = Lockstep::new(spec, Shards::large(2, 1, 4), 2);
+            cluster.run_until(|cluster| cluster.job().total == 8);
+            cluster.kill("n1");
+            cluster.tamper = tamper;
+            cluster.run();
+            assert_eq!((cluster.rows_of_shards(), cluster.job().errors), (vec!["1.tar"; 4], 4));
+            assert!(cluster.now.millis() >= 15_000, "the fault may have been brief");
         }
-        assert!(leader.now.millis() < 20_000);
     }
-    assert!(leader.now.millis() >= 15_000 && tried.contains("ab") && tried.len() < 5, "{tried}");
+}
+
+#[test]
+fn a_node_whose_task_hangs_keeps_no_split_that_it_reads_meanwhile() {
+    // With one of these times, a split is committed just after the task has become late.
+    for read_millis in (9_950..10_050).step_by(10) {
+        let mut cluster = Lockstep::new(table_job(Some(2)), Shards::large(2, 2, 2), 2);
+        cluster.query_times.insert(node("n1"), Duration::from_secs(999));
+        cluster.run_until(|cluster| cluster.total_reads() == 2);
+        cluster.read_time = Duration::from_millis(read_millis);
+        cluster.finish();
+    }
 }

@@ -2,13 +2,13 @@
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_protocol::scheduler::{AssignmentId, TaskResult};
-use dlc_protocol::types::{FileName, JobId, Term};
+use dlc_protocol::scheduler::AssignmentId;
+use dlc_protocol::task::TaskResult;
+use dlc_protocol::types::{FileName, Term};
 use test_fixtures::{inputs, row};
 
 use super::sealing::leader;
-use super::{Leader, node_id, one_job, spec};
-use crate::backlog::Backlog;
+use super::{Leader, spec};
 use crate::jobs::BATCH_MAX;
 
 const MIB: usize = 1 << 20;
@@ -41,7 +41,7 @@ fn nothing_is_cut_without_a_trace() {
 fn tasks_shrink_to_the_rows_that_fit_into_a_result() {
     let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 16);
     assert_eq!(leader.inputs('a').len(), 16);
-    assert_eq!(leader.finish_task('a', row(vec![1; MIB])).len(), RESULT_BYTES_MAX / MIB);
+    assert_eq!(leader.finish_task('a', row(vec![1; MIB - 100])).len(), RESULT_BYTES_MAX / MIB);
 }
 
 #[test]
@@ -100,22 +100,7 @@ fn the_tasks_of_a_large_node_grow_beyond_the_largest_batch_size() {
 }
 
 #[test]
-fn a_node_keeps_its_hints_while_two_hundred_others_get_a_task() {
-    let size = BATCH_MAX as usize;
-    let jobs = one_job(202 * BATCH_MAX, BATCH_MAX);
-    let job = jobs.job(JobId(0)).expect("submitted");
-    let mut backlog = Backlog::new();
-    backlog.handle_applied(job, 0, job.total as u32);
-    backlog.prepare(job, 200 * size, |_| Vec::new());
-    let hints = backlog.select_hints(job, &node_id('a'), 1, size, size);
-    for _ in 0..200 {
-        backlog.start(job, &backlog.select(&node_id('b'), || false, size));
-    }
-    assert!(backlog.select(&node_id('a'), || false, size) == hints);
-}
-
-#[test]
-fn long_names_limit_the_tasks_of_a_large_node() {
+fn a_lease_with_long_names_takes_several_messages() {
     let mut leader = Leader::elected(super::Jobs::default(), "a");
     leader.parallelism = 4_096;
     let mut files = inputs(10_000);
@@ -124,5 +109,5 @@ fn long_names_limit_the_tasks_of_a_large_node() {
     }
     super::start(&mut leader.jobs, spec("lenet"), files.into());
     leader.report('a', leader.status(0), None);
-    assert_eq!(leader.inputs('a').len(), BATCH_MAX as usize);
+    assert_eq!(leader.inputs('a').len(), 4_096);
 }

@@ -1,6 +1,8 @@
 //! The [`Store`] of a prefix in an S3 bucket.
 
 mod destination;
+mod ranges;
+mod stamps;
 
 use std::ffi::OsStr;
 use std::io::{self, Read};
@@ -16,7 +18,7 @@ use crate::error::{FileError, RootError, SourceError};
 use crate::glob::{Glob, is_ignored};
 use crate::names::has_data_extension;
 use crate::s3::{Client, Download, ListFrom, ListedObject, ObjectPage, Pagination, S3Error};
-use crate::store::{Entries, Entry, EntryKind, PEEKED_NAMES, Skip, Store};
+use crate::store::{Entries, Entry, EntryKind, PEEKED_NAMES, Skip, Stamps, Store};
 
 /// The objects whose keys begin with `PREFIX/`, or all of a bucket.
 pub(crate) struct Prefix {
@@ -60,6 +62,37 @@ impl Prefix {
     /// Lists up to `count` objects whose paths begin with `start`.
     fn page(&self, start: &str, from: &ListFrom, count: usize) -> Result<ObjectPage, S3Error> {
         self.client.list(self.bucket(), &self.key(start), from, count)
+    }
+
+    /// Reads `part` with one request.
+    /// The ETag of the response is compared, because some stores ignore `If-Match`.
+    fn download(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
+        let path = plain(&part.path)?;
+        let listed = part.stamp;
+        let length = part.span().length;
+        let range = (length < listed.bytes).then_some(part.span());
+        if range.is_some() && length == 0 {
+            // HTTP cannot ask for an empty range.
+            return Ok(Vec::new());
+        }
+        let read = |download: &mut Download| {
+            if !listed.matches(stamp(listed.bytes, &download.etag)) {
+                return Ok(Err(FileError::Changed));
+            }
+            let mut bytes = Vec::new();
+            bytes.try_reserve_exact(length as usize).map_err(io::Error::other)?;
+            // Only a read past the end returns the connection to the pool.
+            download.take(length + 1).read_to_end(&mut bytes)?;
+            if (bytes.len() as u64) < length {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            bytes.truncate(length as usize);
+            Ok(Ok(bytes))
+        };
+        match self.client.get(self.bucket(), &self.key(path), range, read) {
+            Ok(bytes) => Ok(bytes?),
+            Err(error) => Err(describe_failed_download(error).into()),
+        }
     }
 
     /// Returns `None` for an empty object that stands for a directory.
@@ -161,34 +194,13 @@ impl Store for Prefix {
         Ok(Some(Vec::from_iter(names.map(String::from))).filter(|names| !names.is_empty()))
     }
 
-    /// The ETag of the response is compared, because some stores ignore `If-Match`.
+    fn stamp_all(&self, files: &[RelativePath]) -> Stamps {
+        self.examine(files)
+    }
+
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
-        let path = plain(&part.path)?;
-        let listed = part.stamp;
-        let length = part.span().length;
-        let range = (length < listed.bytes).then_some(part.span());
-        if range.is_some() && length == 0 {
-            // HTTP cannot ask for an empty range.
-            return Ok(Vec::new());
-        }
-        let read = |download: &mut Download| {
-            if !listed.matches(stamp(listed.bytes, &download.etag)) {
-                return Ok(Err(FileError::Changed));
-            }
-            let mut bytes = Vec::new();
-            bytes.try_reserve_exact(length as usize).map_err(io::Error::other)?;
-            // Only a read past the end returns the connection to the pool.
-            download.take(length + 1).read_to_end(&mut bytes)?;
-            if (bytes.len() as u64) < length {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            bytes.truncate(length as usize);
-            Ok(Ok(bytes))
-        };
-        match self.client.get(self.bucket(), &self.key(path), range, read) {
-            Ok(bytes) => Ok(bytes?),
-            Err(error) => Err(describe_failed_download(error).into()),
-        }
+        // Whole objects are images, of which a node has many requests in flight anyway.
+        if part.range.is_some() { self.read_in_parallel(part) } else { self.download(part) }
     }
 
     fn read_whole(&self, file: &RelativePath, bytes_max: u64) -> Result<Vec<u8>, SourceError> {

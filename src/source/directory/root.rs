@@ -2,10 +2,9 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use dlc_protocol::listing::{ByteRange, FileStamp, RelativePath};
@@ -137,18 +136,21 @@ pub(super) struct OpenFile<'a> {
 
 impl OpenFile<'_> {
     /// Fails if the file has changed since it was opened.
-    pub(super) fn read(mut self, range: ByteRange) -> Result<Vec<u8>, SourceError> {
+    pub(super) fn read(self, range: ByteRange) -> Result<Vec<u8>, SourceError> {
         let failed = |error| self.root.blame(open::errno(&error));
         let ByteRange { offset, length } = range;
         let mut bytes = Vec::new();
         bytes.try_reserve_exact(length as usize).map_err(|_| self.root.blame(Errno::NOMEM))?;
-        if offset > 0 {
-            self.file.seek(SeekFrom::Start(offset)).map_err(failed)?;
-        }
-        while (bytes.len() as u64) < length {
-            let part = (length - bytes.len() as u64).min(READ_BYTES_MAX as u64);
-            if (&mut self.file).take(part).read_to_end(&mut bytes).map_err(failed)? == 0 {
-                return Err(FileError::Changed.into());
+        while bytes.len() < length as usize {
+            // `read_to_end` would begin with small reads, and take five system calls for a
+            // photograph.
+            let start = bytes.len();
+            bytes.resize((length as usize).min(start + READ_BYTES_MAX), 0);
+            match self.file.read_exact_at(&mut bytes[start..], offset + start as u64) {
+                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+                    return Err(FileError::Changed.into());
+                }
+                result => result.map_err(failed)?,
             }
             record_progress();
         }

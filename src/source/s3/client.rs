@@ -131,6 +131,18 @@ impl Client {
         })
     }
 
+    /// Returns the size and the ETag of an object.
+    pub(crate) fn head(&self, bucket: &str, key: &str) -> Result<(u64, String), S3Error> {
+        self.with_retries(bucket, |target| {
+            let action = target.bucket.head_object(target.credentials.as_ref(), key);
+            let request = self.agent.head(action.sign(SIGNATURE_TTL).as_str());
+            let response = request.config().proxy(target.proxy.clone()).build().call();
+            let response = target.check_status(Action::Download, response)?;
+            let bytes = header(&response, "content-length").and_then(|length| length.parse().ok());
+            bytes.zip(header(&response, "etag")).ok_or_else(|| S3Error::NotS3(target.endpoint()))
+        })
+    }
+
     /// Downloads an object, or a `range` that is not empty, with `read`. An error of `read` counts
     /// as one of the connection.
     pub(crate) fn get<T>(

@@ -1,8 +1,8 @@
 //! Files that hold many inputs: tar archives, Parquet files and lists.
 //!
-//! A shard is listed in *pieces* of up to 64 MiB, each of which becomes one page. Finding the inputs
-//! of a piece reads their images anyway, so these are returned too, and the node holds them for its
-//! tasks. A piece follows from its cursor alone, so any node can list it again.
+//! A shard is listed in *pieces* of up to 64 MiB, each of which becomes one split. Finding the
+//! inputs of a piece reads their images anyway, so these are returned too, and the node holds them
+//! for its tasks. A piece follows from its cursor alone, so any node can list it again.
 //!
 //! | module | a position is | an input is |
 //! |---|---|---|
@@ -59,13 +59,13 @@ struct ShardCursor {
 
 impl ShardCursor {
     fn decode(cursor: &Cursor) -> Result<ShardCursor, RootError> {
-        decode(&cursor.0).map_err(|_| RootError::InvalidCursor)
+        decode(&cursor.position).map_err(|_| RootError::InvalidCursor)
     }
 }
 
 impl From<ShardCursor> for Cursor {
     fn from(cursor: ShardCursor) -> Cursor {
-        Cursor(encode(&cursor).into())
+        Cursor { shard_bytes: cursor.file.stamp.bytes, ..Cursor::at(encode(&cursor).into()) }
     }
 }
 

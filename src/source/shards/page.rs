@@ -71,7 +71,7 @@ impl ShardPage {
         let next = next.map(|position| ShardCursor { file: file.clone(), position }.into());
         let findings = Findings { next, skipped: piece.skipped, ..Findings::default() };
         let page =
-            ListedPage { files, findings, is_held: !images.is_empty(), ..ListedPage::default() };
+            ListedPage { files, findings, has_images: !images.is_empty(), ..ListedPage::default() };
         ShardPage { page, images, error: None }
     }
 }

@@ -11,7 +11,9 @@ use super::piece::Position;
 use crate::content::ContentError;
 use crate::source::Source;
 
-/// The size of a request within the budget.
+/// The size of a read within the budget. A bucket divides each read among several connections, so
+/// it gets larger reads.
+const REMOTE_REQUEST_BYTES: u64 = 32 << 20;
 const REQUEST_BYTES: u64 = 16 << 20;
 /// Beyond the budget, a request exceeds what is asked for by this much, to cover the next headers.
 const READ_AHEAD_BYTES: u64 = 16 << 10;
@@ -120,7 +122,9 @@ impl<'a> PieceReader<'a> {
 
     fn request(&mut self, wanted: u64) -> Result<(), ShardError> {
         let Position { offset, budget, .. } = self.start;
-        let within_budget = (offset + budget).saturating_sub(self.offset).min(REQUEST_BYTES);
+        let bytes_max =
+            if self.source.store.is_remote() { REMOTE_REQUEST_BYTES } else { REQUEST_BYTES };
+        let within_budget = (offset + budget).saturating_sub(self.offset).min(bytes_max);
         // Requests grow while a parser asks for small steps far beyond the budget.
         let excess = self.total_bytes.saturating_sub(budget).min(REQUEST_BYTES);
         let length = within_budget.max(wanted).max(excess / 8) + READ_AHEAD_BYTES;

@@ -24,7 +24,7 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Downloads URLs ahead of their tasks, and keeps the results in memory. No method waits for a
 /// server. Clones share the downloads.
 ///
-/// It has no timer: a pause ends with the next of the coordinator's frequent orders.
+/// It has no timer: a pause ends with the next of the node's frequent orders.
 #[derive(Clone)]
 pub struct Downloader(Arc<Pool>);
 

@@ -120,7 +120,7 @@ impl Schedule {
     }
 
     pub(super) fn follow(&mut self, now: Instant, order: &DownloadOrder) -> DownloadReport {
-        let job = order.id.job;
+        let job = order.job;
         // A user who runs a job again expects new attempts, also on a host that was given up.
         let is_new_job = Some(job) > self.newest_job;
         self.newest_job = self.newest_job.max(Some(job));
@@ -140,7 +140,7 @@ impl Schedule {
             }
         }
         let states = order.inputs.iter().map(|index| self.state(job, *index)).collect();
-        DownloadReport { id: order.id, states, delay: self.explain(job) }
+        DownloadReport { job, states, delay: self.explain(job) }
     }
 
     /// Drops all entries of `job` but `inputs`, which are sorted. Their running requests go on.

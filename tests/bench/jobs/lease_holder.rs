@@ -8,11 +8,9 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::time::Duration;
 
-use test_support::embeddings::{self, destination_of_first_node, writer_thread};
+use test_support::embeddings::{self, destination_of_first_node, tar_of, writer_thread};
 use test_support::measurements::{env_number, record};
 use test_support::{Cluster, dlc_command};
-
-use crate::reruns::tar_of;
 
 const SHARD_ROWS: usize = 10_000;
 /// The thread `writer` ends with its job, so its time is read this often.
@@ -22,16 +20,6 @@ const SAMPLING_INTERVAL: Duration = Duration::from_millis(5);
 fn thread_time(thread: &Path) -> Option<Duration> {
     let fields = fs::read_to_string(thread.join("schedstat")).ok()?;
     Some(Duration::from_nanos(fields.split(' ').next()?.parse().ok()?))
-}
-
-/// Returns the CPU time of a node, including its threads that have ended.
-fn process_time(cluster: &Cluster, name: &str) -> Duration {
-    let path = format!("/proc/{}/stat", cluster.nodes[name].child.id());
-    let fields = fs::read_to_string(path).expect("the node runs");
-    // These are the ticks in user mode and in the kernel, of which Linux reports 100 per second.
-    let ticks =
-        fields.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<u64>().expect("ticks"));
-    Duration::from_millis(10 * ticks.sum::<u64>())
 }
 
 pub fn measure(dir: &Path) {
@@ -53,7 +41,7 @@ pub fn measure(dir: &Path) {
     }
     cluster.wait_for_members(4);
 
-    let before = ["holder", "n1"].map(|name| process_time(&cluster, name));
+    let before = ["holder", "n1"].map(|name| cluster.nodes[name].cpu_time());
     let out = destination_of_first_node(&path, 3);
     let dataset = format!("{path}/*.tar");
     let arguments = ["infer", "wide.onnx", &dataset, "--task", "embedding", "--out", &out];
@@ -70,8 +58,8 @@ pub fn measure(dir: &Path) {
 
     for (id, time) in [
         ("jobs.lease_holder.writer", writer.expect("`holder` has held the lease")),
-        ("jobs.lease_holder.process", process_time(&cluster, "holder") - before[0]),
-        ("jobs.lease_holder.coordinator", process_time(&cluster, "n1") - before[1]),
+        ("jobs.lease_holder.process", cluster.nodes["holder"].cpu_time() - before[0]),
+        ("jobs.lease_holder.coordinator", cluster.nodes["n1"].cpu_time() - before[1]),
     ] {
         record(id, time.as_secs_f64() * 1e6 / rows as f64, "µs");
     }

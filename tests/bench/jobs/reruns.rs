@@ -5,10 +5,11 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Instant;
 
 use serde_json::Value;
+use test_support::embeddings::tar_of;
 use test_support::measurements::{env_number, memory_kib, record};
 use test_support::{Cluster, Process, dlc_command};
 
@@ -101,12 +102,4 @@ pub fn measure_many_rows(dir: &Path) {
     println!("first run {first_seconds:.1} s; second run {seconds:.1} s");
     let peak = memory_kib(&cluster.nodes["n1"].child.id().to_string(), "VmHWM");
     record("jobs.many_rows.memory", (peak * 1_024 / 1_000_000) as f64, "MB");
-}
-
-pub fn tar_of<'a>(images: impl Iterator<Item = &'a PathBuf>) -> Vec<u8> {
-    let mut builder = tar::Builder::new(Vec::new());
-    for (number, path) in images.enumerate() {
-        builder.append_path_with_name(path, format!("{number}.jpg")).expect("read the image");
-    }
-    builder.into_inner().expect("it is in memory")
 }

@@ -2,9 +2,10 @@
 //! 20 simulated machines.
 //!
 //! `PARTS` selects from `in-place`, `busy` and `traffic`. They are in [`parts`], and the other
-//! modules are the rig.
+//! modules are their rig. The part [`gpus`] has a rig of its own.
 
 mod cores;
+mod gpus;
 mod parts;
 mod rig;
 mod stand_ins;
@@ -27,6 +28,7 @@ fn main() -> ExitCode {
         ("in-place", |_| parts::in_place()),
         ("busy", |_| parts::busy()),
         ("traffic", |_| parts::traffic()),
+        ("gpus", gpus::measure),
     ])
 }
 

@@ -1,6 +1,6 @@
 //! Checks where and how often tasks and their inputs run.
 
-use dlc_protocol::scheduler::Assignment;
+use dlc_protocol::task::Task;
 use dlc_protocol::types::JobId;
 
 use crate::event_loop::Sim;
@@ -8,7 +8,7 @@ use crate::network::HostId;
 
 impl Sim {
     /// P8: no task runs on two nodes. No input is part of more than two tasks, and two for each fault.
-    pub fn check_task(&mut self, id: HostId, assignment: &Assignment) {
+    pub fn check_task(&mut self, id: HostId, assignment: &Task) {
         for input in &assignment.inputs {
             if self.is_resumed(id, assignment.job, input.index) {
                 continue;

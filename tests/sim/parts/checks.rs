@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::client::JobStatus;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, Identity};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::FileName;
@@ -174,7 +175,7 @@ fn check_inputs(night: Night, rows: &[Row]) -> Result<(), String> {
         let is_right = |row: &&Row| match row.outcome.row() {
             _ if row.truth != input.truth => false,
             Ok(_) => row.outcome == input.prediction() || !input.is_readable(),
-            Err(BAD_IMAGE) => input.health == Health::Bad,
+            Err(BAD_IMAGE) => matches!(input.health, Health::Bad | Health::Undecodable),
             Err(OUTAGE) => !input.is_readable(),
             Err(_) => row.outcome == poison::crash_row(),
         };
@@ -244,6 +245,7 @@ fn check_counts(
                 computed += 1;
                 removed += usize::from(night.is_appending());
             }
+            None if is_known_undecodable(night, before, &input.name) => unchanged += 1,
             None => computed += 1,
         }
     }
@@ -260,6 +262,16 @@ fn check_counts(
         return Err(format!("{night:?} should have {counts:?}, but the manifest is {manifest}"));
     }
     Ok(())
+}
+
+/// Returns whether the night `before` has found that tonight's version of an input is undecodable.
+fn is_known_undecodable(night: Night, before: &[Row], name: &str) -> bool {
+    let listed = night.list_all().into_iter().find(|file| file.key == name);
+    let revision = listed.and_then(|file| file.identity).map(|identity| identity.revision);
+    named(before, name).any(|row| {
+        matches!(row.outcome, Outcome::Undecodable(_))
+            && row.identity.map(|identity| identity.revision) == revision
+    })
 }
 
 /// P7: while a run adds parts, a reader finds no row of that run twice.

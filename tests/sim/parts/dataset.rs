@@ -48,6 +48,8 @@ pub struct Night {
 pub enum Health {
     Good,
     Bad,
+    /// This revision of the image cannot be decoded, on any night.
+    Undecodable,
     /// The listing already knows that it cannot be read.
     Missing,
     /// Only its tasks find that out.
@@ -73,7 +75,7 @@ impl Input {
     }
 
     pub fn is_readable(&self) -> bool {
-        matches!(self.health, Health::Good | Health::Bad)
+        matches!(self.health, Health::Good | Health::Bad | Health::Undecodable)
     }
 }
 
@@ -92,6 +94,7 @@ pub fn outcome_of(locator: &Locator) -> Option<Outcome> {
     Some(match stamp.bytes {
         health if health == Health::Good as u64 => prediction(&name, stamp.revision),
         health if health == Health::Bad as u64 => Outcome::Error(BAD_IMAGE.into()),
+        health if health == Health::Undecodable as u64 => Outcome::Undecodable(BAD_IMAGE.into()),
         _ => Outcome::Unavailable(OUTAGE.into()),
     })
 }
@@ -178,10 +181,14 @@ impl Night {
                 .any(|group| self.shape() == Shape::List || name.starts_with(group))
     }
 
-    fn health(self, file: u8) -> Health {
+    fn health(self, file: u8, revision: i64) -> Health {
         let is_unmounted = self.happens("unmounted", 0, 10) || self.happens("missing", file, 12);
         if self.shape() == Shape::List && is_unmounted {
             Health::Missing
+        } else if self.shape() != Shape::List
+            && self.draw("undecodable", revision as u8, file, 10) == 0
+        {
+            Health::Undecodable
         } else if self.happens("denials", 0, 6) && self.happens("denied", file, 3) {
             // Few nights have these, because their retries take the time of further nights.
             Health::Denied
@@ -211,12 +218,13 @@ impl Night {
             _ => slot > 0 && self.happens("absent", slot, 5),
         };
         let is_member = self.shape() == Shape::Shards;
-        let health = self.health(file);
+        let revision = if is_member { self.shard_revision(group) } else { self.revision(file) };
+        let health = self.health(file, revision);
         let is_unknown = health == Health::Missing || self.happens("unknown", file, 8);
         (!is_absent).then(|| Input {
             name: format!("{}/{file}", group_name(file / GROUP_SLOTS)),
             truth: (!is_member && self.happens("label", file, 6)).then(|| "label".into()),
-            revision: if is_member { self.shard_revision(group) } else { self.revision(file) },
+            revision,
             is_examined: self.shape() != Shape::List || !is_unknown,
             health,
         })
@@ -275,7 +283,7 @@ impl Night {
 
     /// Lists a page. A cursor is the number of slots before it.
     pub fn list(self, request: &ListRequest) -> ListedPage {
-        let first = request.cursor.0.first().copied().unwrap_or(0);
+        let first = request.cursor.position.first().copied().unwrap_or(0);
         let mut page = match (self.shape(), request.id) {
             (Shape::Shards, CursorId::ROOT) => self.list_shards(),
             (Shape::Shards, _) => self.list_slots(first..(first / GROUP_SLOTS + 1) * GROUP_SLOTS),
@@ -290,7 +298,7 @@ impl Night {
     fn list_shards(self) -> ListedPage {
         let starts =
             (0..SLOTS).step_by(GROUP_SLOTS.into()).filter(|slot| self.listed(*slot).is_some());
-        let shards = starts.clone().map(|slot| Cursor([slot].into())).collect();
+        let shards = starts.clone().map(|slot| Cursor::at([slot].into())).collect();
         ListedPage {
             findings: Findings { shards, ..Findings::default() },
             shard_identities: starts.map(|slot| self.named_shard(slot / GROUP_SLOTS)).collect(),
@@ -300,11 +308,11 @@ impl Night {
 
     fn list_slots(self, slots: Range<u8>) -> ListedPage {
         let end = slots.end.min(slots.start + PAGE_INPUTS as u8);
-        let next = (end < slots.end).then(|| Cursor([end].into()));
+        let next = (end < slots.end).then(|| Cursor::at([end].into()));
         ListedPage {
             files: (slots.start..end).filter_map(|slot| self.listed(slot)).collect(),
             findings: Findings { next, ..Findings::default() },
-            is_held: self.shape() == Shape::Shards,
+            has_images: self.shape() == Shape::Shards,
             ..ListedPage::default()
         }
     }

@@ -238,7 +238,7 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
     let mut has_merged = false;
     let mut has_protected = false;
     for seed in 0..12 {
-        let number = 1 + seed as u8 % 5;
+        let number = 1 + seed as u8 % 6;
         let earlier = MemoryStorage::default();
         let earlier_history = complete_nights_before(Night::new(seed, number), &earlier);
         for steps in 0.. {

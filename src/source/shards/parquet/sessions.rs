@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 
 use super::{Query, RANGE_BYTES_MAX, Response, Task, WORKLOAD};
 use crate::content::ContentError;
-use crate::progress::while_computing;
+use crate::progress::without_stalling;
 use crate::shards::error::ShardError;
 use crate::shards::piece::Piece;
 use crate::store::Store;
 
 /// At most this many sandboxes wait. The one that would end first makes room.
-const IDLE_MAX: usize = 4;
+const IDLE_MAX: usize = 8;
 /// The next piece is asked for when the model has nearly finished the last.
 const WAIT_FOR_PIECE: Duration = Duration::from_secs(300);
 const WAIT_FOR_ROWS: Duration = Duration::from_secs(10);
@@ -91,7 +91,7 @@ fn converse(
             let response = sandbox.request::<SandboxError>(&[&std::mem::take(&mut message)])??;
             decode_large(&response).map_err(|_| SandboxError::MalformedMessage)
         };
-        match while_computing(exchange)? {
+        match without_stalling(exchange)? {
             Response::Need(ByteRange { offset, length }) if length <= RANGE_BYTES_MAX => {
                 bytes += length.max(REQUEST_BYTES_MIN);
                 message = store.read(&file.part(offset, length))?;

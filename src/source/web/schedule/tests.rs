@@ -1,8 +1,5 @@
 //! Runs the schedule against servers in virtual time.
 
-use dlc_protocol::downloads::OrderId;
-use dlc_protocol::types::Term;
-
 use super::*;
 
 const TICK: Duration = Duration::from_millis(200);
@@ -27,8 +24,7 @@ struct Run {
 
 fn order(job: JobId, count: u32, hosts: u32) -> DownloadOrder {
     let url = |index| (index, format!("http://host-{}/{index}", index % hosts).into());
-    let id = OrderId { job, term: Term(1), counter: 1 };
-    DownloadOrder { id, inputs: (0..count).collect(), urls: (0..count).map(url).collect() }
+    DownloadOrder { job, inputs: (0..count).collect(), urls: (0..count).map(url).collect() }
 }
 
 /// Starts the next request, and answers all look-ups before it at once.

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use dlc_predictor::decoder::Prepared;
 use dlc_protocol::job::OutputSpec;
+use dlc_protocol::leases::InputRef;
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::{AssignedInput, Assignment, InputRef};
+use dlc_protocol::task::{Task, TaskInput};
 use dlc_protocol::types::{JobId, Time};
 use parking_lot::Mutex;
 
@@ -25,7 +26,7 @@ pub(crate) struct Resumption {
 
 impl Resumption {
     /// Returns `None` for a task that has neither tiles nor crops.
-    pub(crate) fn of(Assignment { model, output, inputs, .. }: &Assignment) -> Option<Resumption> {
+    pub(crate) fn of(Task { model, output, inputs, .. }: &Task) -> Option<Resumption> {
         if output.tiling.is_none() && output.each_box.is_none() {
             return None;
         }
@@ -33,7 +34,7 @@ impl Resumption {
         Some(Resumption { model: model.clone(), output: output.clone(), inputs })
     }
 
-    fn has(&self, input: &AssignedInput) -> bool {
+    fn has(&self, input: &TaskInput) -> bool {
         // A control shows that the source works, so it must be read each time.
         let is_control = matches!(&input.content, InputRef::Shared(file) if file.is_control);
         !is_control && self.inputs.get(&input.index) == Some(&input.content)
@@ -48,9 +49,9 @@ struct Entry {
 
 /// The unfinished images of the last task of each job.
 #[derive(Default)]
-pub(crate) struct SuspendedImages(Mutex<BTreeMap<JobId, Entry>>);
+pub(crate) struct UnfinishedImages(Mutex<BTreeMap<JobId, Entry>>);
 
-impl SuspendedImages {
+impl UnfinishedImages {
     pub(crate) fn keep(
         &self,
         now: Time,
@@ -64,10 +65,10 @@ impl SuspendedImages {
 
     /// Removes the inputs from `assignment` that it continues, and returns their images. The job's
     /// other images are dropped.
-    pub(crate) fn resume(&self, assignment: &mut Assignment) -> BTreeMap<u32, Prepared> {
+    pub(crate) fn resume(&self, assignment: &mut Task) -> BTreeMap<u32, Prepared> {
         let entry = self.0.lock().remove(&assignment.job);
         // The images of a cancelled job may have the memory that this task needs.
-        self.0.lock().retain(|job, _| assignment.suspended_jobs.contains(job));
+        self.0.lock().retain(|job, _| assignment.unfinished_jobs.contains(job));
         let Some(Entry { task, mut images, .. }) = entry else { return BTreeMap::new() };
         if task.model != assignment.model || task.output != assignment.output {
             return BTreeMap::new();

@@ -1,0 +1,160 @@
+//! Leases, which say which node owns which inputs of a job.
+//!
+//! ```text
+//! coordinator ── Lease: you own these inputs, and no others ──► a node, which reads and
+//!             ◄── WorkerReport: these inputs are ready ─────────  downloads ahead
+//!             ── Assign: compute the next n of them ──────────►
+//! ```
+//!
+//! An update names the whole lease, but describes each input only once. If an update is lost, a
+//! later report lacks its inputs, and the coordinator leases them again. Leases are not in the log.
+//! A new coordinator learns them from the reports.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::held::RowHead;
+use crate::input_set::InputSet;
+use crate::listing::{ListedFile, Locator, ReadId, SharedFile};
+use crate::parts::Identity;
+use crate::types::{Blob, JobId, NodeId, Term};
+
+use serde::{Deserialize, Serialize};
+
+/// The content of an input.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InputRef {
+    /// A version of an SDFS file.
+    Stored(Blob),
+    /// A file below a share.
+    Shared(SharedFile),
+}
+
+impl InputRef {
+    /// Returns where the input is, if it is read in place and could be examined.
+    pub fn locator(&self) -> Option<&Locator> {
+        match self {
+            InputRef::Stored(_) => None,
+            InputRef::Shared(file) => file.locator.as_ref().ok(),
+        }
+    }
+
+    /// Returns the address of the input, if that is a URL.
+    pub fn url(&self) -> Option<&Arc<str>> {
+        self.locator()?.url()
+    }
+}
+
+/// Everything that a node needs to make the row of one input.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Input {
+    /// The index and the name of the input, and the other values that its row gets from the
+    /// listing.
+    pub head: RowHead,
+    /// Where the image is.
+    pub content: InputRef,
+    /// The nodes with a replica, if the input is in SDFS.
+    pub holders: Vec<NodeId>,
+}
+
+impl Input {
+    /// Describes the input with this `index` in `job`. `run` is set if the job writes a table.
+    pub fn listed(job: JobId, index: u32, file: ListedFile, run: Option<TableRun>) -> Input {
+        let ListedFile { key, truth, locator, kept, identity, .. } = file;
+        let identity = identity.zip(run).map(|(identity, run)| run.identify(identity, index));
+        Input {
+            head: RowHead { index, file: key, truth, kept, identity, upload_error: None },
+            content: InputRef::Shared(SharedFile { job, index, locator, is_control: false }),
+            holders: Vec::new(),
+        }
+    }
+
+    /// Returns the size of the input in a message, in bytes.
+    pub fn bytes(&self) -> usize {
+        crate::frame_size(self)
+    }
+}
+
+/// What the rows of one run need to get their identities in its table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableRun {
+    /// See [`Opened::first_epoch`](crate::parts::Opened::first_epoch).
+    pub first_epoch: u32,
+    /// See [`Opened::root_index`](crate::parts::Opened::root_index). It is `None` for inputs that a
+    /// lookup has placed below their roots already.
+    pub root_index: Option<u64>,
+}
+
+impl TableRun {
+    /// Returns the final identity of the input with this `index`, given its identity in the
+    /// listing.
+    pub fn identify(self, listed: Identity, index: u32) -> Identity {
+        let identity = self.root_index.map_or(listed, |root| listed.below_root(root));
+        if !identity.lacks_serial() {
+            return identity;
+        }
+        // An input always gets the same serial, so a row that is written twice replaces its copy.
+        identity.with_serial(Identity::new_serial(self.first_epoch, index))
+    }
+}
+
+/// Orders the updates of one node's lease in one job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LeaseVersion {
+    /// The term of the leader that has sent the update.
+    pub term: Term,
+    /// Increases with each update within that term.
+    pub counter: u64,
+}
+
+/// Tells a node which inputs of a job it owns.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LeaseUpdate {
+    /// The job that the inputs belong to.
+    pub job: JobId,
+    /// The node ignores the update if it knows this version or a later version.
+    pub version: LeaseVersion,
+    /// All inputs that the node owns from now on.
+    pub inputs: InputSet,
+    /// The new inputs, unless the node has found them in a shard.
+    pub described: Vec<Arc<Input>>,
+    /// The node's reads whose inputs it now gets.
+    pub reads: Vec<LeasedRead>,
+}
+
+/// Tells a node what has become of a range of a shard that it has read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeasedRead {
+    /// The range is a split without a page.
+    Range {
+        /// The node's read of the range.
+        read: ReadId,
+        /// The indexes of the inputs, in the order of the shard.
+        inputs: Range<u32>,
+        /// Set if the job writes a table.
+        run: Option<TableRun>,
+    },
+    /// The range has become a page, so the node takes only the images from this read.
+    Page(ReadId),
+}
+
+/// The state of one node's lease in one job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseReport {
+    /// The job that the inputs belong to.
+    pub job: JobId,
+    /// The last update that the node has applied.
+    pub version: LeaseVersion,
+    /// All inputs that the node has. Downloads can leave thousands of ranges, so only the report
+    /// after an update and the periodic reports have this set.
+    pub inputs: Option<InputSet>,
+    /// The inputs that a task can have, including the inputs of the running task.
+    /// A URL is ready once its download has ended.
+    pub ready: InputSet,
+    /// The inputs of which the node has computed some tiles or boxes.
+    pub unfinished: InputSet,
+    /// URLs that the node will not request soon, so that another node can take them at no cost.
+    pub spare: InputSet,
+    /// What the first unfinished download waits for.
+    pub delay: Option<String>,
+}

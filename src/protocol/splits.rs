@@ -1,0 +1,147 @@
+//! Splits, the units in which the log records the inputs of a job.
+//!
+//! A *split* is a range of consecutive input indexes, together with a way to find those inputs.
+//!
+//! | kind of split | where its inputs are found |
+//! |---|---|
+//! | a batch of SDFS files | in the replicated state |
+//! | a *page* of files, objects or URLs | in a file in SDFS, because a directory can change |
+//! | a range of a shard | in the shard, by reading it again from the split's cursor |
+//!
+//! Finding the inputs in a range of a shard reads their images too. So the node keeps both, and the
+//! coordinator learns only how many inputs there are:
+//!
+//! ```text
+//! coordinator ── ReadShards: from these cursors ────────────────────► a node
+//!             ◄── ShardsRead: the number of inputs, the next cursor ──
+//!    logs the splits, which gives their inputs indexes
+//!             ── Lease: what you have read has these indexes ───────►
+//! ```
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use crate::encode;
+use crate::listing::{Cursor, CursorId, Findings, ListedFile, ListedPage, ReadId, Source};
+use crate::sdfs::{LocatedBlob, UploadedFile};
+use crate::types::{Digest, JobId};
+
+/// The log's record of a new split. Its inputs get the next free indexes of its job. The record is
+/// ignored unless it begins at a current cursor.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedSplit {
+    /// The job that gains the inputs.
+    pub job: JobId,
+    /// The root or the shard that the split is from.
+    pub id: CursorId,
+    /// Where the split begins.
+    pub cursor: Cursor,
+    /// The number of inputs, which may be 0.
+    pub count: u32,
+    /// How to find the inputs.
+    pub content: SplitContent,
+    /// What else the node has found.
+    pub findings: Findings,
+}
+
+/// How to find the inputs of a [`LoggedSplit`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SplitContent {
+    /// In a page.
+    Page {
+        /// The number of the job's earlier pages. The page is ignored unless it is the next page,
+        /// because its lookup in a repeated run depends on all earlier pages.
+        number: u64,
+        /// The encoded [`ListedPage::files`], unless there are none.
+        file: Option<UploadedFile>,
+    },
+    /// In the shard, where they must have this [`RangeSummary::digest`].
+    Shard(Digest),
+}
+
+/// Asks a node to read one range of a shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardRead {
+    /// Echoed in the reply.
+    pub id: ReadId,
+    /// The shard to read.
+    pub shard: CursorId,
+    /// Where to begin.
+    pub cursor: Cursor,
+    /// Whether the coordinator needs each input, and not only a [`RangeSummary`].
+    pub needs_page: bool,
+}
+
+/// All reads of one job that a node must make or remember. The node forgets any other read, so the
+/// message may be lost or repeated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadOrder {
+    /// The job whose shards are read.
+    pub job: JobId,
+    /// The job's root, as the coordinator knows it.
+    pub source: Source,
+    /// See [`ListRequest::uploaded`](crate::listing::ListRequest::uploaded).
+    pub uploaded: Option<LocatedBlob>,
+    /// The reads whose replies the coordinator awaits.
+    pub wanted: Vec<ShardRead>,
+    /// The finished reads whose inputs the coordinator will lease to the node.
+    pub kept: Vec<ReadId>,
+}
+
+/// The reply to a [`ShardRead`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadReply {
+    /// Echoed from the request.
+    pub id: ReadId,
+    /// What the node has found. With a summary, the page has only its first input.
+    pub page: ListedPage,
+    /// Set if any node can find the same inputs in the shard, so that they need no page.
+    pub summary: Option<RangeSummary>,
+}
+
+/// Stands for the inputs in a range of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeSummary {
+    /// The number of inputs.
+    pub count: u32,
+    /// Covers the name and the place of each input. The log knows inputs only by index, so a second
+    /// read must find the same inputs in the same order.
+    pub digest: Digest,
+}
+
+impl RangeSummary {
+    /// Summarizes the inputs of one range.
+    pub fn of(files: &[ListedFile]) -> RangeSummary {
+        let places = files.iter().map(|file| (&file.key, file.locator.as_ref().ok()));
+        let digest = Digest::of(&encode(&Vec::from_iter(places)));
+        RangeSummary { count: files.len() as u32, digest }
+    }
+}
+
+/// What [release 0.2](crate::v2) has logged in place of a [`LoggedSplit`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedPage {
+    /// The job that gains the inputs.
+    pub job: JobId,
+    /// The number of the job's earlier pages, including those without inputs.
+    pub number: u64,
+    /// The root or the shard that it is from.
+    pub id: CursorId,
+    /// Where it begins.
+    pub cursor: Cursor,
+    /// The indexes of its inputs.
+    pub inputs: Range<u32>,
+    /// The encoded inputs, unless there are none.
+    pub file: Option<UploadedFile>,
+    /// What else the node has found.
+    pub findings: Findings,
+}
+
+impl From<LoggedPage> for LoggedSplit {
+    fn from(page: LoggedPage) -> LoggedSplit {
+        let LoggedPage { job, number, id, cursor, inputs, file, findings } = page;
+        let content = SplitContent::Page { number, file };
+        LoggedSplit { job, id, cursor, count: inputs.len() as u32, content, findings }
+    }
+}

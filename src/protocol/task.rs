@@ -1,0 +1,136 @@
+//! A task as a node runs it. These types pass between the state machine of a node and its threads,
+//! and never leave the node.
+
+use crate::job::{Decoding, OutputSpec};
+use crate::leases::InputRef;
+use crate::listing::{ListedPage, Locator};
+use crate::model::ModelKey;
+use crate::outcome::{Outcome, RESULT_BYTES_MAX};
+use crate::scheduler::AssignmentId;
+use crate::sdfs::LocatedBlob;
+use crate::stages::StageTimes;
+use crate::types::{JobId, Member, NodeId};
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An [`Assignment`](crate::scheduler::Assignment), with the inputs from the node's lease.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Task {
+    /// Echoed in the result.
+    pub id: AssignmentId,
+    /// The job that the task belongs to.
+    pub job: JobId,
+    /// The model to run.
+    pub model: ModelKey,
+    /// How the model's outputs become rows.
+    pub output: OutputSpec,
+    /// Where to read [`OutputSpec::parameters`].
+    pub parameters: Option<LocatedBlob>,
+    /// The inputs to compute. There is at least one.
+    pub inputs: Vec<TaskInput>,
+    /// The inputs to read and decode meanwhile, in addition to the inputs that earlier tasks named.
+    pub prefetches: Vec<Prefetch>,
+    /// The live members among the holders of all those inputs.
+    pub holders: BTreeMap<NodeId, Member>,
+    /// Whether the node must decode in subprocesses until its next task.
+    pub isolates_decoder: bool,
+    /// The jobs whose [unfinished](TaskResult::unfinished) inputs the node must keep.
+    pub unfinished_jobs: Vec<JobId>,
+}
+
+/// One input of a task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskInput {
+    /// The index of the input in its job.
+    pub index: u32,
+    /// Where the image is.
+    pub content: InputRef,
+    /// The nodes with a replica, if the input is in SDFS. A node prefers its own replica.
+    pub holders: Vec<NodeId>,
+    /// The image itself, if the node has read it together with its shard.
+    pub image: Option<EncodedImage>,
+}
+
+/// The bytes of an image file. Clones share the bytes.
+#[derive(Clone, PartialEq, Eq)]
+pub struct EncodedImage(pub Arc<Vec<u8>>);
+
+impl fmt::Debug for EncodedImage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+/// Leased inputs of one job that the node's next tasks will have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Prefetch {
+    /// The model that the inputs are for.
+    pub model: ModelKey,
+    /// How the job decodes its images.
+    pub decoding: Decoding,
+    /// The inputs to read and decode.
+    pub inputs: Vec<TaskInput>,
+}
+
+/// What a node has made of a [`Task`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct TaskResult {
+    /// Echoed from the assignment.
+    pub id: AssignmentId,
+    /// The outcomes, each with the index of its input in the job. An input without one stays leased
+    /// for another attempt, because its runner has died, or the task took too long or too many
+    /// bytes.
+    pub rows: Vec<(u32, Outcome)>,
+    /// The inputs with more tiles or boxes than fit into one task. The worker continues where it
+    /// has stopped if they are in its next task of this job.
+    pub unfinished: Vec<u32>,
+    /// How many of their tiles or boxes are left.
+    pub regions_left: u32,
+    /// How long the task waited for files from other nodes.
+    pub waited: Duration,
+    /// The time from its arrival to its end.
+    pub duration: Duration,
+    /// Where that has gone.
+    pub stages: StageTimes,
+    /// Why the row of an input may mislead, and what to do about it, by input index.
+    pub warnings: BTreeMap<u32, String>,
+}
+
+impl TaskResult {
+    /// Creates the result of a task without warnings or times.
+    pub fn new(id: AssignmentId, rows: Vec<(u32, Outcome)>, waited: Duration) -> TaskResult {
+        TaskResult {
+            id,
+            rows,
+            unfinished: Vec::new(),
+            regions_left: 0,
+            waited,
+            duration: Duration::ZERO,
+            stages: StageTimes::default(),
+            warnings: BTreeMap::new(),
+        }
+    }
+
+    /// Drops the outcomes beyond [`RESULT_BYTES_MAX`], so that the report fits into a frame. Their
+    /// inputs stay in the lease, and the coordinator makes the job's next tasks smaller.
+    pub fn limit(&mut self) {
+        let mut bytes = 0;
+        self.rows.retain_mut(|(_, outcome)| {
+            outcome.limit();
+            bytes += outcome.bytes();
+            bytes <= RESULT_BYTES_MAX
+        });
+    }
+}
+
+/// What a node has found in a root, or in a range of a shard.
+#[derive(Clone, Debug, Default)]
+pub struct Listed {
+    /// The inputs, and where the listing continues.
+    pub page: ListedPage,
+    /// The images that the node has read on its way, in the order of their inputs.
+    pub images: Vec<(Locator, EncodedImage)>,
+}

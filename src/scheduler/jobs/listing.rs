@@ -1,0 +1,186 @@
+//! The replicated state of listing a share: its cursors, and its unfinished
+//! [splits](dlc_protocol::splits).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::kept;
+use dlc_protocol::listing::{Cursor, CursorId, Source};
+use dlc_protocol::omissions::Skipped;
+use dlc_protocol::selection::join_glob;
+use dlc_protocol::splits::{LoggedSplit, SplitContent};
+use dlc_protocol::stored::from_v2;
+use dlc_protocol::types::{BlobId, Digest};
+use rangemap::RangeSet;
+use serde::{Deserialize, Serialize};
+
+/// The progress of listing a shared directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listing {
+    /// The root, what is selected below it, and its witnesses.
+    pub source: Source,
+    /// See [`Inputs::labelled_files`](super::Inputs::labelled_files).
+    pub(crate) labelled_files: u64,
+    /// The splits whose rows are not final yet, by their first inputs.
+    #[serde(deserialize_with = "from_v2::<super::v2::Pages, _, _>")]
+    pub splits: BTreeMap<u32, Split>,
+    /// Where the root and each shard continue. The listing is complete when no cursor is left.
+    pub(crate) cursors: BTreeMap<CursorId, Cursor>,
+    /// The number of shards so far.
+    pub(crate) shard_count: u32,
+    /// The entries so far that are no inputs.
+    pub skipped: Skipped,
+    /// The number of pages so far, including the pages without inputs.
+    pub page_count: u64,
+    /// See [`Inputs::claimed`](super::Inputs::claimed).
+    pub claimed: RangeSet<u64>,
+}
+
+/// Consecutive inputs of a share, and how to find them again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Split {
+    /// The indexes of the inputs. There is at least one.
+    pub inputs: Range<u32>,
+    /// The SDFS file that lists the inputs. A range of a shard has none.
+    pub page: Option<BlobId>,
+    /// The digest of the page, or of the inputs in the shard.
+    pub(crate) digest: Digest,
+    /// The root or the shard that the split is from.
+    pub(crate) id: CursorId,
+    /// Where the split begins.
+    pub(crate) cursor: Cursor,
+}
+
+impl Listing {
+    pub(super) fn new(source: Source) -> Listing {
+        Listing {
+            source,
+            labelled_files: 0,
+            splits: BTreeMap::new(),
+            cursors: [(CursorId::ROOT, Cursor::default())].into(),
+            shard_count: 0,
+            skipped: Skipped::default(),
+            page_count: 0,
+            claimed: RangeSet::new(),
+        }
+    }
+
+    /// Iterates over the splits that have some of `inputs`, in order.
+    pub(crate) fn splits_in(&self, inputs: Range<u32>) -> impl Iterator<Item = &Split> {
+        let earlier = self.splits.range(..inputs.start).next_back();
+        let begun = earlier.filter(|(_, split)| inputs.start < split.inputs.end);
+        begun.into_iter().chain(self.splits.range(inputs)).map(|(_, split)| split)
+    }
+
+    /// Returns the splits that have some of `inputs`, in order.
+    pub(crate) fn splits_of(&self, inputs: &InputSet) -> Vec<&Split> {
+        let splits = inputs.iter().flat_map(|range| self.splits_in(range.clone()));
+        let mut splits = Vec::from_iter(splits);
+        splits.dedup_by_key(|split| split.inputs.start);
+        splits
+    }
+
+    /// Returns the split that has `input`.
+    ///
+    /// # Panics
+    /// If the split is forgotten, because all its rows are final.
+    pub fn split_of(&self, input: u32) -> &Split {
+        self.splits_in(input..input + 1).next().expect("an unfinished input has its split")
+    }
+
+    /// Returns whether no page is committed yet.
+    pub(crate) fn is_new(&self) -> bool {
+        self.source.witnesses.is_none()
+    }
+
+    /// Returns whether the next split of `id` begins at `cursor`.
+    pub(crate) fn is_at(&self, id: CursorId, cursor: &Cursor) -> bool {
+        self.cursors.get(&id) == Some(cursor)
+    }
+
+    /// Iterates over the cursors of the shards that are found and not read to their ends, in order.
+    pub(crate) fn shards(&self) -> impl Iterator<Item = (CursorId, &Cursor)> {
+        self.cursors.range(CursorId(1)..).map(|(id, cursor)| (*id, cursor))
+    }
+
+    /// Returns whether `id` may be listed now. Under a limit, the shards that are found go one
+    /// after another, and before the rest of the root. Otherwise the fastest node would choose the
+    /// inputs.
+    pub(crate) fn is_in_turn(&self, id: CursorId) -> bool {
+        self.source.selection.limit.is_none()
+            || self.shards().next().is_none_or(|(first, _)| first == id)
+    }
+
+    /// Returns whether `split` continues the listing. It does not if the job has reached its limit,
+    /// or if release 0.2 has proposed a page twice.
+    pub(super) fn is_continued_by(&self, split: &LoggedSplit) -> bool {
+        let is_in_order = match split.content {
+            SplitContent::Page { number, .. } => number == self.page_count,
+            SplitContent::Shard(_) => true,
+        };
+        is_in_order && self.is_at(split.id, &split.cursor)
+    }
+
+    /// Records `split`, whose inputs have got the indexes `inputs`.
+    pub(super) fn add(&mut self, split: &LoggedSplit, inputs: Range<u32>) {
+        assert!(self.is_continued_by(split), "the split is out of date");
+        self.advance(split);
+        let (page, digest) = match &split.content {
+            SplitContent::Shard(digest) => (None, *digest),
+            SplitContent::Page { file, .. } => {
+                self.page_count += 1;
+                let Some(file) = file else { return };
+                (Some(file.blob.id), file.blob.digest)
+            }
+        };
+        if !inputs.is_empty() {
+            let cursor = split.cursor.clone();
+            self.splits.insert(inputs.start, Split { inputs, page, digest, id: split.id, cursor });
+        }
+    }
+
+    /// Moves the cursor of `split` past it, and records its findings.
+    fn advance(&mut self, LoggedSplit { id, cursor, findings, .. }: &LoggedSplit) {
+        self.cursors.remove(id);
+        if let Some(next) = &findings.next {
+            // What is known about the shard holds for its next range too.
+            self.cursors.insert(*id, Cursor { position: next.position.clone(), ..*cursor });
+        }
+        for shard in &findings.shards {
+            self.shard_count = self.shard_count.saturating_add(1);
+            self.cursors.insert(CursorId(self.shard_count), shard.clone());
+        }
+        self.skipped.merge(&findings.skipped);
+        self.claimed.extend(findings.claimed.iter().cloned());
+        if let Some(survey) = &findings.survey {
+            self.source.witnesses = Some(survey.witnesses.clone());
+            self.source.selection = survey.selection.clone().into();
+            self.labelled_files = survey.labelled_files;
+        }
+        if !findings.kept.is_empty()
+            && let Ok(kept) = kept::widen(&self.source.selection.kept, &findings.kept)
+        {
+            Arc::make_mut(&mut self.source.selection).kept = kept;
+        }
+    }
+
+    /// Says that a listing has ended without inputs.
+    pub(super) fn describe_absence(&self) -> String {
+        let Source { root, selection, .. } = &self.source;
+        let place = match selection.glob.as_deref() {
+            Some(glob) => format!("in {}", join_glob(root, Some(glob))),
+            None => format!("below {root}"),
+        };
+        let mut text =
+            format!("there are no images {place}: check the path, and any mount below it");
+        if let Some(files) = self.skipped.files.groups().first() {
+            text += &format!(". Other files were skipped, such as {}", files.example);
+        }
+        if let Some(others) = self.skipped.others.groups().first() {
+            text += &format!(". The path {} was skipped ({})", others.example, others.cause);
+        }
+        text
+    }
+}

@@ -1,0 +1,316 @@
+//! Takes the splits that nodes have found into the log, and leases each to the node that has its
+//! images.
+//!
+//! The ranges of shards are independent, so many share one log entry. Pages go one at a time: each
+//! is stored in SDFS first, and in a repeated run its [lookup](crate::lookup) depends on all
+//! earlier pages.
+
+use std::collections::BTreeMap;
+
+use crate::blame::Readers;
+use crate::job_file::{JobFile, JobFileContent};
+use crate::jobs::{Job, Listing};
+use crate::lookup::Lookup;
+use crate::pages::Pages;
+use crate::shard_reads::ShardReads;
+use crate::timer::{NextAttempt, Timer};
+use crate::{ActiveJob, Nodes, Scheduler, SchedulerOutput};
+
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::kept;
+use dlc_protocol::leases::LeasedRead;
+use dlc_protocol::listing::{
+    Cursor, CursorId, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, ReadId, WITNESSES_MAX,
+};
+use dlc_protocol::parts::LookupReply;
+use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::splits::{LoggedSplit, RangeSummary, SplitContent};
+use dlc_protocol::types::{JobId, NodeId, Time};
+
+/// A split that a node has found, and that the log has not applied yet.
+#[derive(Clone, Debug)]
+pub(crate) struct NewSplit {
+    pub(crate) node: NodeId,
+    pub(crate) cursor: Cursor,
+    pub(crate) page: ListedPage,
+    /// The node's read, if the split is from a shard.
+    pub(crate) read: Option<ReadId>,
+    /// Set if the split needs no page.
+    pub(crate) summary: Option<RangeSummary>,
+    pub(crate) is_proposed: bool,
+}
+
+impl NewSplit {
+    /// Describes a `page` that `node` has listed from `cursor`.
+    pub(crate) fn new(node: NodeId, cursor: Cursor, page: ListedPage) -> NewSplit {
+        NewSplit { node, cursor, page, read: None, summary: None, is_proposed: false }
+    }
+
+    fn is_page(&self) -> bool {
+        self.summary.is_none()
+    }
+
+    fn is_valid(&self, listing: &Listing) -> bool {
+        let findings = &self.page.findings;
+        let count = self.summary.map_or(self.page.files.len(), |summary| summary.count as usize);
+        count <= PAGE_INPUTS_MAX
+            && findings.shards.len() <= PAGE_SHARDS_MAX
+            // A cursor that does not move would add the same split forever.
+            && findings.next.iter().all(|next| next.position != self.cursor.position)
+            && findings.survey.is_some() == listing.is_new()
+            && findings.survey.iter().all(|survey| survey.witnesses.len() <= WITNESSES_MAX)
+    }
+
+    /// Returns the log's record of the split. A leader's proposal is lost only with its term, so no
+    /// split is proposed twice.
+    fn propose(
+        &mut self,
+        job: JobId,
+        id: CursorId,
+        count: u32,
+        content: SplitContent,
+    ) -> LoggedSplit {
+        assert!(!self.is_proposed, "the split is proposed twice");
+        self.is_proposed = true;
+        let findings = self.page.findings.clone();
+        LoggedSplit { job, id, cursor: self.cursor.clone(), count, content, findings }
+    }
+}
+
+/// The new splits of one job.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NewSplits {
+    /// The root and each shard have at most one, because their next splits begin where it ends.
+    splits: BTreeMap<CursorId, NewSplit>,
+    /// In a repeated run, the lookup of the next page.
+    lookup: Option<Lookup>,
+    /// When the next page may be stored.
+    next_store: NextAttempt,
+}
+
+/// Returns whether the splits of `job` must enter the log in the order of their shards. Users
+/// expect that order from a single node. But a table has no order, apart from the repeated entries
+/// of a list.
+pub(crate) fn keeps_order(job: &Job, readers: &Readers) -> bool {
+    let is_list = job
+        .inputs
+        .listing()
+        .is_some_and(|listing| listing.source.selection.format().is_text_list());
+    readers.nodes.len() == 1 && (job.writing.is_none() || is_list)
+}
+
+impl NewSplits {
+    /// Adds the next split of the root or the shard `id`, unless the split is malformed.
+    pub(crate) fn add(&mut self, job: &Job, id: CursorId, split: NewSplit) {
+        assert!(!self.has(id), "{id:?} was listed twice");
+        if job.inputs.listing().is_some_and(|listing| split.is_valid(listing)) {
+            self.splits.insert(id, split);
+        }
+    }
+
+    /// Returns whether the root or the shard `id` has a new split.
+    pub(crate) fn has(&self, id: CursorId) -> bool {
+        self.splits.contains_key(&id)
+    }
+
+    /// Iterates over the new splits that are not from the root.
+    pub(crate) fn of_shards(&self) -> impl Iterator<Item = &NewSplit> {
+        self.splits.values().filter(|split| split.read.is_some())
+    }
+
+    /// Returns whether the next page waits for the job's writer.
+    pub(crate) fn awaits_lookup(&self) -> bool {
+        self.lookup.is_some()
+    }
+
+    /// Handles a writer's reply to a lookup.
+    fn handle_lookup_reply(&mut self, reply: LookupReply) {
+        if let Some(lookup) = &mut self.lookup {
+            lookup.handle_reply(reply);
+        }
+    }
+
+    /// Forgets the page that SDFS has refused, so that it is listed again.
+    pub(crate) fn handle_failed_store(&mut self, next: NextAttempt) {
+        self.splits.retain(|_, split| !(split.is_proposed && split.is_page()));
+        self.next_store = next;
+    }
+
+    /// Forgets each split that gives a kept column a type which conflicts with the splits before
+    /// it. Its shard is then read again, and gets an error row.
+    fn drop_conflicts(&mut self, listing: &Listing) {
+        let mut columns = listing.source.selection.kept.clone();
+        // The proposed splits go first, because they are certain to enter the log.
+        for is_proposed in [true, false] {
+            self.splits.retain(|_, split| {
+                if split.is_proposed != is_proposed || split.page.findings.kept.is_empty() {
+                    return true;
+                }
+                let Ok(widened) = kept::widen(&columns, &split.page.findings.kept) else {
+                    return is_proposed;
+                };
+                columns = widened;
+                true
+            });
+        }
+        self.lookup.take_if(|lookup| !self.splits.contains_key(&lookup.id));
+    }
+
+    /// Returns the cursors whose splits can be proposed without overtaking an earlier shard.
+    fn in_order(&self, listing: &Listing, reads: &ShardReads) -> Vec<CursorId> {
+        let mut ids = Vec::new();
+        // A shard that cannot be read must not hold up the others (guarantee P19).
+        for (id, _) in listing.shards().filter(|(id, _)| !reads.has_failed(*id)) {
+            let Some(split) = self.splits.get(&id) else { break };
+            // Pages and ranges take different ways into the log, so a page goes alone.
+            if split.is_page() && !ids.is_empty() {
+                break;
+            }
+            ids.push(id);
+            if split.is_page() || split.page.findings.next.is_some() {
+                break;
+            }
+        }
+        if self.has(CursorId::ROOT) {
+            ids.push(CursorId::ROOT);
+        }
+        ids
+    }
+
+    /// Takes the next step in committing one of the pages among `ids`.
+    fn commit_page(
+        &mut self,
+        now: Time,
+        job: &Job,
+        ids: &[CursorId],
+        timer: &mut Timer,
+    ) -> Option<SchedulerOutput> {
+        let listing = job.inputs.listing()?;
+        if self.splits.values().any(|split| split.is_proposed && split.is_page()) {
+            return None;
+        }
+        if !self.next_store.is_due(now) {
+            timer.wake_for(self.next_store);
+            return None;
+        }
+        // A pending lookup must be applied to its own page. Otherwise the oldest read goes first.
+        let pages = ids.iter().copied().filter(|id| self.splits[id].is_page());
+        let oldest = pages.min_by_key(|id| self.splits[id].read);
+        let id = self.lookup.as_ref().map(|lookup| lookup.id).or(oldest)?;
+        let split = self.splits.get_mut(&id).expect("a lookup ends with its split");
+        let number = listing.page_count;
+        if listing.source.selection.is_repeated() {
+            let writing = job.writing.as_ref()?;
+            let lookup =
+                self.lookup.get_or_insert_with(|| Lookup::new(job.id, number, id, &split.page));
+            assert!(lookup.is_for(number), "another page has overtaken the lookup");
+            if !lookup.is_answered() {
+                let request = lookup.poll_request(now, timer)?;
+                return Some(SchedulerOutput::Lookup(writing.writer.clone()?, request));
+            }
+            self.lookup.take()?.apply(writing.root_index, &mut split.page);
+        }
+        split.page.files.truncate(listing.source.selection.room_after(job.total));
+        // A page with images is leased as soon as it is committed, without being loaded again.
+        let page = &mut split.page;
+        let files =
+            if page.has_images { page.files.clone() } else { std::mem::take(&mut page.files) };
+        let entry = split.propose(
+            job.id,
+            id,
+            files.len() as u32,
+            SplitContent::Page { number, file: None },
+        );
+        if files.is_empty() {
+            // There is nothing to store, but the log needs the page's cursors and claims.
+            return Some(SchedulerOutput::Log(JobCommand::AddSplits(vec![entry])));
+        }
+        let content = JobFileContent::Page { files, number, entry: entry.into() };
+        Some(SchedulerOutput::Store(JobFile { job: job.id, content }))
+    }
+}
+
+impl ActiveJob {
+    /// Catches up with the splits from input `from` on, which the log has added. Each split with
+    /// images is leased to the node that has read them, unless that node is gone.
+    pub(crate) fn handle_new_splits(
+        &mut self,
+        job: &Job,
+        from: u32,
+        pages: &mut Pages,
+        nodes: &Nodes,
+    ) {
+        let Some(listing) = job.inputs.listing() else { return };
+        let applied =
+            self.new_splits.splits.extract_if(.., |id, split| !listing.is_at(*id, &split.cursor));
+        let mut applied = BTreeMap::from_iter(applied);
+        for (&first, split) in listing.splits.range(from..) {
+            let inputs = InputSet::from(split.inputs.clone());
+            if split.page.is_none() {
+                self.in_shards.add(&inputs);
+                self.in_memory.add(&inputs);
+            }
+            // An earlier leader may have proposed the split.
+            let Some(NewSplit { node, page, read: Some(read), .. }) =
+                applied.remove(&split.id).filter(|new| new.is_proposed)
+            else {
+                continue;
+            };
+            if !page.has_images || !nodes.contains_key(&node) {
+                continue;
+            }
+            if split.page.is_none() {
+                let range =
+                    LeasedRead::Range { read, inputs: split.inputs.clone(), run: job.table_run() };
+                self.leases.grant_read(&node, &inputs, range);
+            } else if pages.insert(job, first, page.files.into()) {
+                self.in_memory.add(&inputs);
+                self.leases.grant(&node, pages.describe(job, &inputs.without(pages.settled(job))));
+                self.leases.of(&node).mark_changed().reads.push(LeasedRead::Page(read));
+            }
+        }
+    }
+}
+
+impl Scheduler {
+    /// Proposes the new ranges of the shards of `job`, and its next page.
+    pub(crate) fn commit_splits(
+        &mut self,
+        now: Time,
+        job: &Job,
+        readers: &Readers,
+        timer: &mut Timer,
+    ) {
+        let Some(listing) = job.inputs.listing() else { return };
+        let active = self.jobs.get_mut(&job.id).expect("the job is active");
+        let new = &mut active.new_splits;
+        new.drop_conflicts(listing);
+        let ids = if keeps_order(job, readers) {
+            new.in_order(listing, &active.shard_reads)
+        } else {
+            new.splits.keys().copied().collect()
+        };
+        self.outputs.extend(new.commit_page(now, job, &ids, timer));
+        let mut ranges = Vec::new();
+        for id in ids {
+            let split = new.splits.get_mut(&id).expect("each of the cursors has a split");
+            if let Some(RangeSummary { count, digest }) = split.summary
+                && !split.is_proposed
+            {
+                ranges.push(split.propose(job.id, id, count, SplitContent::Shard(digest)));
+            }
+        }
+        if !ranges.is_empty() {
+            self.propose_by(now + self.proposal_delay());
+            self.found.extend(ranges);
+        }
+    }
+
+    /// Handles a writer's reply to a lookup.
+    pub fn handle_lookup_reply(&mut self, reply: LookupReply) {
+        if let Some(active) = self.jobs.get_mut(&reply.job) {
+            active.new_splits.handle_lookup_reply(reply);
+            self.needs_visit = true;
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Batches finished tasks and new splits into few log entries, because every node receives every
+//! entry.
+
+use crate::{Scheduler, SchedulerOutput};
+
+use std::time::Duration;
+
+use dlc_protocol::listing::PAGE_SHARDS_MAX;
+use dlc_protocol::scheduler::{FinishedTask, JobCommand, LoggedRow};
+use dlc_protocol::types::Time;
+
+/// How long finished tasks are batched, so that they share the overhead of a log entry. The counts
+/// and rates of jobs lag by this much.
+const PROPOSAL_DELAY_MIN: Duration = Duration::from_millis(10);
+/// Every node receives every entry, so the delay grows with the cluster.
+const PROPOSAL_DELAY_PER_NODE: Duration = Duration::from_millis(1);
+/// Each entry makes the leader visit all jobs, so the delay grows with their number too.
+const PROPOSAL_DELAY_PER_JOB: Duration = Duration::from_micros(100);
+/// The longest delay.
+const PROPOSAL_DELAY_MAX: Duration = Duration::from_millis(200);
+/// A proposal takes no further task beyond this many rows, or bytes of rows. The others follow
+/// immediately in further proposals.
+const PROPOSAL_ROWS_MAX: usize = 8_192;
+const PROPOSAL_BYTES_MAX: usize = 1 << 20;
+
+impl Scheduler {
+    /// Returns how long a task or a split waits for others.
+    pub(crate) fn proposal_delay(&self) -> Duration {
+        let delay = PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32
+            + PROPOSAL_DELAY_PER_JOB * self.jobs.len() as u32;
+        delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX)
+    }
+
+    /// Makes the next proposal no later than `due`. Call it before adding to that proposal.
+    pub(crate) fn propose_by(&mut self, due: Time) {
+        self.propose_at = self.proposal_due().map_or(due, |earlier| earlier.min(due));
+    }
+
+    /// Returns when the next proposal is due, if there is anything to propose.
+    pub(crate) fn proposal_due(&self) -> Option<Time> {
+        if self.finished.is_empty() && self.found.is_empty() {
+            return None;
+        }
+        Some(self.propose_at)
+    }
+
+    /// Proposes all waiting tasks and splits.
+    pub(crate) fn propose(&mut self) {
+        while let Some(tasks) = self.take_proposal() {
+            self.outputs.push_back(SchedulerOutput::Propose(tasks));
+        }
+        while !self.found.is_empty() {
+            let splits = self.found.drain(..self.found.len().min(PAGE_SHARDS_MAX)).collect();
+            self.outputs.push_back(SchedulerOutput::Log(JobCommand::AddSplits(splits)));
+        }
+    }
+
+    /// Returns the finished tasks that fit into one proposal, even if that is not due yet.
+    pub fn take_proposal(&mut self) -> Option<Vec<FinishedTask>> {
+        if self.finished.is_empty() {
+            return None;
+        }
+        let mut rows = 0;
+        let mut bytes = 0;
+        let fitting = self.finished.iter().take_while(|task| {
+            rows += task.rows.len();
+            bytes += logged_bytes(task);
+            rows <= PROPOSAL_ROWS_MAX && bytes <= PROPOSAL_BYTES_MAX
+        });
+        // A task that exceeds the limits by itself must not block the queue.
+        let count = fitting.count().max(1);
+        Some(self.finished.drain(..count).collect())
+    }
+}
+
+/// Returns the size of the rows that the log would carry for `task`.
+fn logged_bytes(task: &FinishedTask) -> usize {
+    let bytes = |row: &LoggedRow| if let LoggedRow::Small(small) = row { small.bytes() } else { 0 };
+    task.rows.iter().map(|(_, row)| bytes(row)).sum()
+}

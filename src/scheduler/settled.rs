@@ -1,0 +1,92 @@
+//! The rows that no worker holds, because no model has run for them. The leader stores them itself.
+//!
+//! An input is *settled* if the listing knows its outcome, if its shard cannot be read again, or if
+//! it cannot be read and may have an earlier result. A worker would write an error row in that last
+//! case, but a failure to read must not replace a result (guarantee P20). The job's writer decides.
+//!
+//! The rows are only in the leader's memory. A new leader settles their inputs again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::ActiveJob;
+use crate::jobs::Job;
+use crate::pages::Pages;
+use crate::timer::Timer;
+
+use dlc_protocol::results::Row;
+use dlc_protocol::types::Time;
+
+/// Settled rows wait for the rest of their split, so that they make one file. They do not wait once
+/// their job has got no row for this long, because the job would look stalled.
+const IDLE_TIME: Duration = Duration::from_secs(5);
+
+/// The settled rows of one job that are not in the log yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SettledRows {
+    rows: BTreeMap<u32, Row>,
+    /// The job's number of rows, and since when some settled rows have waited at that number.
+    progress: Option<(u64, Time)>,
+}
+
+impl SettledRows {
+    pub(crate) fn count(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Drops the rows whose inputs have a row in the log.
+    pub(crate) fn forget_stored(&mut self, job: &Job) {
+        if self.rows.is_empty() {
+            return;
+        }
+        for inputs in job.done.iter() {
+            self.rows.extract_if(inputs.clone(), |_, _| true).for_each(drop);
+        }
+    }
+}
+
+impl ActiveJob {
+    /// Gives an input its `row` without a task, unless the input is finished.
+    pub(crate) fn settle(&mut self, row: Row) {
+        if !self.leases.finish_anywhere(&row.index.into()).is_empty() {
+            self.settled.rows.insert(row.index, row);
+        }
+    }
+
+    /// Settles the inputs of the open `pages` whose outcome the listing knows.
+    pub(crate) fn settle_listed_inputs(&mut self, job: &Job, pages: &Pages) {
+        let inputs = self.leases.free.common(pages.settled(job)).common(&self.described);
+        for input in self.leases.finish_anywhere(&inputs).indexes() {
+            self.settled.rows.insert(input, pages.settled_row(job, input));
+        }
+    }
+
+    /// Returns the settled rows that must be stored now, in input order.
+    pub(crate) fn due_settled_rows(
+        &mut self,
+        now: Time,
+        job: &Job,
+        timer: &mut Timer,
+    ) -> Vec<&Row> {
+        let SettledRows { rows, progress } = &mut self.settled;
+        progress.take_if(|(count, _)| *count != job.row_count || rows.is_empty());
+        if rows.is_empty() {
+            return Vec::new();
+        }
+        let (_, since) = *progress.get_or_insert((job.row_count, now));
+        if self.paused || since + IDLE_TIME <= now {
+            return rows.values().collect();
+        }
+        timer.wake_at(since + IDLE_TIME);
+        let mut due = Vec::new();
+        let mut from = 0;
+        while let Some((&input, _)) = rows.range(from..).next() {
+            let split = job.split_of(input);
+            from = split.end;
+            if !self.leases.has_outstanding(&split) {
+                due.extend(rows.range(split).map(|(_, row)| row));
+            }
+        }
+        due
+    }
+}

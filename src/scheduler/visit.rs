@@ -1,0 +1,39 @@
+//! The leader's periodic work: a *visit* plans everything for all jobs, apart from their tasks.
+//!
+//! Each step compares what its job needs with what is under way, and orders the difference. So a visit
+//! may happen at any time. An event sets `needs_visit`, and whatever waits for a time sets the
+//! [`Timer`].
+
+use dlc_protocol::types::Time;
+
+use crate::jobs::Jobs;
+use crate::timer::Timer;
+use crate::{Holders, Scheduler, SchedulerOutput};
+
+impl Scheduler {
+    /// Queues the outputs that are due for all jobs, and sets the timer.
+    pub(super) fn visit_jobs(&mut self, now: Time, jobs: &Jobs, holders: Holders) {
+        let mut timer = Timer::default();
+        for job in jobs.unfinished() {
+            let active = self.jobs.get_mut(&job.id);
+            let files = self.files.entry(job.id).or_default();
+            if job.is_outdated() {
+                self.outputs.extend(files.plan_outdated(job));
+                continue;
+            }
+            let leasable = active.as_ref().map_or(0, |active| active.leasable().count());
+            let needed_page = files.pages.next_to_load(job, leasable);
+            let remedies = files.losses.plan(now, job, needed_page, holders, &mut timer);
+            self.outputs.extend(remedies.into_iter().map(SchedulerOutput::Log));
+            self.outputs.extend(files.plan_load(now, job, needed_page, &mut timer));
+            self.outputs.extend(files.plan_store(now, job, active, &mut timer));
+            let command = files.supervisor.plan(now, job, jobs, &self.nodes, &mut timer);
+            self.outputs.extend(command.map(SchedulerOutput::Log));
+            self.plan_part_orders(now, job, jobs.uptime, &mut timer);
+            self.plan_listing(now, job, &mut timer);
+            self.plan_leases(now, job, holders, &mut timer);
+        }
+        self.plan_drains(jobs);
+        self.visit_timer = timer;
+    }
+}

@@ -1,0 +1,161 @@
+//! Chooses which URLs of a lease the node downloads next, and polls the downloader for them.
+//!
+//! URLs start in input order. But each host gets only a few at a time, so that a slow host leaves
+//! room for the others. A URL is *settled* once the node has its image, or has given up.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::address::authority;
+use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::types::{JobId, Time};
+
+/// The time between a report and the next order, while the downloads make progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The time between a report and the next order, while the downloads make no progress.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The downloader has at most this many URLs of a job.
+const STARTED_MAX: usize = 4_096;
+/// At most this many started URLs wait for one host.
+const PENDING_PER_HOST_MAX: usize = 96;
+/// No further URL starts while this many settled URLs wait for the model.
+const SETTLED_MAX: usize = 512;
+/// One order starts at most this many URLs.
+const URLS_PER_ORDER_MAX: usize = 256;
+/// A node offers at most this many URLs to other nodes at a time.
+const SPARE_MAX: usize = 1_024;
+
+/// The URLs of one lease.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Downloads {
+    urls: BTreeMap<u32, Arc<str>>,
+    /// The URLs that have not started.
+    queued: InputSet,
+    /// The queued URLs that no order has considered yet.
+    unseen: BTreeSet<u32>,
+    /// The other queued URLs, by the host that had no room for them.
+    skipped: BTreeMap<String, BTreeSet<u32>>,
+    /// The URLs that the downloader has.
+    started: BTreeMap<u32, DownloadState>,
+    /// The inputs of the order whose report is awaited.
+    ordered: Option<Vec<u32>>,
+    /// When the next order is due. It is `None` while there is nothing to ask about.
+    order_at: Option<Time>,
+    /// See [`DownloadReport::delay`].
+    pub(super) delay: Option<String>,
+}
+
+impl Downloads {
+    pub(super) fn add(&mut self, index: u32, url: Arc<str>) {
+        self.urls.insert(index, url);
+        self.queued.insert(index..index + 1);
+        self.unseen.insert(index);
+        self.order_at.get_or_insert(Time(0));
+    }
+
+    /// Forgets the input with this `index`, if it is a URL.
+    pub(super) fn remove(&mut self, index: u32) {
+        let Some(url) = self.urls.remove(&index) else { return };
+        self.queued.remove(index..index + 1);
+        self.unseen.remove(&index);
+        self.started.remove(&index);
+        if let Some(skipped) = self.skipped.get_mut(authority(&url)) {
+            skipped.remove(&index);
+        }
+    }
+
+    /// Returns the last queued URLs. The URLs that may start while the report is under way are left
+    /// out, because both nodes would request them.
+    pub(super) fn spare(&self) -> InputSet {
+        let distant = self.queued.count().saturating_sub(PENDING_PER_HOST_MAX);
+        self.queued.highest((distant / 2).min(SPARE_MAX))
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        self.order_at.filter(|_| self.ordered.is_none())
+    }
+
+    /// Returns the next order, if it is due.
+    pub(super) fn poll_order(&mut self, now: Time, job: JobId) -> Option<DownloadOrder> {
+        if now < self.poll_timeout()? {
+            return None;
+        }
+        let mut urls = Vec::new();
+        for index in self.choose() {
+            self.queued.remove(index..index + 1);
+            self.started.insert(index, DownloadState::Pending);
+            urls.push((index, self.urls[&index].clone()));
+        }
+        let inputs = Vec::from_iter(self.started.keys().copied());
+        self.ordered = Some(inputs.clone());
+        self.order_at =
+            Some(now + if urls.is_empty() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL });
+        Some(DownloadOrder { job, inputs, urls })
+    }
+
+    /// Takes the URLs that start now from their queues.
+    fn choose(&mut self) -> Vec<u32> {
+        let mut pending: BTreeMap<&str, usize> = BTreeMap::new();
+        for (index, _) in self.started.iter().filter(|(_, state)| **state == DownloadState::Pending)
+        {
+            *pending.entry(authority(&self.urls[index])).or_default() += 1;
+        }
+        if self.started.len() - pending.values().sum::<usize>() >= SETTLED_MAX {
+            return Vec::new();
+        }
+        // A host that has room again gets back as many of its skipped URLs.
+        self.skipped.retain(|host, skipped| {
+            let room = PENDING_PER_HOST_MAX - pending.get(host.as_str()).unwrap_or(&0);
+            self.unseen.extend(std::iter::from_fn(|| skipped.pop_first()).take(room));
+            !skipped.is_empty()
+        });
+        let count = URLS_PER_ORDER_MAX.min(STARTED_MAX - self.started.len());
+        let mut chosen = Vec::new();
+        while chosen.len() < count
+            && let Some(index) = self.unseen.pop_first()
+        {
+            let host = authority(&self.urls[&index]);
+            let pending = pending.entry(host).or_default();
+            if *pending == PENDING_PER_HOST_MAX {
+                self.skipped.entry(host.into()).or_default().insert(index);
+                continue;
+            }
+            *pending += 1;
+            chosen.push(index);
+        }
+        chosen
+    }
+
+    /// Handles the report on the last order. Returns the URLs that have settled or gone missing.
+    pub(super) fn handle_report(
+        &mut self,
+        now: Time,
+        report: DownloadReport,
+    ) -> Vec<(u32, DownloadState)> {
+        let Some(ordered) = self.ordered.take() else { return Vec::new() };
+        self.delay = report.delay;
+        // The downloader has dropped the last image, so there is nothing left to poll.
+        if ordered.is_empty() && self.urls.is_empty() {
+            self.order_at = None;
+        }
+        let mut changes = Vec::new();
+        for (index, state) in ordered.into_iter().zip(report.states) {
+            // The URL may have left the lease since the order.
+            let Some(known) = self.started.get_mut(&index) else { continue };
+            if state == *known || state == DownloadState::Pending {
+                continue;
+            }
+            *known = state;
+            // The downloader forgets the jobs of a process that was suspended for a minute.
+            if state == DownloadState::Missing {
+                self.started.remove(&index);
+                self.add(index, self.urls[&index].clone());
+            }
+            self.order_at = Some(now + POLL_INTERVAL);
+            changes.push((index, state));
+        }
+        changes
+    }
+}

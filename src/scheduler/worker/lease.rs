@@ -1,0 +1,254 @@
+//! The inputs of one job that this node owns. See [`dlc_protocol::leases`].
+
+use crate::worker::downloads::Downloads;
+use crate::worker::shard_reader::ShardReader;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::leases::{Input, LeaseReport, LeaseUpdate, LeaseVersion, LeasedRead};
+use dlc_protocol::listing::Locator;
+use dlc_protocol::scheduler::TaskReport;
+use dlc_protocol::task::{EncodedImage, Listed, TaskInput};
+use dlc_protocol::types::{JobId, Time};
+
+/// One input of a lease.
+#[derive(Clone, Debug)]
+pub(super) struct LeasedInput {
+    pub(super) input: Arc<Input>,
+    /// The image, if the node has read it together with its shard.
+    image: Option<EncodedImage>,
+    /// Whether the input is a URL that has failed before a server got the request.
+    pub(super) is_out_of_reach: bool,
+}
+
+impl LeasedInput {
+    pub(super) fn for_task(&self) -> TaskInput {
+        let Input { head, content, holders } = &*self.input;
+        TaskInput {
+            index: head.index,
+            content: content.clone(),
+            holders: holders.clone(),
+            image: self.image.clone(),
+        }
+    }
+}
+
+/// What the next report must say about a lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Unreported {
+    #[default]
+    Nothing,
+    ReadyInputs,
+    AllInputs,
+}
+
+/// This node's side of its lease in one job.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OwnLease {
+    version: Option<LeaseVersion>,
+    inputs: BTreeMap<u32, LeasedInput>,
+    /// The keys of `inputs`. The other sets are subsets of this set.
+    owned: InputSet,
+    /// See [`LeaseReport::ready`].
+    ready: InputSet,
+    /// The inputs that some task has had. They are not decoded ahead.
+    tried: InputSet,
+    /// The untried inputs that the driver was told to decode ahead.
+    prefetched: InputSet,
+    /// See [`LeaseReport::unfinished`].
+    unfinished: InputSet,
+    /// Set once the lease has had a URL.
+    downloads: Option<Box<Downloads>>,
+    unreported: Unreported,
+}
+
+impl OwnLease {
+    pub(super) fn has_urls(&self) -> bool {
+        self.downloads.is_some()
+    }
+
+    pub(super) fn has_unfinished(&self) -> bool {
+        !self.unfinished.is_empty()
+    }
+
+    /// Applies `update`, whose reads are taken from `reader`.
+    pub(super) fn update(&mut self, update: LeaseUpdate, mut reader: Option<&mut ShardReader>) {
+        // A repeated update shows that the last report was lost.
+        self.report_all();
+        if Some(update.version) <= self.version {
+            return;
+        }
+        self.version = Some(update.version);
+        self.remove(&self.owned.without(&update.inputs));
+        self.insert(&update.inputs, update.described.into_iter().map(|input| (input, None)));
+        for leased in update.reads {
+            let (LeasedRead::Range { read, .. } | LeasedRead::Page(read)) = leased;
+            // The node may have restarted since. Its report then lacks the inputs.
+            let Some(Listed { page, images }) =
+                reader.as_mut().and_then(|reader| reader.take(read))
+            else {
+                continue;
+            };
+            let LeasedRead::Range { inputs, run, .. } = leased else {
+                self.attach_images(images);
+                continue;
+            };
+            let mut images = images.into_iter().peekable();
+            let found = inputs.zip(page.files).map(|(index, file)| {
+                let image = images.next_if(|(locator, _)| file.locator.as_ref() == Ok(locator));
+                (
+                    Arc::new(Input::listed(update.job, index, file, run)),
+                    image.map(|(_, image)| image),
+                )
+            });
+            self.insert(&update.inputs, found);
+        }
+    }
+
+    /// Adds the `new` inputs, as far as they are `leased`.
+    fn insert(
+        &mut self,
+        leased: &InputSet,
+        new: impl Iterator<Item = (Arc<Input>, Option<EncodedImage>)>,
+    ) {
+        let mut files = Vec::new();
+        let mut urls = Vec::new();
+        for (input, image) in new.filter(|(input, _)| leased.contains(&input.head.index)) {
+            let index = input.head.index;
+            // A retry on the same node keeps its image or its download, but may have other holders.
+            if let Some(known) = self.inputs.get_mut(&index) {
+                known.input = input;
+                continue;
+            }
+            match input.content.url() {
+                Some(url) => {
+                    self.downloads.get_or_insert_default().add(index, url.clone());
+                    urls.push(index);
+                }
+                None => files.push(index),
+            }
+            self.inputs.insert(index, LeasedInput { input, image, is_out_of_reach: false });
+        }
+        let files = InputSet::from_iter(files);
+        self.ready.add(&files);
+        self.owned.add(&files);
+        self.owned.add(&InputSet::from_iter(urls));
+    }
+
+    /// Gives the inputs of a page their `images`. The page may have lost some inputs in its lookup.
+    fn attach_images(&mut self, images: Vec<(Locator, EncodedImage)>) {
+        let mut images = BTreeMap::from_iter(images);
+        for leased in self.inputs.values_mut().filter(|leased| leased.image.is_none()) {
+            leased.image =
+                leased.input.content.locator().and_then(|locator| images.remove(locator));
+        }
+    }
+
+    fn remove(&mut self, inputs: &InputSet) {
+        let removed = self.owned.subtract(inputs);
+        for subset in [&mut self.ready, &mut self.tried, &mut self.prefetched, &mut self.unfinished]
+        {
+            subset.subtract(&removed);
+        }
+        for index in removed.indexes() {
+            self.inputs.remove(&index);
+            if let Some(downloads) = &mut self.downloads {
+                downloads.remove(index);
+            }
+        }
+    }
+
+    /// Returns the size of the images in the lease, in bytes.
+    pub(super) fn image_bytes(&self) -> usize {
+        self.inputs.values().flat_map(|leased| &leased.image).map(|image| image.0.len()).sum()
+    }
+
+    /// Frees at least `wanted` bytes of the last images if there are as many. Returns how many.
+    pub(super) fn drop_images(&mut self, wanted: usize) -> usize {
+        let mut freed = 0;
+        for leased in self.inputs.values_mut().rev() {
+            if freed >= wanted {
+                break;
+            }
+            freed += leased.image.take().map_or(0, |image| image.0.len());
+        }
+        freed
+    }
+
+    /// Returns the `assigned` inputs in order, as far as the node has them ready.
+    pub(super) fn begin_task(&mut self, assigned: &InputSet) -> Vec<LeasedInput> {
+        let inputs = self.ready.common(assigned);
+        self.tried.add(&inputs);
+        self.prefetched.subtract(&inputs);
+        inputs.indexes().map(|index| self.inputs[&index].clone()).collect()
+    }
+
+    /// Drops the computed inputs of a task. A failed input stays until the leader has decided about
+    /// it, so that a retry on this node need not read it again.
+    pub(super) fn end_task(&mut self, report: &TaskReport) {
+        self.remove(&report.computed);
+        self.unfinished = self.owned.common(&report.unfinished);
+        self.unreported = self.unreported.max(Unreported::ReadyInputs);
+    }
+
+    /// Returns the inputs that the driver must decode, so that it has the next `depth` inputs.
+    pub(super) fn prefetch(&mut self, depth: usize) -> Vec<TaskInput> {
+        let new = self.ready.without(&self.tried).lowest(depth).without(&self.prefetched);
+        self.prefetched.add(&new);
+        new.indexes().map(|index| self.inputs[&index].for_task()).collect()
+    }
+
+    /// Returns the next order for the downloader, if that order is due.
+    pub(super) fn poll_downloads(&mut self, now: Time, job: JobId) -> Option<DownloadOrder> {
+        self.downloads.as_mut()?.poll_order(now, job)
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        self.downloads.as_ref()?.poll_timeout()
+    }
+
+    /// Handles the downloader's report. Returns whether some URLs have become ready.
+    pub(super) fn handle_downloads(&mut self, now: Time, report: DownloadReport) -> bool {
+        let Some(downloads) = &mut self.downloads else { return false };
+        let mut has_news = false;
+        for (index, state) in downloads.handle_report(now, report) {
+            if state == DownloadState::Missing {
+                self.ready.remove(index..index + 1);
+                continue;
+            }
+            let leased = self.inputs.get_mut(&index).expect("a download ends with its input");
+            leased.is_out_of_reach = state == DownloadState::Unreachable;
+            self.ready.insert(index..index + 1);
+            self.unreported = self.unreported.max(Unreported::ReadyInputs);
+            has_news = true;
+        }
+        has_news
+    }
+
+    /// Makes the next report name all inputs.
+    pub(super) fn report_all(&mut self) {
+        self.unreported = Unreported::AllInputs;
+    }
+
+    /// Returns what the leader does not know yet, if there is anything.
+    pub(super) fn take_report(&mut self, job: JobId) -> Option<LeaseReport> {
+        let inputs = match std::mem::take(&mut self.unreported) {
+            Unreported::Nothing => return None,
+            Unreported::ReadyInputs => None,
+            Unreported::AllInputs => Some(self.owned.clone()),
+        };
+        let downloads = self.downloads.as_deref();
+        Some(LeaseReport {
+            job,
+            version: self.version?,
+            inputs,
+            ready: self.ready.clone(),
+            unfinished: self.unfinished.clone(),
+            spare: downloads.map(Downloads::spare).unwrap_or_default(),
+            delay: downloads.and_then(|downloads| downloads.delay.clone()),
+        })
+    }
+}

@@ -1,0 +1,179 @@
+//! Reads ranges of one job's shards, several at a time, and keeps what it finds until the node gets
+//! the lease. See [`dlc_protocol::splits`].
+
+use crate::shard_reads::{RUN_BYTES, WINDOW_MAX};
+
+use dlc_protocol::listing::{
+    CursorId, ListRequest, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX, ReadId,
+};
+use dlc_protocol::parts::IdentityKind;
+use dlc_protocol::splits::{RangeSummary, ReadOrder, ReadReply, ShardRead};
+use dlc_protocol::task::Listed;
+use dlc_protocol::types::Time;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// At most this many ranges are read at once. Each range may need several requests.
+const RUNNING_MAX: usize = WINDOW_MAX;
+/// No further read starts while the finished reads take this many bytes. The leader cannot know how
+/// large a run of compressed shards is.
+const FINISHED_BYTES_MAX: usize = 256 << 20;
+/// A reply waits this long for the other reads of its order, so that they share a log entry.
+const REPLY_DELAY_MAX: Duration = Duration::from_millis(250);
+/// A reply counts as lost if the leader still wants it after this long.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+#[derive(Clone, Debug)]
+struct FinishedRead {
+    shard: CursorId,
+    listed: Listed,
+    summary: Option<RangeSummary>,
+    bytes: usize,
+    /// `None` while the reply waits to be sent.
+    replied_at: Option<Time>,
+}
+
+/// This node's reads of the shards of one job.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ShardReader {
+    /// The last order, without its reads.
+    order: Option<ReadOrder>,
+    queued: VecDeque<ShardRead>,
+    running: BTreeMap<ReadId, ShardRead>,
+    finished: BTreeMap<ReadId, FinishedRead>,
+    /// When the waiting replies are sent.
+    reply_at: Option<Time>,
+}
+
+impl ShardReader {
+    pub(super) fn handle_order(&mut self, now: Time, mut order: ReadOrder) {
+        let wanted = std::mem::take(&mut order.wanted);
+        let named =
+            BTreeSet::from_iter(wanted.iter().map(|read| read.id).chain(order.kept.drain(..)));
+        self.finished.retain(|id, _| named.contains(id));
+        self.queued.clear();
+        for read in wanted {
+            if let Some(finished) = self.finished.get_mut(&read.id) {
+                if finished.replied_at.take_if(|at| *at + REPLY_TIMEOUT <= now).is_some() {
+                    self.reply_at = Some(now);
+                }
+            } else if !self.running.contains_key(&read.id) {
+                self.queued.push_back(read);
+            }
+        }
+        self.order = Some(order);
+    }
+
+    /// Returns the next read that the driver must start.
+    pub(super) fn poll_read(&mut self) -> Option<ListRequest> {
+        if self.queued.is_empty() || self.running.len() >= RUNNING_MAX {
+            return None;
+        }
+        let mut position = 0;
+        if self.finished.values().map(|read| read.bytes).sum::<usize>() >= FINISHED_BYTES_MAX {
+            // The leader may commit the finished reads only after an earlier shard.
+            let begun = self
+                .finished
+                .values()
+                .map(|read| read.shard)
+                .chain(self.running.values().map(|read| read.shard));
+            let first_begun = begun.min()?;
+            position = self.queued.iter().position(|read| read.shard < first_begun)?;
+        }
+        let read = self.queued.remove(position)?;
+        let ReadOrder { job, source, uploaded, .. } = self.order.clone()?;
+        let ShardRead { id, shard, cursor, .. } = read.clone();
+        self.running.insert(id, read);
+        Some(ListRequest {
+            job,
+            source,
+            id: shard,
+            cursor,
+            uploaded,
+            lost_inputs: None,
+            read: Some(id),
+        })
+    }
+
+    /// Handles the end of a read. Without a result, the leader's next order repeats the read.
+    pub(super) fn handle_read(&mut self, now: Time, id: ReadId, listed: Option<Listed>) {
+        let Some((read, listed)) = self.running.remove(&id).zip(listed) else { return };
+        let mut bytes = listed.images.iter().map(|(_, image)| image.0.len()).sum();
+        bytes += dlc_protocol::frame_size(&listed.page.files);
+        let summary = summarize(&read, &listed.page);
+        // A page or a large range gains nothing from waiting, and the model may be waiting for it.
+        let is_last = self.queued.is_empty() && self.running.is_empty();
+        if is_last || summary.is_none() || read.cursor.shard_bytes >= RUN_BYTES {
+            self.reply_at = Some(now);
+        }
+        self.reply_at.get_or_insert(now + REPLY_DELAY_MAX);
+        self.finished.insert(
+            id,
+            FinishedRead { shard: read.shard, listed, summary, bytes, replied_at: None },
+        );
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        self.reply_at
+    }
+
+    /// Returns the replies for one message, if they are due.
+    pub(super) fn poll_replies(&mut self, now: Time) -> Option<Vec<ReadReply>> {
+        if now < self.reply_at? {
+            return None;
+        }
+        let mut replies = Vec::new();
+        for (id, read) in self.finished.iter_mut().filter(|(_, read)| read.replied_at.is_none()) {
+            read.replied_at = Some(now);
+            replies.push(read.reply(*id));
+            // Two pages may not fit into a frame. The other replies follow at once.
+            if read.summary.is_none() || replies.len() == PAGE_SHARDS_MAX {
+                return Some(replies);
+            }
+        }
+        self.reply_at = None;
+        if replies.is_empty() { None } else { Some(replies) }
+    }
+
+    /// Takes what a finished read has found, because the node gets its lease.
+    pub(super) fn take(&mut self, id: ReadId) -> Option<Listed> {
+        self.finished.remove(&id).map(|read| read.listed)
+    }
+}
+
+impl FinishedRead {
+    fn reply(&self, id: ReadId) -> ReadReply {
+        let page = &self.listed.page;
+        if self.summary.is_none() {
+            return ReadReply { id, page: page.clone(), summary: None };
+        }
+        // One input tells the leader the name of the shard, in case the shard has changed.
+        let member = page.files.iter().find(|file| file.locator.is_ok());
+        let files =
+            Vec::from_iter(member.map(|file| ListedFile::new(String::new(), file.locator.clone())));
+        let page = ListedPage {
+            files,
+            findings: page.findings.clone(),
+            has_images: page.has_images,
+            ..ListedPage::default()
+        };
+        ReadReply { id, page, summary: self.summary }
+    }
+}
+
+/// Returns the summary of `page`, unless the leader needs each of its inputs.
+fn summarize(read: &ShardRead, page: &ListedPage) -> Option<RangeSummary> {
+    // A list has no images that tie it to this node. And a second read may not repeat a failure.
+    if !page.files.is_empty() && (read.needs_page || !page.has_images) {
+        return None;
+    }
+    for file in &page.files {
+        // Only the job's writer can decide about an entry of a list, or about a damaged shard.
+        let is_entry = matches!(file.locator, Ok(Locator::Address(_)));
+        if is_entry || file.identity.is_some_and(|identity| identity.kind == IdentityKind::Doubt) {
+            return None;
+        }
+    }
+    Some(RangeSummary::of(&page.files))
+}

@@ -1,0 +1,171 @@
+//! Turns the result of a task into rows that the node holds, and into a report for the leader.
+//!
+//! The report names the computed inputs as ranges, so its size does not depend on the size of the
+//! task. It has values only for the rows that go into the log, and descriptions only for failures.
+
+use crate::row_store::RowStore;
+use crate::worker::lease::LeasedInput;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dlc_protocol::FRAME_MAX;
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::leases::{Input, InputRef};
+use dlc_protocol::outcome::{Outcome, TEXT_MAX};
+use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::{
+    Assignment, ControlInput, ReadOutcomes, RunningTask, TaskReport, WarnedRows,
+};
+use dlc_protocol::task::TaskResult;
+
+/// A report describes failed inputs of about this many bytes. Further failures are tried again.
+const FAILURE_BYTES_MAX: usize = FRAME_MAX / 4;
+
+/// What the node remembers about its running task.
+#[derive(Clone, Debug)]
+pub(super) struct AcceptedTask {
+    pub(super) assigned: RunningTask,
+    /// The inputs of the task, by index. They may leave the lease while the task runs.
+    inputs: BTreeMap<u32, LeasedInput>,
+    holds_rows: bool,
+    controls_wanted: usize,
+}
+
+impl AcceptedTask {
+    pub(super) fn new(assignment: &Assignment, inputs: Vec<LeasedInput>) -> AcceptedTask {
+        AcceptedTask {
+            assigned: RunningTask {
+                id: assignment.id,
+                job: assignment.job,
+                inputs: assignment.inputs.clone(),
+            },
+            inputs: inputs.into_iter().map(|leased| (leased.input.head.index, leased)).collect(),
+            holds_rows: assignment.hold.is_some(),
+            controls_wanted: assignment.controls_wanted.into(),
+        }
+    }
+
+    /// Returns the report on `result`, and moves the rows into `store` if the node must hold them.
+    pub(super) fn report(&self, mut result: TaskResult, store: &mut RowStore) -> TaskReport {
+        let reads = self.read_outcomes(&result);
+        // The control needs no row, and must not take the room of a row.
+        result.rows.retain(|(index, _)| self.inputs.contains_key(index));
+        result.unfinished.retain(|index| self.inputs.contains_key(index));
+        result.rows.sort_by_key(|(index, _)| *index);
+        result.rows.dedup_by_key(|(index, _)| *index);
+        result.limit();
+        let computed = result.rows.iter().filter(|(_, outcome)| !outcome.is_error());
+        let computed = InputSet::from_iter(computed.map(|(index, _)| *index));
+        let mut report = TaskReport {
+            id: result.id,
+            controls: self.controls(&computed),
+            computed,
+            rows: Vec::new(),
+            held_bytes: 0,
+            failures: self.failures(&result.rows),
+            unfinished: InputSet::from_iter(result.unfinished),
+            regions_left: result.regions_left,
+            reads,
+            waited: result.waited,
+            duration: result.duration,
+            stages: result.stages,
+            warnings: self.warnings(result.warnings),
+        };
+        for (index, outcome) in result.rows {
+            if !self.holds_rows {
+                report.rows.extend(outcome.row().cloned());
+            } else if let Some(row) = held_row(&self.inputs[&index].input, outcome) {
+                report.held_bytes += row.bytes() as u64;
+                store.hold(self.assigned.job, row);
+            }
+        }
+        report
+    }
+
+    fn read_outcomes(&self, result: &TaskResult) -> ReadOutcomes {
+        let mut reads = ReadOutcomes::default();
+        let finished = result.rows.iter().map(|(index, outcome)| (index, Some(outcome)));
+        for (index, outcome) in finished.chain(result.unfinished.iter().map(|index| (index, None)))
+        {
+            // Only the control is not among the inputs.
+            let leased = self.inputs.get(index);
+            if leased.is_some_and(|leased| leased.input.content.url().is_some()) {
+                continue;
+            }
+            match outcome {
+                None | Some(Outcome::Row(_)) => {
+                    reads.has_read = true;
+                    reads.has_read_control |= leased.is_none();
+                }
+                Some(Outcome::Unavailable(reason) | Outcome::Postponed(reason)) => {
+                    reads.failure = Some(reason[..reason.floor_char_boundary(TEXT_MAX)].into());
+                }
+                Some(_) => {}
+            }
+        }
+        reads
+    }
+
+    fn failures(&self, outcomes: &[(u32, Outcome)]) -> Vec<(Arc<Input>, Outcome)> {
+        let mut failures = Vec::new();
+        let mut bytes = 0;
+        for (index, outcome) in outcomes.iter().filter(|(_, outcome)| outcome.is_error()) {
+            if bytes >= FAILURE_BYTES_MAX {
+                break;
+            }
+            let leased = &self.inputs[index];
+            bytes += leased.input.bytes();
+            let outcome = match outcome.clone() {
+                // Another node may have a route to the host.
+                Outcome::Unreadable(reason) if leased.is_out_of_reach => {
+                    Outcome::Unavailable(reason)
+                }
+                outcome => outcome,
+            };
+            failures.push((leased.input.clone(), outcome));
+        }
+        failures
+    }
+
+    /// Offers the last `computed` inputs as controls. A URL says nothing about other inputs.
+    fn controls(&self, computed: &InputSet) -> Vec<ControlInput> {
+        let inputs = computed.indexes().rev().map(|index| &self.inputs[&index].input);
+        let mut controls = Vec::new();
+        for input in inputs.filter(|input| input.content.url().is_none()).take(self.controls_wanted)
+        {
+            let mut content = input.content.clone();
+            if let InputRef::Shared(file) = &mut content {
+                file.is_control = true;
+            }
+            controls.push(ControlInput { index: input.head.index, content });
+        }
+        controls
+    }
+
+    fn warnings(&self, by_input: BTreeMap<u32, String>) -> BTreeMap<String, WarnedRows> {
+        let mut warnings: BTreeMap<String, WarnedRows> = BTreeMap::new();
+        for (index, warning) in by_input {
+            let Some(leased) = self.inputs.get(&index) else { continue };
+            let rows = warnings.entry(warning).or_default();
+            if rows.inputs.is_empty() {
+                rows.example.clone_from(&leased.input.head.file);
+            }
+            rows.inputs.insert(index..index + 1);
+        }
+        warnings
+    }
+}
+
+/// Returns the row that `input` gets if the leader accepts `outcome`. Only the leader knows whether
+/// a failure is final, so the node holds an error row for each failure.
+fn held_row(input: &Input, outcome: Outcome) -> Option<Row> {
+    let outcome = match outcome {
+        Outcome::Postponed(_) | Outcome::Retained => return None,
+        Outcome::Unavailable(reason) | Outcome::Unreadable(reason) => Outcome::Error(reason),
+        // A URL has no revision, and its server may send an image to a later run.
+        Outcome::Undecodable(reason) if input.content.url().is_some() => Outcome::Error(reason),
+        Outcome::Row(_) | Outcome::Error(_) | Outcome::Undecodable(_) => outcome,
+    };
+    Some(input.head.clone().complete(outcome))
+}

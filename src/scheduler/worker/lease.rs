@@ -213,7 +213,7 @@ impl OwnLease {
     /// Handles the downloader's report. Returns whether some URLs have become ready.
     pub(super) fn handle_downloads(&mut self, now: Time, report: DownloadReport) -> bool {
         let Some(downloads) = &mut self.downloads else { return false };
-        let mut has_news = false;
+        let mut has_update = false;
         for (index, state) in downloads.handle_report(now, report) {
             if state == DownloadState::Missing {
                 self.ready.remove(index..index + 1);
@@ -223,9 +223,9 @@ impl OwnLease {
             leased.is_out_of_reach = state == DownloadState::Unreachable;
             self.ready.insert(index..index + 1);
             self.unreported = self.unreported.max(Unreported::ReadyInputs);
-            has_news = true;
+            has_update = true;
         }
-        has_news
+        has_update
     }
 
     /// Makes the next report name all inputs.

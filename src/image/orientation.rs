@@ -4,6 +4,7 @@ use image::metadata::Orientation;
 use png::Info;
 
 use crate::error::ImageError;
+use crate::jpeg_segments::EXIF;
 
 /// Maximum decompressed size of a PNG text chunk, as in Pillow.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -12,9 +13,18 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 /// may be empty.
 pub(crate) fn orientation_from_metadata(exif: &[u8], xmp: &[u8]) -> Orientation {
     const ORIENTATION: u32 = 0x112;
-    let value = tiff_integer(exif, ORIENTATION).or_else(|| xmp_orientation(xmp));
+    let value = tiff_integer(without_signature(exif), ORIENTATION).or_else(|| xmp_orientation(xmp));
     let found = value.and_then(|value| Orientation::from_exif(value.try_into().ok()?));
     found.unwrap_or(Orientation::NoTransforms)
+}
+
+/// Returns an EXIF block without the signature of JPEG's segment, which some programs write into
+/// other formats too. Pillow does so in animated WebP files.
+pub(crate) fn without_signature(mut exif: &[u8]) -> &[u8] {
+    while let Some(rest) = exif.strip_prefix(EXIF) {
+        exif = rest;
+    }
+    exif
 }
 
 /// A TIFF file has the structure of an EXIF block.
@@ -47,7 +57,7 @@ fn xmp_from_png_text(info: &Info) -> Option<String> {
 }
 
 /// Older software stores the EXIF block in a text chunk, in hexadecimal.
-fn exif_from_png_text(info: &Info) -> Result<Vec<u8>, ImageError> {
+pub(crate) fn exif_from_png_text(info: &Info) -> Result<Vec<u8>, ImageError> {
     let is_exif = |keyword: &str| {
         ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
     };
@@ -72,9 +82,7 @@ fn exif_from_png_text(info: &Info) -> Result<Vec<u8>, ImageError> {
     let digits = text.trim_start().splitn(3, '\n').nth(2).unwrap_or_default();
     let digits: Vec<u8> =
         digits.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
-    let block: Vec<u8> =
-        digits.as_chunks::<2>().0.iter().map(|[high, low]| high << 4 | low).collect();
-    Ok(block.strip_prefix(b"Exif\0\0").unwrap_or(&block).to_vec())
+    Ok(digits.as_chunks::<2>().0.iter().map(|[high, low]| high << 4 | low).collect())
 }
 
 /// Returns the value of an integer TIFF tag.
@@ -95,7 +103,7 @@ pub(crate) fn tiff_integers(
 }
 
 /// Decodes an integer in the byte order of a TIFF file: `II` is little-endian, `MM` big-endian.
-fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
+pub(crate) fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
     let add = |sum: u32, byte: &u8| sum << 8 | u32::from(*byte);
     if file.starts_with(b"I") { bytes.iter().rev().fold(0, add) } else { bytes.iter().fold(0, add) }
 }

@@ -2,9 +2,10 @@
 
 use std::str::FromStr;
 
+use dlc_client::registry::JobModels;
 use dlc_model::backend::Device;
 use dlc_model::postprocess::{self, OutputRequest, parse_threshold};
-use dlc_protocol::job::OutputSpec;
+use dlc_protocol::job::{ExtraColumn, OutputSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_table::Schema;
 
@@ -41,6 +42,19 @@ pub struct InferenceOptions {
     /// Scale embeddings to length 1
     #[arg(long, help_heading = ROWS)]
     pub(crate) normalize: bool,
+    /// Also run MODEL, and add its results as the column NAME
+    ///
+    /// Repeat the option for up to eight models. Each image is still read once. These models run
+    /// with their default tasks, because the other options belong to the first model. The table
+    /// must be Parquet or JSON Lines.
+    #[arg(long, value_name = "NAME=MODEL", value_parser = extra_model, help_heading = ROWS)]
+    pub(crate) also: Vec<(String, String)>,
+    /// Add each image's size, format, SHA-256, time and position
+    ///
+    /// They are the fields of the column `metadata`. The time and the position come from EXIF. The
+    /// table must be Parquet or JSON Lines.
+    #[arg(long, help_heading = ROWS)]
+    pub(crate) metadata: bool,
     /// Use the model's output tensor of this name
     ///
     /// Repeat the option to select several raw outputs.
@@ -80,14 +94,26 @@ impl InferenceOptions {
             is_full_decode: self.full_decode,
             tile: self.tile,
             overlap: self.overlap,
+            has_metadata: self.metadata,
         }
+    }
+
+    /// Returns the names of all models of a job with this `first` model.
+    pub(crate) fn models(&self, first: &str) -> JobModels<String> {
+        JobModels { first: first.into(), each_box: self.each_box.clone(), also: self.also.clone() }
     }
 
     /// Returns the columns as far as they do not depend on the model.
     pub(crate) fn known_columns(&self) -> Schema {
         let has_boxes = self.tile.is_some() || self.each_box.is_some();
         let kind = if has_boxes { OutputKind::Detection } else { self.task.unwrap_or_default() };
+        let also = self
+            .also
+            .iter()
+            .map(|(name, _)| ExtraColumn { name: name.clone(), ..ExtraColumn::default() });
         postprocess::schema(&OutputSpec {
+            also: also.collect(),
+            has_metadata: self.metadata,
             kind,
             has_embedding: self.embeddings,
             ..Default::default()
@@ -103,6 +129,18 @@ pub(crate) fn positive<T: FromStr + From<u8> + PartialOrd>(word: &str) -> Result
 /// Checks the name of a device, which is passed on to a node as it is.
 pub(crate) fn device(word: &str) -> Result<String, <Device as FromStr>::Err> {
     word.parse::<Device>().map(|_| word.into())
+}
+
+/// Splits a value of `--also`. The path of the model may have further equal signs.
+fn extra_model(word: &str) -> Result<(String, String), &'static str> {
+    let Some((column, model)) = word.split_once('=').filter(|(_, model)| !model.is_empty()) else {
+        return Err("expected the name of a column and a model, such as objects=./yolo11n.onnx");
+    };
+    // Unlike bash, zsh and sh expand no tilde after the equal sign of an argument.
+    match (model.strip_prefix("~/"), std::env::home_dir()) {
+        (Some(rest), Some(home)) => Ok((column.into(), home.join(rest).display().to_string())),
+        _ => Ok((column.into(), model.into())),
+    }
 }
 
 fn share(word: &str) -> Result<f64, &'static str> {

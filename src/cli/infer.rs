@@ -278,7 +278,7 @@ fn prepare(
     if (column.is_some() || !keep.is_empty()) && split_root(&dataset.name).is_none() {
         return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
     }
-    let model = jobs::find_model(client, model, options.each_box.as_deref(), &request, &sink)?;
+    let model = jobs::find_model(client, &options.models(model), &request, &sink)?;
     let spec = JobSpec::new(model.model.key(), &dataset.name).with_columns(column.clone(), keep);
     let spec = JobSpec {
         batch_size: batch.or(arguments.batch_size),

@@ -136,9 +136,9 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
 /// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.
 pub(crate) fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
-    let describe = |JobSummary { stats, stages, .. }| {
+    let describe = |JobSummary { info, stats, stages, .. }| {
         let mut job = json!(stats);
-        stages::add_to_json(&mut job, &stages);
+        stages::add_to_json(&mut job, &stages, &info.output);
         job
     };
     let jobs = Vec::from_iter(jobs.into_iter().map(describe));

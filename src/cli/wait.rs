@@ -141,7 +141,7 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSu
         "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
         "warnings": info.warnings.total(), "column": info.column, "seconds": stats.seconds,
     });
-    stages::add_to_json(&mut json, stages);
+    stages::add_to_json(&mut json, stages, &info.output);
     if let Some((parts, progress)) = &info.parts {
         json["out"] = json!(parts.root);
         json["rows"] = json!(progress.table.as_ref().map(|table| table.rows));

@@ -73,7 +73,9 @@ impl PreparedJob {
             parts.model = registry::identify(client, model)?;
         }
         // An ordinary job is accepted even while the model's files cannot be read.
-        let is_ordinary = labels.is_none() && *request == OutputRequest::default();
+        let is_ordinary = labels.is_none()
+            && *request == OutputRequest::default()
+            && !matches!(model.model.origin, ModelOrigin::Composite(_));
         if is_ordinary && model.model.task == OutputKind::Classification {
             return Ok(PreparedJob { spec, zero_shot: None, unshared: None });
         }
@@ -83,6 +85,7 @@ impl PreparedJob {
             parts.embedding_length = embedding::declared_length(&output, &manifest);
         }
         let output = OutputSpec { kept: spec.output.kept.clone(), ..output };
+        postprocess::extras::check(&output).map_err(RegistryError::Column)?;
         Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot, unshared: None })
     }
 
@@ -129,6 +132,7 @@ pub fn choose_rows(
     request: &OutputRequest,
     labels: Option<Vec<String>>,
 ) -> Result<(OutputSpec, Option<LabelSet>), ClientError> {
+    let origin = manifest.bundle.as_ref().map_or(origin, |bundle| &bundle.first_origin);
     let mut manifest = manifest.clone();
     // In a chain, the labels belong to the second model.
     let (origin, labeled) = match &mut manifest.each_box {
@@ -173,15 +177,16 @@ fn embed_labels(
             let head = dlc_import::zero_shot_head(origin, encoder, &labels)?;
             Ok(LabelSet { labels, head })
         }
-        _ => Err(RegistryError::NoZeroShot(manifest.name.clone()).into()),
+        _ => Err(RegistryError::NoZeroShot(manifest.first_name().clone()).into()),
     }
 }
 
 /// Chooses the postprocessor and the columns for what a user has asked.
 fn resolve_output(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, ClientError> {
-    let model = &manifest.name;
+    let model = manifest.first_name();
     let output = postprocess::resolve(request, manifest)
         .map_err(|cause| RegistryError::Request { model: model.clone(), cause })?;
+    postprocess::extras::check(&output).map_err(RegistryError::Column)?;
     let is_implied = request.task.is_none() && request.outputs.is_empty();
     if is_implied && output.kind != manifest.task {
         notice(&format!("{model} has no labels, so the rows have only embeddings"));

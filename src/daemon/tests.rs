@@ -479,11 +479,7 @@ fn hinted_inputs_are_prefetched() {
     let scrubber =
         Scrubber { blobs: blobs.clone(), shared: shared("me").0, driver_requests: bounded(0).0 };
     let models = ModelCache::default();
-    let loaded = LoadedModel {
-        backend: Arc::new(BrightnessBackend(4)),
-        manifest: manifest(),
-        each_box: None,
-    };
+    let loaded = LoadedModel::new(Arc::new(BrightnessBackend(4)), manifest());
     models.insert(model_key(), Time(0), loaded);
     let reader = ReplicaReader::new(&scrubber);
     let in_place = InPlaceReader::new(Default::default());
@@ -495,8 +491,11 @@ fn hinted_inputs_are_prefetched() {
         assigned(1, 11, &png(80), vec![]),
     ];
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    first.prefetches =
-        vec![Prefetch { model: model_key(), decoding: Decoding::Reduced, inputs: inputs.clone() }];
+    first.prefetches = vec![Prefetch {
+        model: model_key(),
+        decoding: Decoding::default(),
+        inputs: inputs.clone(),
+    }];
     preprocessor.begin(task(first));
     let (waiting, next) = bounded(1);
     assert!(preprocessor.advance(&next));

@@ -39,7 +39,7 @@ pub enum EvaluationError {
     /// The rows have no predicted labels.
     #[error(
         "job {job} has only embeddings, maps or raw outputs of the model {model}, and no labels to \
-         evaluate: run `infer` with a classifier"
+         evaluate: run `infer` with a classifier as its first model"
     )]
     NoPredictions {
         /// The job.

@@ -224,6 +224,7 @@ pub(crate) fn submit(
     }
     let output = read_output_request(&mut fields)?;
     let each_box: Option<String> = fields.optional("each_box")?;
+    let also: BTreeMap<String, String> = fields.optional("also")?.unwrap_or_default();
     let column = fields.optional("column")?;
     let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
     let sink = read_sink(&mut fields)?;
@@ -242,12 +243,11 @@ pub(crate) fn submit(
     {
         return Ok(json!({ "job": job }));
     }
-    let mut model = find_model(client, &model)?;
-    if let Some(second) = each_box {
-        let second = find_model(client, &second)?;
+    let names = registry::JobModels { first: model, each_box, also: Vec::from_iter(also) };
+    let model = {
         let _guard = PUBLISHING.lock();
-        model = registry::publish_chain(client, &model, &second)?;
-    }
+        names.find(&output, |name, _, _| find_model(client, name))?.publish(client)?
+    };
     let spec = JobSpec {
         batch_size,
         weight,
@@ -265,7 +265,6 @@ pub(crate) fn submit(
 fn find_model(client: &mut Client, name: &str) -> Result<PublishedModel, HttpError> {
     match ModelName::resolve(name) {
         Ok(resolved) if !registry::is_onnx_path(name) => {
-            let _guard = PUBLISHING.lock();
             Ok(registry::find_by_name(client, &resolved)?)
         }
         Err(error @ NameError::RetiredModel) => Err(ClientError::from(error).into()),
@@ -297,6 +296,7 @@ fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> 
         outputs: fields.optional("output")?.map_or(Vec::new(), OutputNames::into_vec),
         top: fields.optional("top")?,
         threshold: fields.optional("threshold")?,
+        has_metadata: fields.optional("metadata")?.unwrap_or(false),
         has_embedding: fields.optional("embeddings")?.unwrap_or(false),
         is_normalized: fields.optional("normalize")?.unwrap_or(false),
         is_full_decode: fields.optional("full_decode")?.unwrap_or(false),
@@ -329,7 +329,7 @@ pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError
             let summary = summary?;
             let mut status = describe(&summary);
             status["omissions"] = json!(summary.omissions);
-            stages::add_to_json(&mut status, &summary.stages);
+            stages::add_to_json(&mut status, &summary.stages, &summary.info.output);
             Ok(status)
         }
     }

@@ -40,7 +40,7 @@ const OVERHEAD_BYTES_MAX: usize = 16 << 20;
 pub fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
     // The caller may keep it for long, and other decoders must not wait for that. From now on, they
     // see it in the available memory.
-    Ok(DecodedImage { _permit: None, ..decode_for(file, None, TILED_PIXELS_MAX)? })
+    Ok(DecodedImage { _permit: None, ..decode_for(file, &[], TILED_PIXELS_MAX)? })
 }
 
 /// A supported image file format.
@@ -135,25 +135,25 @@ fn is_heif(bytes: &[u8]) -> bool {
     BRANDS.iter().any(|known| brand.starts_with(known))
 }
 
-/// Decodes an image in its stored orientation. Given an `input`, a JPEG may be decoded at a reduced
-/// scale, and its rows below the crop may be left black.
+/// Decodes an image in its stored orientation. If there are `inputs`, a JPEG is decoded only as far as
+/// they need it: see [`jpeg::decode`].
 pub(crate) fn decode_for(
     bytes: &[u8],
-    input: Option<&InputSpec>,
+    inputs: &[&InputSpec],
     pixels_max: u64,
 ) -> Result<DecodedImage, ImageError> {
     let format = Format::detect(bytes)?;
     // A decoder can panic on a corrupt file, which must not crash the node.
     let decoded = catch_unwind(|| match format {
         Format::Png => decode_png(bytes, pixels_max),
-        Format::Jpeg => jpeg::decode(bytes, input, pixels_max),
+        Format::Jpeg => jpeg::decode(bytes, inputs, pixels_max),
         Format::WebP => decode_webp(bytes, pixels_max),
         Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF", pixels_max),
         Format::Bmp => decode_generic(bytes, ImageFormat::Bmp, "BMP", pixels_max),
         Format::Pnm => decode_pnm(bytes, pixels_max),
         Format::Tga => decode_tga(bytes, pixels_max),
         Format::Tiff | Format::Raw => match raw::extract_preview(bytes) {
-            Some(preview) => jpeg::decode(&preview, input, pixels_max),
+            Some(preview) => jpeg::decode(&preview, inputs, pixels_max),
             None if format == Format::Raw => Err(corrupt("raw", "no embedded preview")),
             None if jpeg_tiff::is_jpeg_compressed(bytes) => jpeg_tiff::decode(bytes, pixels_max),
             None => decode_generic(bytes, ImageFormat::Tiff, "TIFF", pixels_max),

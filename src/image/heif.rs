@@ -16,12 +16,16 @@ use serde::{Deserialize, Serialize};
 use crate::error::ImageError;
 use crate::limits::{DecodePermit, PIXELS_MAX, SIDE_MAX, check_size};
 
-/// The name of the sandbox workload that calls [`transcode`] on each request.
+/// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "heif";
 /// There is one sandbox process per compute thread, if each can have this much memory.
 const SANDBOX_BYTES: u64 = 512 << 20;
 /// Images are stored as tiles, which may extend this many pixels past the edge.
 const TILE_SIDE: u32 = 1024;
+
+// The first byte of a request says what the sandbox makes of the file that follows.
+const TRANSCODE_REQUEST: u8 = b't';
+const EXIF_REQUEST: u8 = b'e';
 
 // Values of `heif_colorspace`, `heif_channel` and `heif_chroma`.
 const COLORSPACE_RGB: c_int = 1;
@@ -94,6 +98,9 @@ struct Libheif {
     handle_release: unsafe extern "C" fn(Pointer),
     handle_width: unsafe extern "C" fn(Pointer) -> c_int,
     handle_height: unsafe extern "C" fn(Pointer) -> c_int,
+    metadata_ids: unsafe extern "C" fn(Pointer, *const c_char, *mut u32, c_int) -> c_int,
+    metadata_size: unsafe extern "C" fn(Pointer, u32) -> usize,
+    metadata: unsafe extern "C" fn(Pointer, u32, *mut u8) -> Status,
     decode: unsafe extern "C" fn(Pointer, *mut Pointer, c_int, c_int, *const c_void) -> Status,
     image_release: unsafe extern "C" fn(Pointer),
     image_width: unsafe extern "C" fn(Pointer, c_int) -> c_int,
@@ -127,6 +134,9 @@ impl Libheif {
                 handle_release: symbol(&library, "heif_image_handle_release")?,
                 handle_width: symbol(&library, "heif_image_handle_get_width")?,
                 handle_height: symbol(&library, "heif_image_handle_get_height")?,
+                metadata_ids: symbol(&library, "heif_image_handle_get_list_of_metadata_block_IDs")?,
+                metadata_size: symbol(&library, "heif_image_handle_get_metadata_size")?,
+                metadata: symbol(&library, "heif_image_handle_get_metadata")?,
                 decode: symbol(&library, "heif_decode_image")?,
                 image_release: symbol(&library, "heif_image_release")?,
                 image_width: symbol(&library, "heif_image_get_width")?,
@@ -134,6 +144,23 @@ impl Libheif {
                 image_plane: symbol(&library, "heif_image_get_plane_readonly")?,
                 _library: library,
             })
+        }
+    }
+
+    /// Parses a file, and returns its context and the handle of its primary image.
+    ///
+    /// # Safety
+    ///
+    /// `bytes` must outlive both objects.
+    unsafe fn open(&self, bytes: &[u8]) -> Result<(Owned, Owned), HeifError> {
+        // SAFETY: the calls are in the order that libheif requires, and each object is paired with
+        // its destructor.
+        unsafe {
+            let context = Owned { pointer: (self.context_alloc)(), release: self.context_free };
+            (self.read)(context.pointer, bytes.as_ptr(), bytes.len(), null()).check()?;
+            let mut handle = Owned { pointer: null_mut(), release: self.handle_release };
+            (self.primary_handle)(context.pointer, &mut handle.pointer).check()?;
+            Ok((context, handle))
         }
     }
 
@@ -213,6 +240,48 @@ pub fn transcode(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     decode(bytes, |image| crate::encode::transcode(image.into()))
 }
 
+/// Returns the EXIF block of the primary image, which is empty if the image has none.
+fn read_exif(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
+    let libheif = Libheif::get()?;
+    // SAFETY: `bytes` outlives both objects, and each buffer has the size that libheif is told or
+    // has asked for.
+    let item = unsafe {
+        let (_context, handle) = libheif.open(bytes)?;
+        let mut id = 0;
+        if (libheif.metadata_ids)(handle.pointer, c"Exif".as_ptr(), &mut id, 1) == 0 {
+            return Ok(Vec::new());
+        }
+        let mut item = vec![0; (libheif.metadata_size)(handle.pointer, id)];
+        (libheif.metadata)(handle.pointer, id, item.as_mut_ptr()).check()?;
+        item
+    };
+    // The item begins with the offset of the TIFF header (ISO/IEC 23008-12, annex A).
+    let Some((offset, rest)) = item.split_first_chunk() else { return Ok(Vec::new()) };
+    Ok(rest.get(u32::from_be_bytes(*offset) as usize..).unwrap_or_default().to_vec())
+}
+
+/// Answers one request in the sandbox.
+///
+/// # Errors
+///
+/// As for [`transcode`], or the request is malformed.
+pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, HeifError> {
+    match request {
+        [TRANSCODE_REQUEST, file @ ..] => transcode(file),
+        [EXIF_REQUEST, file @ ..] => read_exif(file),
+        _ => Err(SandboxError::MalformedMessage.into()),
+    }
+}
+
+/// Runs [`read_exif`] in a sandbox process.
+pub(crate) fn read_exif_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
+    match request(EXIF_REQUEST, bytes) {
+        // A damaged block is no error. If the pixels are damaged too, their decoder says so.
+        Err(HeifError::Undecodable(_)) => Ok(Vec::new()),
+        result => result,
+    }
+}
+
 /// Runs [`transcode`] in a sandbox process, so that an untrusted file cannot crash this one. The
 /// program must serve the [`WORKLOAD`], as `node` does.
 ///
@@ -220,6 +289,10 @@ pub fn transcode(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
 ///
 /// As for [`transcode`], or [`HeifError::Sandbox`] if the decoder crashes or exceeds a limit.
 pub(crate) fn transcode_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
+    request(TRANSCODE_REQUEST, bytes)
+}
+
+fn request(kind: u8, bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     static SANDBOXES: LazyLock<Vec<Mutex<OnDemandSandbox>>> = LazyLock::new(|| {
         let by_memory = available_memory().unwrap_or(u64::MAX) / SANDBOX_BYTES;
         let count = by_memory.clamp(1, compute_threads::count() as u64);
@@ -230,7 +303,7 @@ pub(crate) fn transcode_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     let free = SANDBOXES.iter().find_map(Mutex::try_lock);
     let wait = || SANDBOXES[WAITS.fetch_add(1, Ordering::Relaxed) % SANDBOXES.len()].lock();
     let mut sandbox = free.unwrap_or_else(wait);
-    let result = sandbox.request(&[bytes]);
+    let result = sandbox.request(&[&[kind], bytes]);
     if let Err(HeifError::NotInstalled | HeifError::MissingFunction(_)) = result {
         // A confined process cannot load a library that is installed later.
         *sandbox = OnDemandSandbox::new(WORKLOAD);
@@ -245,10 +318,7 @@ fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, He
     // SAFETY: `bytes` outlives the context, the calls are in the order that libheif requires, and
     // each object is paired with its destructor.
     unsafe {
-        let context = Owned { pointer: (libheif.context_alloc)(), release: libheif.context_free };
-        (libheif.read)(context.pointer, bytes.as_ptr(), bytes.len(), null()).check()?;
-        let mut handle = Owned { pointer: null_mut(), release: libheif.handle_release };
-        (libheif.primary_handle)(context.pointer, &mut handle.pointer).check()?;
+        let (context, handle) = libheif.open(bytes)?;
         let width = (libheif.handle_width)(handle.pointer) as u32;
         let height = (libheif.handle_height)(handle.pointer) as u32;
         let _permit = acquire_permit(width, height)?;

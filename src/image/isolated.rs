@@ -221,7 +221,7 @@ pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let view = match request {
         Request::View(input) => crate::prepare(&file, &input)?,
         Request::Thumbnail(input) => {
-            decode_for(&file, Some(&input), TILED_PIXELS_MAX)?.into_view(&input)?
+            decode_for(&file, &[&input], TILED_PIXELS_MAX)?.into_view(&input)?
         }
         Request::Pixels => return Ok(encode_pixels(crate::decode(&file)?)?),
     };

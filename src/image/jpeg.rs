@@ -10,6 +10,8 @@ use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::LazyLock;
 
+use image::metadata::Orientation;
+
 use self::bindings::{
     J_COLOR_SPACE, J_MESSAGE_CODE, JCS_CMYK, JCS_EXT_RGBX, JCS_GRAYSCALE, JCS_RGB, JCS_YCCK,
     JCS_YCbCr, JDCT_IFAST, JMSG_LENGTH_MAX, JPEG_LIB_VERSION, JWRN_ARITH_BAD_CODE, JWRN_HIT_MARKER,
@@ -23,7 +25,7 @@ use crate::jpeg_segments::{EXIF, XMP, count_scans, find_metadata};
 use crate::limits::{DecodePermit, PIXELS_MAX, check_size};
 use crate::modes::Mode;
 use crate::orientation::orientation_from_metadata;
-use crate::pixels::{DecodedImage, from_pixels};
+use crate::pixels::{DecodedImage, JpegSettings, from_pixels};
 use crate::plan::Plan;
 use crate::resample::{Resampling, reduction_max};
 
@@ -52,13 +54,25 @@ pub fn preload() {
     LazyLock::force(&LIBRARY);
 }
 
-/// Decodes a JPEG in its stored orientation. Given an `input`, it downscales by a power of two (to
-/// 1/8 at most) and skips what is beside and below the crop.
+/// Chooses the settings for `input`, and an image with this upright width and height.
+fn settings_for(input: &InputSpec, upright_size: (u32, u32)) -> JpegSettings {
+    let stage = Plan::new(input, upright_size).stages[0];
+    let reduction = if input.is_full_decode { 1 } else { reduction_max(&stage) };
+    JpegSettings { reduction, has_fast_dct: input.is_from_tensorflow() }
+}
+
+/// Returns whether `image` would have been decoded with the same settings for `input` alone.
+pub(crate) fn suits(image: &DecodedImage, input: &InputSpec) -> bool {
+    image.jpeg_settings.is_none_or(|own| own == settings_for(input, image.geometry().size()))
+}
+
+/// Decodes a JPEG in its stored orientation. If there are `inputs`, it uses the [`JpegSettings`] of the
+/// first input, and skips what is beside and below the crops of all inputs with those settings.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
 pub(crate) fn decode(
     bytes: &[u8],
-    input: Option<&InputSpec>,
+    inputs: &[&InputSpec],
     pixels_max: u64,
 ) -> Result<DecodedImage, ImageError> {
     let library = LIBRARY.as_ref().map_err(|error| ImageError::NoDecoder(error.to_string()))?;
@@ -67,12 +81,8 @@ pub(crate) fn decode(
     let orientation =
         orientation_from_metadata(find_metadata(bytes, EXIF), find_metadata(bytes, XMP));
     let upright_size = swap_if(original_size, decompose_orientation(orientation).0);
-    let stage = input.map(|input| Plan::new(input, upright_size).stages[0]);
-    let reduction = match (input, &stage) {
-        (Some(input), Some(stage)) if !input.is_full_decode => reduction_max(stage),
-        _ => 1,
-    };
-    decoder.configure(input, reduction)?;
+    let settings = inputs.first().map(|input| settings_for(input, upright_size));
+    decoder.configure(settings)?;
     // Only a file with several scans has its coefficients buffered.
     if decoder.coefficient_bytes() > 0 && count_scans(bytes) > SCANS_MAX {
         return Err(corrupt("JPEG", "too many scans"));
@@ -80,7 +90,8 @@ pub(crate) fn decode(
     let permit = decoder.check_size(pixels_max)?;
     let state = decoder.state();
     let size = (state.output_width, state.output_height);
-    let region = stage.map(|stage| Resampling::new(stage, orientation, reduction).region_needed());
+    let region =
+        settings.and_then(|settings| region_needed(inputs, settings, upright_size, orientation));
     let [columns, rows] = region.unwrap_or([0..size.0, 0..size.1]);
     let pixels = decoder.read_region(columns, rows.end)?;
     let image = match decoder.state().out_color_space {
@@ -89,7 +100,25 @@ pub(crate) fn decode(
     };
     let image = image.expect("the buffer matches the dimensions");
     let decoded = DecodedImage::full_size(image, orientation, permit);
-    Ok(DecodedImage { mode: Mode::Opaque, original_size, reduction, ..decoded })
+    Ok(DecodedImage { mode: Mode::Opaque, original_size, jpeg_settings: settings, ..decoded })
+}
+
+/// Returns the decoded columns and rows that the `inputs` with these `settings` need together.
+fn region_needed(
+    inputs: &[&InputSpec],
+    settings: JpegSettings,
+    upright_size: (u32, u32),
+    orientation: Orientation,
+) -> Option<[Range<u32>; 2]> {
+    let mut union = None;
+    for input in inputs.iter().filter(|input| settings_for(input, upright_size) == settings) {
+        let stage = Plan::new(input, upright_size).stages[0];
+        let region = Resampling::new(stage, orientation, settings.reduction).region_needed();
+        for (all, own) in union.get_or_insert(region.clone()).iter_mut().zip(region) {
+            *all = all.start.min(own.start)..all.end.max(own.end);
+        }
+    }
+    union
 }
 
 /// Everything that libjpeg and the callbacks share while one file is decoded.
@@ -143,16 +172,16 @@ impl<'a> Decoder<'a> {
     }
 
     /// Chooses the color space, the inverse DCT and the scale, and computes the output size.
-    fn configure(&mut self, input: Option<&InputSpec>, reduction: u32) -> Result<(), ImageError> {
+    fn configure(&mut self, settings: Option<JpegSettings>) -> Result<(), ImageError> {
         // SAFETY: `self` is borrowed exclusively, and libjpeg is not running.
         let state = unsafe { &mut *self.as_ptr() };
-        state.out_color_space = output_color_space(state.jpeg_color_space, input)?;
-        if input.is_some_and(InputSpec::is_from_tensorflow) {
-            // TensorFlow decodes with this less accurate inverse DCT, and small models are
-            // sensitive to the difference.
-            state.dct_method = JDCT_IFAST;
+        state.out_color_space = output_color_space(state.jpeg_color_space, settings.is_some())?;
+        if let Some(JpegSettings { reduction, has_fast_dct }) = settings {
+            state.scale_denom = reduction;
+            if has_fast_dct {
+                state.dct_method = JDCT_IFAST;
+            }
         }
-        state.scale_denom = reduction;
         // SAFETY: the header has been read.
         unsafe { self.library.jpeg_calc_output_dimensions(self.as_ptr()) };
         Ok(())
@@ -247,14 +276,14 @@ impl Drop for Decoder<'_> {
 #[allow(non_upper_case_globals)]
 fn output_color_space(
     stored: J_COLOR_SPACE,
-    input: Option<&InputSpec>,
+    is_resized: bool,
 ) -> Result<J_COLOR_SPACE, ImageError> {
     match stored {
         // The luma of a color file is not the gray of its colors where those are saturated.
         JCS_GRAYSCALE => Ok(JCS_GRAYSCALE),
         JCS_CMYK | JCS_YCCK => Ok(JCS_CMYK),
         // Four-byte pixels, with one byte of padding, resize twice as fast as three-byte ones.
-        JCS_RGB | JCS_YCbCr if input.is_some() => Ok(JCS_EXT_RGBX),
+        JCS_RGB | JCS_YCbCr if is_resized => Ok(JCS_EXT_RGBX),
         JCS_RGB | JCS_YCbCr => Ok(JCS_RGB),
         _ => Err(corrupt("JPEG", "unknown color space")),
     }
@@ -356,7 +385,7 @@ mod tests {
         let bytes_per_pixel = |components: &[i8]| {
             let file = FlatJpeg::new(24, 16, components).encode();
             let mut decoder = read_header(&file);
-            decoder.configure(None, 1).expect("a known color space");
+            decoder.configure(None).expect("a known color space");
             decoder.peak_bytes() / (24 * 16)
         };
         assert_eq!(bytes_per_pixel(&[0; 3]), 3);

@@ -19,6 +19,14 @@ pub(crate) fn find_metadata<'a>(jpeg: &'a [u8], signature: &[u8]) -> &'a [u8] {
     candidates.find_map(|(_, payload)| payload.strip_prefix(signature)).unwrap_or_default()
 }
 
+/// Returns the index of a file with several pictures, which has the structure of a TIFF file (CIPA
+/// DC-007).
+pub(crate) fn find_picture_index(jpeg: &[u8]) -> Option<&[u8]> {
+    let headers = lenient_segments(jpeg).take_while(|(marker, _)| *marker != 0xda);
+    let mut candidates = headers.filter(|(marker, _)| *marker == 0xe2);
+    candidates.find_map(|(_, payload)| payload.strip_prefix(b"MPF\0"))
+}
+
 pub(crate) fn count_scans(jpeg: &[u8]) -> usize {
     lenient_segments(jpeg).filter(|(marker, _)| *marker == 0xda).count()
 }

@@ -57,7 +57,7 @@ pub(crate) fn decode(file: &[u8], pixels_max: u64) -> Result<DecodedImage, Image
         if pixel_count(&stream).is_none_or(|pixels| pixels > tile_pixels) {
             return Err(corrupt(NAME, "a strip is no 8-bit JPEG of its size"));
         }
-        let tile = jpeg::decode(&stream, None, pixels_max)?.image.into_rgb8();
+        let tile = jpeg::decode(&stream, &[], pixels_max)?.image.into_rgb8();
         if tile.width() < tile_width.min(width - left)
             || tile.height() < tile_height.min(height - top)
         {

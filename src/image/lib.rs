@@ -15,12 +15,14 @@
 //! AVIF files pass [`convert`] first, which always decodes them in a sandbox.
 //!
 //! A change that gives some file other pixels needs a new `DECODER_VERSION` in
-//! `protocol/outcome.rs`.
+//! `protocol/outcome.rs`. Every existing table then refuses its model, so a fix that concerns only
+//! files that violate their format is listed in the changelog instead.
 
 pub mod convert;
 mod decode;
 mod encode;
 mod error;
+pub mod exif;
 mod geo_tiff;
 mod geometry;
 mod headers;
@@ -34,6 +36,7 @@ mod jpeg_segments;
 mod jpeg_tiff;
 mod limits;
 pub mod maps;
+pub mod metadata;
 mod meter;
 mod modes;
 mod orientation;
@@ -45,6 +48,8 @@ mod resample;
 mod steps;
 mod taps;
 mod view;
+
+use std::sync::Arc;
 
 pub use self::decode::{Format, decode};
 pub use self::error::ImageError;
@@ -67,7 +72,34 @@ pub use self::view::View;
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn prepare(file: &[u8], input: &InputSpec) -> Result<View, ImageError> {
-    decode::decode_for(file, Some(input), limits::PIXELS_MAX)?.into_view(input)
+    decode::decode_for(file, &[input], limits::PIXELS_MAX)?.into_view(input)
+}
+
+/// Returns for each of `inputs` exactly the view that [`prepare`] returns. The inputs that need the
+/// same scale share one decoded image, and equal inputs share their view.
+///
+/// # Errors
+///
+/// Fails if [`prepare`] fails for one of the inputs.
+pub fn prepare_all(file: &[u8], inputs: &[&InputSpec]) -> Result<Vec<Arc<View>>, ImageError> {
+    // A single view can take over the decoded pixels, instead of copying them.
+    if let [input] = inputs {
+        return Ok(vec![prepare(file, input)?.into()]);
+    }
+    let mut views: Vec<Option<Arc<View>>> = vec![None; inputs.len()];
+    while let Some(first) = views.iter().position(Option::is_none) {
+        let image = decode::decode_for(file, &inputs[first..], limits::PIXELS_MAX)?;
+        assert!(jpeg::suits(&image, inputs[first]), "an image is decoded for its first input");
+        for (index, input) in
+            inputs.iter().enumerate().filter(|(_, input)| jpeg::suits(&image, input))
+        {
+            views[index] = match inputs[..index].iter().position(|earlier| earlier == input) {
+                Some(earlier) => views[earlier].clone(),
+                None => Some(image.view(image.geometry(), input)?.into()),
+            };
+        }
+    }
+    Ok(views.into_iter().flatten().collect())
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

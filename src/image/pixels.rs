@@ -37,13 +37,23 @@ pub struct DecodedImage {
     pub(crate) mode: Mode,
     /// Width and height declared in the file.
     pub(crate) original_size: (u32, u32),
-    /// The factor by which `image` is smaller. Its sides are rounded up.
-    pub(crate) reduction: u32,
+    /// Present if the file is a JPEG that was decoded for particular inputs.
+    pub(crate) jpeg_settings: Option<JpegSettings>,
     /// The transform that makes the image upright.
     pub(crate) orientation: Orientation,
     /// While large images fill their memory budget, other threads wait before they decode another.
     pub(crate) _permit: DecodePermit,
     pub(crate) warning: Option<Warning>,
+}
+
+/// The settings of the JPEG decoder that depend on the model, and that change the pixels.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct JpegSettings {
+    /// The factor by which the image is downscaled: 1, 2, 4 or 8.
+    pub(crate) reduction: u32,
+    /// TensorFlow decodes with a less accurate inverse DCT, and small models are sensitive to the
+    /// difference.
+    pub(crate) has_fast_dct: bool,
 }
 
 impl DecodedImage {
@@ -63,7 +73,7 @@ impl DecodedImage {
             image,
             mode,
             original_size,
-            reduction: 1,
+            jpeg_settings: None,
             orientation,
             _permit: permit,
             warning: None,
@@ -78,6 +88,11 @@ impl DecodedImage {
         let mut pixels = self.image.as_bytes().chunks_exact(color.channel_count().into());
         let is_twelve_bit = bits == 16 && pixels.all(is_dark);
         DecodedImage { warning: is_twelve_bit.then_some(Warning::TwelveBit), ..self }
+    }
+
+    /// Returns the factor by which the pixels are fewer than in the file, along each side.
+    pub(crate) fn reduction(&self) -> u32 {
+        self.jpeg_settings.map_or(1, |settings| settings.reduction)
     }
 
     /// Returns the size of its pixels.

@@ -23,13 +23,9 @@ pub(crate) fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
     let candidates =
         starts.filter_map(|(offset, _)| Some((pixel_count(&bytes[offset..])?, &bytes[offset..])));
     let (size, jpeg) = candidates.max_by_key(|(size, _)| *size)?;
-    let headers = &bytes[..bytes.len().min(HEADER_SEARCH_BYTES)];
-    let is_tiff = |offset: &usize| {
-        [b"II*\0", b"MM\0*"].iter().any(|magic| headers[*offset..].starts_with(*magic))
-    };
-    let tiff = &bytes[(0..headers.len()).find(is_tiff).unwrap_or_default()..];
+    let tiff = embedded_tiff(bytes);
     let dimension = |tag_id| u64::from(tiff_integer(bytes, tag_id).unwrap_or_default());
-    if is_tiff(&0) && size < dimension(WIDTH) * dimension(HEIGHT) {
+    if is_tiff(bytes) && size < dimension(WIDTH) * dimension(HEIGHT) {
         return None;
     }
     let mut output = b"\xff\xd8".to_vec();
@@ -41,6 +37,16 @@ pub(crate) fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
     }
     output.extend(&jpeg[2..jpeg_end(jpeg)]);
     Some(output)
+}
+
+/// Returns a raw file from its first TIFF header on, or the whole file if it has no such header.
+pub(crate) fn embedded_tiff(bytes: &[u8]) -> &[u8] {
+    let headers = &bytes[..bytes.len().min(HEADER_SEARCH_BYTES)];
+    &bytes[headers.windows(4).position(is_tiff).unwrap_or_default()..]
+}
+
+fn is_tiff(bytes: &[u8]) -> bool {
+    matches!(bytes.get(..4), Some(b"II*\0" | b"MM\0*"))
 }
 
 /// Returns whether this is a TIFF file whose first image is the picture itself. In a raw file, that
@@ -59,7 +65,7 @@ fn is_ordinary_tiff(bytes: &[u8]) -> bool {
             || SENSOR_DATA.contains(&tag(PHOTOMETRIC))
             || tag(DNG_VERSION) > 0
     };
-    is_big_tiff(bytes) || matches!(bytes.get(..4), Some(b"II*\0" | b"MM\0*")) && !is_raw()
+    is_big_tiff(bytes) || is_tiff(bytes) && !is_raw()
 }
 
 /// Returns whether this is a TIFF file with 64-bit offsets, which no camera writes.

@@ -442,7 +442,7 @@ fn dct_scaling_respects_the_reducing_gap() {
     let image = DynamicImage::from(gradient(1200, 800));
     let file = jpeg(&image);
     let input = cropped(3, 90, 90, 100);
-    let small = decode_for(&file, Some(&input), PIXELS_MAX).expect("small");
+    let small = decode_for(&file, &[&input], PIXELS_MAX).expect("small");
     assert_eq!((small.image.width(), small.image.height()), (300, 200));
     let tensor = preprocess_image(&file, &input).expect("accepted");
     let whole = preprocess_image(&png(decode(&file).expect("accepted")), &input).expect("accepted");
@@ -470,7 +470,7 @@ fn a_reduced_jpeg_with_odd_sides_is_not_stretched() {
         let reduced = cropped(3, 24, 24, 24);
         let full = InputSpec { is_full_decode: true, ..reduced.clone() };
         let reduction =
-            |input| decode_for(&file, Some(input), PIXELS_MAX).expect("accepted").reduction;
+            |input| decode_for(&file, &[input], PIXELS_MAX).expect("accepted").reduction();
         assert_eq!((reduction(&reduced), reduction(&full)), (8, 1));
         let [reduced, full] = [reduced, full].map(|input| preprocess_image(&file, &input).unwrap());
         assert!(max_difference(&reduced, &full) < 20.0, "{orientation}");

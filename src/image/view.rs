@@ -81,7 +81,7 @@ impl DecodedImage {
             image = Cow::Owned(treatment.apply(image.into_owned()));
         }
         let mut orientation = self.orientation;
-        let mut reduction = self.reduction;
+        let mut reduction = self.reduction();
         let mut permits = Vec::new();
         // A step may pad the whole image before it is resized.
         let is_huge = u64::from(image.width()) * u64::from(image.height()) > PIXELS_MAX;

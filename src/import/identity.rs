@@ -7,6 +7,7 @@
 //! | `preprocessing`, `labels`, `outputs`, `head` | the manifest |
 //! | `decoder` | this release |
 //! | `weights for --each-box`, and so on | the identity of the second model of a chain |
+//! | `weights for --also NAME`, and so on | the identity of an extra model of a bundle |
 //!
 //! Tables store the aspects, so a change to their definition makes every table refuse its model.
 
@@ -45,12 +46,23 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
 
 /// Returns the [`Manifest::source`] of a chain, given the identities of its two models.
 pub fn of_chain(mut detector: ModelIdentity, second: ModelIdentity) -> ModelIdentity {
-    let renamed = second.aspects.into_iter();
-    let renamed = renamed.map(|(name, value)| (format!("{name} for --each-box"), value));
-    detector.aspects.extend(renamed);
-    // A published chain outlives its release.
-    detector.aspects.retain(|name, _| !name.starts_with("decoder"));
+    add_aspects(&mut detector, second.aspects, "--each-box");
     ModelIdentity { each_box_commit: second.commit, ..detector }
+}
+
+/// Adds the identity of the `extra` model for `column` to the [`Manifest::source`] of a `bundle`.
+pub fn add_extra(bundle: &mut ModelIdentity, column: &str, extra: ModelIdentity) {
+    add_aspects(bundle, extra.aspects, &format!("--also {column}"));
+    bundle.also_commits.extend(extra.commit.map(|commit| (column.into(), commit)));
+}
+
+/// Adds the `aspects` of the model that `option` names.
+fn add_aspects(identity: &mut ModelIdentity, aspects: BTreeMap<String, String>, option: &str) {
+    for (name, value) in aspects {
+        identity.aspects.insert(format!("{name} for {option}"), value);
+    }
+    // A published model outlives its release.
+    identity.aspects.retain(|name, _| !name.starts_with("decoder"));
 }
 
 /// Returns the [`Manifest::source`] of an ONNX file.

@@ -72,7 +72,7 @@ fn serve_onnx(options: &str) -> io::Result<()> {
 fn serve_heif() -> io::Result<()> {
     // If it is missing, every request says so.
     let _ = heif::check_installed();
-    serve_with_fixed_limits(HEIF_BYTES, heif::transcode)
+    serve_with_fixed_limits(HEIF_BYTES, heif::serve_request)
 }
 
 fn serve_decoder() -> io::Result<()> {

@@ -13,6 +13,7 @@ use std::path::Path;
 
 pub use dlc_image::{Filter, Fit, InputSpec, Resize};
 use dlc_image::{ImageError, InputTensor, Normalization};
+use dlc_protocol::job::EXTRA_MODELS_MAX;
 use dlc_protocol::model::{ModelIdentity, ModelOrigin, OutputKind};
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
@@ -118,6 +119,33 @@ pub struct Manifest {
     /// Present if the model is a *chain*: the other fields describe a detector, and a second model
     /// runs on each of its boxes.
     pub each_box: Option<Box<SecondModel>>,
+    /// Present if the model is a *bundle*: the other fields describe its first model, and extra models
+    /// run on the same images.
+    pub bundle: Option<Box<Bundle>>,
+}
+
+/// What `--also` adds to the manifest of the first model.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Bundle {
+    /// The name of the first model, for messages. The manifest has the name of the whole bundle.
+    pub first_name: ModelName,
+    /// Where zero-shot labels find the text encoder of the first model.
+    pub first_origin: ModelOrigin,
+    /// The extra models, in the order of their columns and of their weights.
+    pub extras: Vec<ExtraModel>,
+}
+
+/// A model that runs beside the first model of a bundle, with its default task and options.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExtraModel {
+    /// The name of the struct column that gets the model's results.
+    pub column: String,
+    /// Where the model's weights begin in the bundle's file, in bytes.
+    pub offset: usize,
+    /// The model's own manifest, which is neither a chain nor a bundle.
+    pub manifest: Manifest,
 }
 
 /// The second model of a chain.
@@ -168,6 +196,7 @@ impl Manifest {
             head: None,
             source: ModelIdentity::default(),
             each_box: None,
+            bundle: None,
         }
     }
 
@@ -252,6 +281,7 @@ impl Manifest {
             ("task", self.check_task()),
             ("layer", self.check_head()),
             ("each_box", self.check_chain()),
+            ("bundle", self.check_bundle()),
         ];
         for (field, check) in checks {
             check.map_err(|problem| ManifestError::InvalidField {
@@ -259,6 +289,9 @@ impl Manifest {
                 field,
                 problem,
             })?;
+        }
+        for extra in self.extras() {
+            extra.manifest.validate(path)?;
         }
         self.each_box.as_ref().map_or(Ok(()), |second| second.manifest.validate(path))
     }
@@ -397,11 +430,36 @@ impl Manifest {
 
     fn check_chain(&self) -> Result<(), FieldError> {
         match &self.each_box {
-            Some(second) if self.detector.is_none() || second.manifest.each_box.is_some() => {
+            Some(second) if self.detector.is_none() || second.manifest.is_composite() => {
                 Err(FieldError::Chain)
             }
             _ => Ok(()),
         }
+    }
+
+    fn check_bundle(&self) -> Result<(), FieldError> {
+        let extras = self.extras();
+        if extras.len() > EXTRA_MODELS_MAX
+            || extras.iter().any(|extra| extra.manifest.is_composite())
+        {
+            return Err(FieldError::Bundle);
+        }
+        Ok(())
+    }
+
+    /// Returns the extra models, of which only a bundle has any.
+    pub fn extras(&self) -> &[ExtraModel] {
+        self.bundle.as_ref().map_or(&[], |bundle| &bundle.extras)
+    }
+
+    /// Returns the name of the model, or of the first model of a bundle.
+    pub fn first_name(&self) -> &ModelName {
+        self.bundle.as_ref().map_or(&self.name, |bundle| &bundle.first_name)
+    }
+
+    /// Returns whether the model is a chain or a bundle.
+    pub fn is_composite(&self) -> bool {
+        self.each_box.is_some() || self.bundle.is_some()
     }
 
     /// Returns the output with this role.

@@ -7,6 +7,7 @@ mod budget;
 pub mod classification;
 pub mod detection;
 pub mod embedding;
+pub mod extras;
 pub mod maps;
 mod raw;
 mod request;
@@ -21,7 +22,7 @@ pub use self::budget::StopSignal;
 use self::classification::{Classification, LabelSet, USUAL_TOP};
 pub use self::request::{
     OutputRequest, RequestError, crops_edges, describe_outputs, parse_threshold, resolve,
-    resolve_for_crops,
+    resolve_for_crops, resolve_for_extra,
 };
 use crate::manifest::{Manifest, Output, Role};
 use crate::tensor::{NamedTensors, Tensor};
@@ -159,7 +160,7 @@ impl From<OutputError> for Outcome {
 
 /// Returns the columns of the rows that `spec` describes.
 pub fn schema(spec: &OutputSpec) -> Schema {
-    let own = match spec.kind {
+    let mut own = match spec.kind {
         OutputKind::Classification | OutputKind::MultiLabel => classification::schema(spec),
         OutputKind::Embedding => Schema::new(vec![embedding::column()]),
         OutputKind::Detection => detection::schema(spec.of_crops().as_ref().map(schema)),
@@ -168,6 +169,7 @@ pub fn schema(spec: &OutputSpec) -> Schema {
         }
         OutputKind::Raw => raw::schema(spec),
     };
+    own.columns.extend(extras::columns(spec));
     own.keeping(&spec.kept)
 }
 

@@ -7,14 +7,18 @@ use std::time::{Duration, Instant};
 
 use dlc_image::convert::convert;
 use dlc_image::isolated::{self, DecodeError};
-use dlc_image::{DecodedImage, Geometry, ImageError, InputImage, InputSpec, View, prepare};
+use dlc_image::metadata::FileMetadata;
+use dlc_image::{DecodedImage, Geometry, ImageError, InputSpec, View};
 use dlc_protocol::outcome::Outcome;
 use dlc_util::compute_threads;
 use parking_lot::Mutex;
 
+use crate::extra_values::ExtraValues;
 use crate::model::BatchError;
 use crate::pool::{Overdue, Pool, Watch};
 use crate::region_input::RegionInput;
+use crate::views;
+pub use crate::views::DecodeSpec;
 
 /// While this many abandoned threads run, files are decoded in sandboxes, which can be killed.
 const ABANDONED_THREADS_MAX: usize = 4;
@@ -32,33 +36,15 @@ static ISOLATIONS: AtomicUsize = AtomicUsize::new(0);
 /// Nanoseconds, summed over all threads.
 static TOTAL_TIME: AtomicU64 = AtomicU64::new(0);
 
-/// What a job needs of each file before its model starts.
-#[derive(Clone)]
-pub struct DecodeSpec {
-    /// How the model sees the whole image. A job with tiles has no such view.
-    pub(crate) input: Option<InputSpec>,
-    /// Whether tiles or boxes are cut from the image later. Until then only its file is kept, which is
-    /// far smaller.
-    pub(crate) has_regions: bool,
-}
-
-impl DecodeSpec {
-    /// Returns the largest size of the pixels of one [`Prepared`] image, in bytes.
-    pub fn view_bytes_max(&self) -> usize {
-        self.input.as_ref().map_or(0, InputImage::decoded_bytes_max)
-    }
-}
-
-impl From<InputSpec> for DecodeSpec {
-    fn from(input: InputSpec) -> DecodeSpec {
-        DecodeSpec { input: Some(input), has_regions: false }
-    }
-}
-
 /// An image that is ready for the model.
+#[derive(Default)]
 pub struct Prepared {
     /// What the model sees of the whole image, unless only regions are left to compute.
-    pub view: Option<View>,
+    pub view: Option<Arc<View>>,
+    /// What each extra model sees, until those models have run.
+    pub(crate) extra_views: Vec<Arc<View>>,
+    /// What is known so far of the extra columns.
+    pub(crate) extra_values: ExtraValues,
     /// Present if the job has tiles or a second model.
     pub(crate) regions: Option<Box<RegionInput>>,
     /// How long one thread took to decode it.
@@ -72,7 +58,11 @@ impl Prepared {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let view_bytes = self.view.as_ref().map_or(0, |view| view.image.bytes.len());
+        // Models with equal inputs share a view, which must count only once.
+        let mut views = Vec::from_iter(self.view.iter().chain(&self.extra_views));
+        views.sort_by_key(|view| Arc::as_ptr(view));
+        views.dedup_by_key(|view| Arc::as_ptr(view));
+        let view_bytes: usize = views.iter().map(|view| view.image.bytes.len()).sum();
         view_bytes + self.regions.as_ref().map_or(0, |regions| regions.bytes())
     }
 }
@@ -226,14 +216,24 @@ fn prepare_watched(
     let time_max = dlc_image::decoding_time_max(&file);
     #[cfg(test)]
     let time_max = if crate::tests::is_endless(&file) { Duration::ZERO } else { time_max };
-    let work = || {
-        let started = Instant::now();
-        let view =
-            spec.input.as_ref().map(|input| convert_and_prepare(&file, input)).transpose()?;
-        let regions = spec.has_regions.then(|| RegionInput::new(file).into());
-        Ok(Prepared { view, regions, decoding: started.elapsed() })
-    };
-    run_watched(watch, time_max, work, reply);
+    // At worst, the file is decoded once for each model.
+    let time_max = time_max * spec.views.len().max(1) as u32;
+    run_watched(watch, time_max, || prepare(file, spec), reply);
+}
+
+fn prepare(file: Vec<u8>, spec: &DecodeSpec) -> Result<Prepared, DecodeError> {
+    #[cfg(test)]
+    crate::tests::loop_if_endless(&file);
+    let started = Instant::now();
+    let mut views = views::decode(&file, spec, is_isolated())?;
+    let mut extra_values = ExtraValues::default();
+    if spec.has_metadata {
+        extra_values.metadata = Some(FileMetadata::read(&file)?.into());
+        extra_values.size = views.first().map(|view| view.geometry.size());
+    }
+    let view = (!spec.is_tiled).then(|| views.remove(0));
+    let regions = spec.has_regions.then(|| RegionInput::new(file).into());
+    Ok(Prepared { view, extra_views: views, extra_values, regions, decoding: started.elapsed() })
 }
 
 /// Times `work`, and turns each way in which it can fail into an outcome.
@@ -263,13 +263,4 @@ fn is_isolated() -> bool {
     IS_ISOLATED.load(Ordering::SeqCst)
         || ISOLATIONS.load(Ordering::SeqCst) > 0
         || POOL.abandoned() >= ABANDONED_THREADS_MAX
-}
-
-fn convert_and_prepare(file: &[u8], input: &InputSpec) -> Result<View, DecodeError> {
-    #[cfg(test)]
-    crate::tests::loop_if_endless(file);
-    if is_isolated() {
-        return isolated::prepare(file, input);
-    }
-    Ok(prepare(&convert(file)?, input)?)
 }

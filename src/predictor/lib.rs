@@ -38,6 +38,9 @@
 //! With tiles or a second model, an image also has [`regions`]. Their number has no small bound, so a
 //! pass can stop between two of them, and leave the image to a later pass.
 //!
+//! The extra models of a [`bundle`] get their [`views`] from the same decoded image. They run on each
+//! batch before the first model does, and their results wait as [`extra_values`] for its rows.
+//!
 //! # Failures
 //!
 //! | what happens | result |
@@ -48,7 +51,9 @@
 //! | A runner dies. | The model is loaded again, and [`RunnerDeaths`] decides about the blame. |
 //! | A decoder kills this process. | Its successor must call [`decoder::set_isolated`]. |
 
+mod bundle;
 pub mod decoder;
+mod extra_values;
 mod feed;
 mod lookahead;
 mod model;
@@ -58,6 +63,7 @@ mod predictor;
 mod region_input;
 mod regions;
 mod runner_deaths;
+mod views;
 
 pub use self::feed::Feed;
 pub use self::lookahead::Lookahead;

@@ -9,13 +9,13 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError, StopSignal};
-use dlc_protocol::job::{Decoding, OutputSpec};
+use dlc_protocol::job::{Decoding, DecodingScale, OutputSpec};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::types::ModelName;
 use dlc_table::Schema;
 use dlc_util::compute_threads;
 
-use crate::decoder::DecodeSpec;
+use crate::bundle::{self, LoadedExtra};
+use crate::views::{DecodeSpec, ViewSpec};
 
 /// The outputs of a batch can be far larger than its rows: YOLOv5 returns 2 million values per
 /// image. So a batch has at most this many, which is 128 MiB.
@@ -62,12 +62,15 @@ pub enum RowSize {
 /// Why a whole batch has no rows. The message is meant for an error row.
 #[derive(Debug, thiserror::Error)]
 pub enum BatchError {
-    /// The model of this name has failed, or its runner has died.
+    /// The model with this [name](LoadedModel::name) has failed, or its runner has died.
     #[error("model {0}: {1}")]
-    Backend(ModelName, BackendError),
+    Backend(String, BackendError),
     /// Our own code has a bug.
     #[error("this image caused a panic: report it with the log")]
     Panic,
+    /// The [`StopSignal`] was raised.
+    #[error("the job has ended before this row was complete")]
+    Stopped,
 }
 
 /// Images that have failed together. Any of them may be the cause, or none.
@@ -85,50 +88,86 @@ pub struct LoadedModel {
     /// With what the warm-up has found out.
     pub manifest: Manifest,
     /// The second model of a chain.
-    pub each_box: Option<Box<LoadedModel>>,
+    pub(crate) each_box: Option<Box<LoadedModel>>,
+    /// The extra models of a bundle.
+    pub(crate) extras: Vec<LoadedExtra>,
+    /// What error rows call the model.
+    pub(crate) name: String,
 }
 
 impl LoadedModel {
-    /// Starts the runners of a model, or of both models of a chain.
+    /// Wraps the runners of a single model.
+    pub fn new(backend: Arc<dyn Backend>, manifest: Manifest) -> LoadedModel {
+        let name = manifest.first_name().to_string();
+        LoadedModel { backend, manifest, each_box: None, extras: Vec::new(), name }
+    }
+
+    /// Starts the runners of a model, or of all models of a chain or a bundle.
     ///
     /// # Errors
     ///
     /// As for [`BackendLoader::load`].
     pub fn load(
         loader: &mut dyn BackendLoader,
+        manifest: Manifest,
+        weights: &[u8],
+    ) -> Result<LoadedModel, BackendError> {
+        match manifest.bundle {
+            Some(_) => bundle::load(loader, manifest, weights),
+            None => LoadedModel::load_without_extras(loader, manifest, weights),
+        }
+    }
+
+    /// Loads a model, and the model for its boxes if it has one.
+    pub(crate) fn load_without_extras(
+        loader: &mut dyn BackendLoader,
         mut manifest: Manifest,
         weights: &[u8],
     ) -> Result<LoadedModel, BackendError> {
-        let second = manifest.each_box.take();
-        let offset = second.as_ref().map_or(usize::MAX, |second| second.offset);
+        let offset = manifest.each_box.as_ref().map_or(usize::MAX, |second| second.offset);
         let (own, rest) = weights.split_at(offset.min(weights.len()));
         let backend = loader.load(&mut manifest, own)?;
-        let each_box = match &second {
-            Some(second) => Some(LoadedModel::load(loader, second.manifest.clone(), rest)?.into()),
-            None => None,
-        };
-        Ok(LoadedModel { backend, manifest: Manifest { each_box: second, ..manifest }, each_box })
+        let mut model = LoadedModel::new(backend, manifest);
+        if let Some(second) = &model.manifest.each_box {
+            model.each_box = Some(LoadedModel::load(loader, second.manifest.clone(), rest)?.into());
+        }
+        Ok(model)
     }
 
     /// Returns whether one of its runners has exited, so that it must be loaded again.
     pub fn has_exited(&self) -> bool {
-        self.backend.has_exited() || self.each_box.as_deref().is_some_and(LoadedModel::has_exited)
+        self.backend.has_exited()
+            || self.each_box.as_deref().is_some_and(LoadedModel::has_exited)
+            || self.extras.iter().any(|extra| extra.model.has_exited())
     }
 
-    pub(crate) fn busy_time(&self) -> Duration {
-        let second = self.each_box.as_deref().map_or(Duration::ZERO, LoadedModel::busy_time);
-        self.backend.busy_time() + second
+    /// Returns for how long the first model has worked so far, and then each extra model.
+    pub(crate) fn busy_times(&self) -> Vec<Duration> {
+        let second =
+            self.each_box.as_ref().map_or(Duration::ZERO, |second| second.backend.busy_time());
+        let mut times = vec![self.backend.busy_time() + second];
+        times.extend(self.extras.iter().map(|extra| extra.model.backend.busy_time()));
+        times
     }
 
     /// Returns how a job prepares its images.
-    pub fn decode_spec(&self, decoding: Decoding) -> DecodeSpec {
-        let mut input = self.manifest.input.clone();
-        match decoding {
-            Decoding::Reduced => {}
-            Decoding::Full => input.is_full_decode = true,
-            Decoding::Tiled => return DecodeSpec { input: None, has_regions: true },
+    pub fn decode_spec(&self, Decoding { scale, has_metadata }: Decoding) -> DecodeSpec {
+        let is_tiled = scale == DecodingScale::Tiled;
+        let mut views = Vec::new();
+        if !is_tiled {
+            views.push(self.view_spec(scale == DecodingScale::Full));
         }
-        DecodeSpec { input: Some(input), has_regions: self.each_box.is_some() }
+        for LoadedExtra { model, spec } in &self.extras {
+            views.push(model.view_spec(spec.output.is_full_decode));
+        }
+        let has_regions = is_tiled || self.each_box.is_some();
+        DecodeSpec { views: views.into(), is_tiled, has_regions, has_metadata }
+    }
+
+    fn view_spec(&self, is_full_decode: bool) -> ViewSpec {
+        let mut input = self.manifest.input.clone();
+        input.is_full_decode |= is_full_decode;
+        ViewSpec { model: self.name.clone(), input }
     }
 
     /// Returns what turns this model's tensors into the rows of `spec`.
@@ -139,7 +178,7 @@ impl LoadedModel {
     /// Runs the model and the postprocessor, and returns one outcome per view.
     pub(crate) fn run(
         &self,
-        views: &[View],
+        views: &[Arc<View>],
         spec: &RowSpec,
         row_size: RowSize,
         stop: &StopSignal,
@@ -153,8 +192,7 @@ impl LoadedModel {
         let compute = || {
             let postprocessor = self.postprocessor(spec);
             let tensors = self.backend.run(&images, &postprocessor.outputs());
-            let tensors =
-                tensors.map_err(|error| BatchError::Backend(self.manifest.name.clone(), error))?;
+            let tensors = tensors.map_err(|error| BatchError::Backend(self.name.clone(), error))?;
             let mut tensors = tensors.into_iter();
             let mut outcomes = Vec::with_capacity(views.len());
             for group in geometries.chunks(group_size) {

@@ -1,17 +1,19 @@
 //! Runs a model over some images, batch by batch as they are decoded.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use dlc_image::Warning;
 use dlc_model::postprocess::StopSignal;
-use dlc_protocol::outcome::Outcome;
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
 use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_util::compute_threads;
 use parking_lot::Mutex;
 
 use crate::decoder::{self, Prepared};
+use crate::extra_values::ExtraValues;
 use crate::feed::{Batch, Feed};
 use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec};
 use crate::regions::Regions;
@@ -59,7 +61,8 @@ pub struct PassTimes {
     own_decoding: Duration,
     /// Spent while it ran, perhaps for later passes. Summed over the threads.
     concurrent_decoding: Duration,
-    inference: Duration,
+    /// For how long the first model has worked, and then each extra model.
+    inference: Vec<Duration>,
     /// Until its last image arrived.
     open_time: Duration,
     is_on_gpu: bool,
@@ -69,11 +72,18 @@ impl PassTimes {
     /// Attributes the `elapsed` time of the pass to its stages.
     pub fn stages(&self, elapsed: Duration) -> StageTimes {
         let threads = compute_threads::count() as u32;
-        let idle = elapsed.saturating_sub(self.inference.max(self.concurrent_decoding / threads));
+        // The models of a bundle work on different batches at once, so their sum can be too large.
+        let summed: Duration = self.inference.iter().sum();
+        let inference = if self.inference.len() > 1 { summed.min(elapsed) } else { summed };
+        let idle = elapsed.saturating_sub(inference.max(self.concurrent_decoding / threads));
         let mut stages = StageTimes::default();
         stages.add(Stage::Reading, idle.min(self.open_time));
         stages.add(Stage::Decoding, self.own_decoding / threads);
-        stages.add(Stage::Inference, self.inference);
+        stages.add(Stage::Inference, inference);
+        for (index, time) in self.inference.iter().skip(1).enumerate() {
+            let share = time.div_duration_f64(summed.max(Duration::from_nanos(1)));
+            stages.attribute_to_extra_model(index, inference.mul_f64(share));
+        }
         stages.add(Stage::Waiting, idle.saturating_sub(self.open_time));
         stages.is_on_gpu = self.is_on_gpu;
         stages
@@ -107,7 +117,7 @@ impl Pass {
     pub fn run(&self, on_batch: impl Fn(usize) + Sync) -> PassResult {
         let backend = &self.model.backend;
         let earlier_decoding = decoder::total_time();
-        let earlier_inference = self.model.busy_time();
+        let earlier_inference = self.model.busy_times();
         let result = Mutex::new(PassResult::default());
         let work = || {
             while let Some(batch) = self.feed.take() {
@@ -116,7 +126,8 @@ impl Pass {
                     continue;
                 }
                 on_batch(batch.len());
-                self.run_batch(batch, &result);
+                let done = self.run_batch(batch);
+                result.lock().merge(done);
             }
         };
         let batches = self.image_count.div_ceil(self.feed.batch_size());
@@ -142,7 +153,9 @@ impl Pass {
         result.outcomes.extend(remainder.failures);
         result.times.open_time = remainder.open_time;
         result.times.concurrent_decoding = decoder::total_time().saturating_sub(earlier_decoding);
-        result.times.inference = self.model.busy_time().saturating_sub(earlier_inference);
+        for (now, earlier) in self.model.busy_times().into_iter().zip(earlier_inference) {
+            result.times.inference.push(now.saturating_sub(earlier));
+        }
         result.times.is_on_gpu = backend.placement().is_on_gpu;
         result
     }
@@ -151,24 +164,81 @@ impl Pass {
         self.first_region.get().is_none_or(|start| start.elapsed() < self.time_slice)
     }
 
-    fn run_batch(&self, batch: Batch, result: &Mutex<PassResult>) {
+    fn run_batch(&self, mut batch: Batch) -> PassResult {
+        let mut result = PassResult::default();
+        result.times.own_decoding = batch.iter().map(|(_, image)| image.decoding).sum();
+        if !self.spec.output.has_extra_columns() {
+            self.run_first_model(batch, &mut result);
+            return result;
+        }
+
+        // An image has no extra views if an earlier pass has run the extra models on it, or if the
+        // job adds only metadata.
+        let new =
+            Batch::from_iter(batch.extract_if(.., |(_, image)| !image.extra_views.is_empty()));
+        // After the time slice, the new images get no outcome, so a later task computes them.
+        if self.has_time() {
+            batch.extend(self.run_extra_models(new, &mut result));
+        }
+        let mut waiting = BTreeMap::new();
+        for (index, image) in &mut batch {
+            waiting.insert(*index, std::mem::take(&mut image.extra_values));
+        }
+        self.run_first_model(batch, &mut result);
+        for (index, outcome) in &mut result.outcomes {
+            // An image that an extra model has refused has its error already.
+            if let Some(values) = waiting.remove(index) {
+                *outcome = self.complete(outcome.clone(), values);
+            }
+        }
+        for (index, image) in &mut result.unfinished {
+            image.extra_values = waiting.remove(index).expect("the image was in the batch");
+        }
+        result
+    }
+
+    /// Returns the images of `batch` that all extra models have accepted, with their results.
+    fn run_extra_models(&self, mut batch: Batch, result: &mut PassResult) -> Batch {
+        for extra in &self.model.extras {
+            let views =
+                Vec::from_iter(batch.iter_mut().map(|(_, image)| image.extra_views.remove(0)));
+            let values = match extra.run(&views, self.row_size, &self.stop) {
+                Ok(values) => values,
+                Err(error) => {
+                    let indices = batch.iter().map(|(index, _)| *index).collect();
+                    result.failed_batches.push(FailedBatch { indices, error });
+                    return Batch::new();
+                }
+            };
+            for ((index, mut image), value) in std::mem::take(&mut batch).into_iter().zip(values) {
+                match value {
+                    Ok(value) => {
+                        image.extra_values.results.push(value);
+                        batch.push((index, image));
+                    }
+                    Err(reason) => result.outcomes.push((index, Outcome::Error(reason))),
+                }
+            }
+        }
+        batch
+    }
+
+    /// Runs the first model on the whole images of `batch`, and on their regions.
+    fn run_first_model(&self, batch: Batch, result: &mut PassResult) {
         let mut regions = Regions::new(&self.model, &self.spec, &self.stop);
         let mut indices = Vec::new();
         let mut views = Vec::new();
-        result.lock().times.own_decoding += batch.iter().map(|(_, image)| image.decoding).sum();
         for (index, image) in batch {
             regions.inputs.extend(image.regions.map(|input| (index, input)));
             let Some(view) = image.view else { continue };
-            if let Some(warning) = view.warning {
-                result.lock().warnings.push((index, warning));
-            }
+            result.warnings.extend(view.warning.map(|warning| (index, warning)));
             indices.push(index);
             views.push(view);
         }
         if !views.is_empty() && self.has_time() {
             match self.model.run(&views, &self.spec, self.row_size, &self.stop) {
                 Ok(outcomes) if regions.inputs.is_empty() => {
-                    result.lock().outcomes.extend(indices.into_iter().zip(outcomes));
+                    result.outcomes.extend(indices.into_iter().zip(outcomes));
                 }
                 Ok(outcomes) => regions.record(indices.into_iter().zip(outcomes)),
                 Err(error) => regions.fail(indices, error),
@@ -177,11 +247,43 @@ impl Pass {
         drop(views);
         // The first step always runs, so each pass makes progress.
         regions.run(|| self.first_region.set(Instant::now()).is_ok() || self.has_time());
-        result.lock().add(regions);
+        result.add(regions);
+    }
+
+    /// Makes the whole row of an image from the `outcome` of the first model.
+    fn complete(&self, outcome: Outcome, values: ExtraValues) -> Outcome {
+        // Among several models, an error must say which model has refused the image.
+        if let Outcome::Error(reason) = &outcome
+            && !self.model.extras.is_empty()
+        {
+            let prefix = format!("model {}: ", self.model.name);
+            return Outcome::Error(format!("{prefix}{}", reason.trim_start_matches(&prefix)));
+        }
+        match values.complete(outcome, &self.spec.output) {
+            Outcome::Row(RowBytes(bytes))
+                if self.row_size == RowSize::Limited && bytes.len() > RESULT_BYTES_MAX =>
+            {
+                Outcome::Error(format!(
+                    "all columns together have {} bytes, and the limit of a row is \
+                     {RESULT_BYTES_MAX}: run the model with the largest output in a job of its own",
+                    bytes.len()
+                ))
+            }
+            outcome => outcome,
+        }
     }
 }
 
 impl PassResult {
+    /// Adds the result of one `batch`.
+    fn merge(&mut self, batch: PassResult) {
+        self.outcomes.extend(batch.outcomes);
+        self.failed_batches.extend(batch.failed_batches);
+        self.unfinished.extend(batch.unfinished);
+        self.warnings.extend(batch.warnings);
+        self.times.own_decoding += batch.times.own_decoding;
+    }
+
     fn add(&mut self, regions: Regions) {
         self.times.own_decoding += regions.cutting * compute_threads::count() as u32;
         self.failed_batches.extend(regions.failed_batches);
@@ -190,8 +292,8 @@ impl PassResult {
                 self.outcomes.push((index, outcome.clone()));
                 self.warnings.extend(input.warning.map(|warning| (index, warning)));
             } else if input.has_begun() {
-                let image = Prepared { view: None, regions: Some(input), decoding: Duration::ZERO };
-                self.unfinished.push((index, image));
+                self.unfinished
+                    .push((index, Prepared { regions: Some(input), ..Prepared::default() }));
             }
         }
     }

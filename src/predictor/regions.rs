@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dlc_image::{InputSpec, View};
@@ -40,7 +41,7 @@ pub(crate) struct Regions<'a> {
 struct Step {
     /// The index of each region's image, with an error if the region has no view.
     regions: Vec<(u32, Option<Outcome>)>,
-    views: Vec<View>,
+    views: Vec<Arc<View>>,
 }
 
 impl<'a> Regions<'a> {
@@ -157,7 +158,7 @@ impl<'a> Regions<'a> {
                 Ok(Ok(view)) => {
                     owner.warning = owner.warning.or(view.warning);
                     step.regions.push((index, None));
-                    step.views.push(view);
+                    step.views.push(view.into());
                 }
                 Ok(Err(error)) => {
                     step.regions.push((index, Some(Outcome::Error(error.to_string()))))
@@ -174,7 +175,7 @@ impl<'a> Regions<'a> {
 
 fn run_on_all_runners(
     model: &LoadedModel,
-    views: &[View],
+    views: &[Arc<View>],
     spec: &RowSpec,
     stop: &StopSignal,
 ) -> Result<Vec<Outcome>, BatchError> {
@@ -195,7 +196,7 @@ fn run_on_all_runners(
 /// Fails only if a runner has died, or the work is stopped. A region that the model rejects does not affect the others.
 fn run(
     model: &LoadedModel,
-    views: &[View],
+    views: &[Arc<View>],
     spec: &RowSpec,
     stop: &StopSignal,
 ) -> Result<Vec<Outcome>, BatchError> {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use crossbeam_channel::bounded;
 use dlc_image::{InputImage, Warning};
 use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
-use dlc_model::manifest::Manifest;
+use dlc_model::manifest::{Bundle, ExtraModel, Manifest};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_protocol::model::ModelOrigin;
 use dlc_sandbox::SandboxError;
 
 use crate::runner_deaths::DEATHS_MAX;
@@ -25,10 +26,15 @@ const KILLS_FIRST_RUNNERS: u8 = 254;
 struct FakeLoader {
     loads: usize,
     are_runners_dead: bool,
+    /// How many models fit into the memory, if that is limited.
+    capacity: Option<usize>,
 }
 
 impl BackendLoader for FakeLoader {
     fn load(&mut self, _: &mut Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
+        if self.capacity == Some(self.loads) {
+            return Err(BackendError::ModelOutOfMemory);
+        }
         self.loads += 1;
         Ok(Arc::new(FakeRunner { number: self.loads, is_dead: self.are_runners_dead.into() }))
     }
@@ -187,7 +193,7 @@ fn dead_runners_are_replaced_without_an_error_row() {
 
 #[test]
 fn runners_that_never_work_fail_the_call_instead_of_the_images() {
-    let mut loader = FakeLoader { are_runners_dead: true, loads: 0 };
+    let mut loader = FakeLoader { are_runners_dead: true, ..FakeLoader::default() };
     let result = predict(&mut loader, &[image(1), image(2)]);
     assert!(matches!(result, Err(BackendError::Sandbox(SandboxError::Gone))), "{result:?}");
 }
@@ -215,4 +221,36 @@ fn the_model_starts_before_all_images_are_decoded() {
     assert_eq!(feed.room(), capacity - 1, "the fifth image waits for a full batch");
     feed.close();
     assert_eq!(running.join().unwrap().outcomes.len(), 5);
+}
+
+/// Returns a bundle whose column `twin` has the same model as its first.
+fn bundle() -> Manifest {
+    let extras = vec![ExtraModel { column: "twin".into(), offset: 0, manifest: manifest() }];
+    let bundle =
+        Bundle { first_name: manifest().name, first_origin: ModelOrigin::ModelDirectory, extras };
+    Manifest { bundle: Some(bundle.into()), ..manifest() }
+}
+
+#[test]
+fn an_extra_model_that_fails_or_dies_is_named_and_spoils_no_other_row() {
+    let spec = RowSpec::new(&OutputRequest::default(), &bundle()).unwrap();
+    for failure in [REJECTED, KILLS_EVERY_RUNNER] {
+        let files = Vec::from_iter([failure].into_iter().chain(0..20).map(image));
+        let mut loader = FakeLoader::default();
+        let rows =
+            Predictor::load(&mut loader, bundle(), b"").unwrap().predict(&files, &spec).unwrap();
+        assert!(brightness(&rows[0]).unwrap_err().starts_with("model m (--also twin): "));
+        assert!(rows[1..].iter().map(brightness).eq((0..20).map(Ok)), "{rows:?}");
+        for row in &rows[1..] {
+            let row = dlc_table::row_json("", &row.outcome, None, &spec.schema()).unwrap();
+            assert_eq!(row["twin"]["embedding"], row["embedding"]);
+        }
+    }
+}
+
+#[test]
+fn a_machine_without_the_memory_for_all_models_says_so() {
+    let mut loader = FakeLoader { capacity: Some(1), ..FakeLoader::default() };
+    let error = LoadedModel::load(&mut loader, bundle(), b"").err();
+    assert_eq!(error, Some(BackendError::BundleOutOfMemory(2)));
 }

@@ -17,7 +17,7 @@ use crate::counter::Counter;
 use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::job::{IdempotencyKey, OutputSpec};
 use crate::log::Change;
-use crate::model::{HubCommit, Model, ModelFiles};
+use crate::model::{HubCommit, Model, ModelFiles, ModelSlot};
 use crate::omissions::{Omissions, Tally};
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
 use crate::results::{FileLocation, Row, RowSpan, SharedLocation};
@@ -685,7 +685,7 @@ pub enum Reply {
     /// To `ListParts`: oldest first.
     Parts(Vec<PartFile>),
     /// To `TableCommits`.
-    TableCommits(Vec<HubCommit>),
+    TableCommits(Vec<(ModelSlot, HubCommit)>),
     /// To `Writers`.
     Writers(Vec<SocketAddr>),
     /// To `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of the file.

@@ -10,9 +10,12 @@ use serde::{Deserialize, Serialize};
 use crate::kept::KeptColumn;
 use crate::model::{FileRef, ModelKey, OutputKind};
 use crate::parts::PartsSpec;
-use crate::stored::from_v2;
+use crate::stored::{from_v2, since_v3};
 use crate::types::{Digest, FileName};
 use crate::v2;
+
+/// A job runs at most this many models beside its first model.
+pub const EXTRA_MODELS_MAX: usize = 8;
 
 /// The parameters of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -103,6 +106,25 @@ pub struct OutputSpec {
     pub tiling: Option<Tiling>,
     /// The task of the model that runs on each box. See [`OutputSpec::of_crops`].
     pub each_box: Option<OutputKind>,
+    /// One struct column for each extra model, in the order of the models in the manifest.
+    #[serde(deserialize_with = "since_v3")]
+    pub also: Vec<ExtraColumn>,
+    /// Whether there is a struct column `metadata`, which describes the image's file.
+    #[serde(deserialize_with = "since_v3")]
+    pub has_metadata: bool,
+}
+
+/// The struct column of an *extra model*, which `--also` runs beside the first model of a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExtraColumn {
+    /// The name of the column.
+    pub name: String,
+    /// The default task of the model.
+    pub kind: OutputKind,
+    /// See [`OutputSpec::outputs`].
+    pub outputs: Vec<SelectedOutput>,
+    /// The length of the model's embeddings, if the model declares that length.
+    pub embedding_length: Option<u32>,
 }
 
 /// How an image is cut into square tiles.
@@ -115,9 +137,19 @@ pub struct Tiling {
 }
 
 /// How the images of a job are decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Decoding {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Decoding {
+    /// The scale for the first model.
+    pub scale: DecodingScale,
+    /// Whether the decoder also reads the metadata of each file.
+    pub has_metadata: bool,
+}
+
+/// The scale at which an image is decoded for a model.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum DecodingScale {
     /// A large JPEG is decoded only at the scale that the model needs.
+    #[default]
     Reduced,
     /// Each image is decoded at its full scale.
     Full,
@@ -193,22 +225,33 @@ impl OutputSpec {
             kept: Vec::new(),
             tiling: None,
             each_box: None,
+            also: Vec::new(),
+            has_metadata: false,
             ..self.clone()
         })
     }
 
     /// Returns how the images are decoded.
     pub fn decoding(&self) -> Decoding {
-        match self.tiling {
-            Some(_) => Decoding::Tiled,
-            None if self.is_full_decode => Decoding::Full,
-            None => Decoding::Reduced,
-        }
+        let scale = match self.tiling {
+            Some(_) => DecodingScale::Tiled,
+            None if self.is_full_decode => DecodingScale::Full,
+            None => DecodingScale::Reduced,
+        };
+        Decoding { scale, has_metadata: self.has_metadata }
+    }
+
+    /// Returns whether the rows have columns from `--also` or `--metadata`.
+    pub fn has_extra_columns(&self) -> bool {
+        !self.also.is_empty() || self.has_metadata
     }
 
     /// Returns whether each row is small enough for the log.
     pub fn has_small_rows(&self) -> bool {
-        self.kind.is_classifier() && !self.has_ranking() && !self.has_embedding
+        self.kind.is_classifier()
+            && !self.has_ranking()
+            && !self.has_embedding
+            && !self.has_extra_columns()
     }
 
     /// Returns whether the rows of a classifier have the column `top`.

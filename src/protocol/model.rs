@@ -28,6 +28,20 @@ pub struct ModelIdentity {
     pub commit: Option<HubCommit>,
     /// The same for the model that runs on each box.
     pub each_box_commit: Option<HubCommit>,
+    /// The commits of the extra models that came from the hub, by their columns.
+    #[serde(default, deserialize_with = "crate::stored::since_v3")]
+    pub also_commits: BTreeMap<String, HubCommit>,
+}
+
+/// The place of a model among the models of one job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ModelSlot {
+    /// The argument MODEL of `infer`.
+    First,
+    /// The model of `--each-box`.
+    EachBox,
+    /// The model that `--also` names for this column.
+    Also(String),
 }
 
 /// A commit on Hugging Face.
@@ -72,8 +86,8 @@ pub enum ModelOrigin {
     /// A transformers or timm model in the directory at this absolute path, on the machine of the
     /// client that exported it.
     Checkpoint(String),
-    /// A detector, and a model that runs on each of its boxes. The text names both.
-    Chain(String),
+    /// Several models that `--each-box` or `--also` has joined. The text names all of them.
+    Composite(String),
 }
 
 impl ModelOrigin {
@@ -89,7 +103,7 @@ impl fmt::Display for ModelOrigin {
             ModelOrigin::ModelDirectory => f.write_str("the model directory of a node"),
             ModelOrigin::OnnxFile(name)
             | ModelOrigin::Hub(name)
-            | ModelOrigin::Chain(name)
+            | ModelOrigin::Composite(name)
             | ModelOrigin::Checkpoint(name) => f.write_str(name),
             ModelOrigin::LinearProbe { trained_on: Some(examples) } => {
                 write!(f, "trained on {examples}")

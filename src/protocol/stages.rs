@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::job::EXTRA_MODELS_MAX;
+use crate::stored::since_v3;
 use crate::types::NodeId;
 
 /// A job is limited by decoding or inference if one of them runs for this share of its time.
@@ -45,6 +47,9 @@ pub struct StageTimes {
     micros: [u64; Stage::ALL.len()],
     /// Whether a model ran on a GPU.
     pub is_on_gpu: bool,
+    /// The part of [`Stage::Inference`] that each extra model has taken, in microseconds.
+    #[serde(deserialize_with = "since_v3")]
+    extra_micros: Option<[u64; EXTRA_MODELS_MAX]>,
 }
 
 impl StageTimes {
@@ -63,6 +68,25 @@ impl StageTimes {
     pub fn merge(&mut self, other: &StageTimes) {
         Stage::ALL.into_iter().for_each(|stage| self.add(stage, other.get(stage)));
         self.is_on_gpu |= other.is_on_gpu;
+        for (model, micros) in other.extra_micros.into_iter().flatten().enumerate() {
+            self.attribute_to_extra_model(model, Duration::from_micros(micros));
+        }
+    }
+
+    /// Records that the extra model with this `index` has taken a part of the time of inference.
+    ///
+    /// # Panics
+    /// If `index` is not below [`EXTRA_MODELS_MAX`].
+    pub fn attribute_to_extra_model(&mut self, index: usize, time: Duration) {
+        let micros = &mut self.extra_micros.get_or_insert_default()[index];
+        *micros = micros.saturating_add(time.as_micros() as u64);
+    }
+
+    /// Iterates over the time of inference of the first model, and then of each possible extra model.
+    pub fn by_model(&self) -> impl Iterator<Item = Duration> {
+        let extras = self.extra_micros.unwrap_or_default().map(Duration::from_micros);
+        let first = self.get(Stage::Inference).saturating_sub(extras.iter().sum());
+        std::iter::once(first).chain(extras)
     }
 
     fn longer(&self, first: Stage, second: Stage) -> Stage {
@@ -129,7 +153,8 @@ mod tests {
     use super::*;
 
     fn bottleneck(millis: [u64; 4]) -> Option<Stage> {
-        StageTimes { micros: millis.map(|milli| milli * 1_000), is_on_gpu: false }.bottleneck()
+        StageTimes { micros: millis.map(|milli| milli * 1_000), ..StageTimes::default() }
+            .bottleneck()
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Decides whether a job may write to its destination, and acquires the lease. A destination that is
 //! refused is not changed.
 
-use dlc_protocol::model::HubCommit;
+use dlc_protocol::model::{HubCommit, ModelSlot};
 use dlc_protocol::parts::PartFile;
 use dlc_protocol::types::Time;
 
@@ -191,12 +191,20 @@ fn recorded_settings(
 ///
 /// # Errors
 /// The destination is missing, or its storage fails.
-pub fn recorded_commits(storage: &dyn Storage) -> Result<Vec<HubCommit>, StorageError> {
+pub fn recorded_commits(
+    storage: &dyn Storage,
+) -> Result<Vec<(ModelSlot, HubCommit)>, StorageError> {
     let contents = Contents::list(storage, "", IfForeign::Stop)?;
     let Some(Settings { recipe, .. }) = recorded_settings(storage, &contents)? else {
         return Ok(Vec::new());
     };
-    Ok(recipe.commit.into_iter().chain(recipe.each_box_commit).collect())
+    let mut commits = Vec::new();
+    commits.extend(recipe.commit.map(|commit| (ModelSlot::First, commit)));
+    commits.extend(recipe.each_box_commit.map(|commit| (ModelSlot::EachBox, commit)));
+    for (column, commit) in recipe.also_commits {
+        commits.push((ModelSlot::Also(column), commit));
+    }
+    Ok(commits)
 }
 
 /// Fails if one of `parts` belongs to a table with other settings.

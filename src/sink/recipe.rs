@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::job::{JobSpec, SelectedOutput};
+use dlc_protocol::job::{ExtraColumn, JobSpec, SelectedOutput};
 use dlc_protocol::model::{HubCommit, OutputKind};
 use dlc_protocol::parts::PartsSpec;
 use serde::{Deserialize, Serialize};
@@ -20,12 +20,17 @@ pub(crate) struct Recipe {
     pub(crate) commit: Option<HubCommit>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) each_box_commit: Option<HubCommit>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) also_commits: BTreeMap<String, HubCommit>,
     /// An option with its default is left out, so that adding one to the program changes no recipe.
     pub(crate) options: BTreeMap<String, Value>,
     embedding_length: Option<u32>,
     /// The types of the columns of the task `raw`.
     #[serde(skip_serializing_if = "Option::is_none")]
     raw_outputs: Option<Vec<SelectedOutput>>,
+    /// The types of the columns of `--also`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    extra_columns: Vec<ExtraColumn>,
 }
 
 impl Recipe {
@@ -41,6 +46,8 @@ impl Recipe {
             ("tile", json!(output.tiling.map(|tiling| tiling.size))),
             ("tile overlap", json!(output.tiling.map(|tiling| tiling.overlap))),
             ("each-box", json!(output.each_box)),
+            ("also", output.also.iter().map(|column| column.name.as_str()).collect()),
+            ("metadata", json!(output.has_metadata)),
             ("output", output.outputs.iter().map(|output| output.name.as_str()).collect()),
             ("keep", output.kept.iter().map(|column| column.name.as_str()).collect()),
             ("column", json!(spec.column)),
@@ -54,6 +61,8 @@ impl Recipe {
             identity: parts.model.aspects.clone(),
             commit: parts.model.commit.clone(),
             each_box_commit: parts.model.each_box_commit.clone(),
+            also_commits: parts.model.also_commits.clone(),
+            extra_columns: output.also.clone(),
             options: options.map(|(name, value)| (name.into(), value)).collect(),
             embedding_length: parts.embedding_length,
             raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
@@ -63,7 +72,8 @@ impl Recipe {
     /// Says why `wanted` would read or write other columns, after the words "computed with".
     pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
         // Another task implies other options, so it comes first.
-        let mut names = vec!["task", "each-box", "embeddings", "keep", "column"];
+        let mut names =
+            vec!["task", "each-box", "also", "metadata", "embeddings", "keep", "column"];
         if self.is_classifier() && wanted.is_classifier() {
             names.remove(0);
         }
@@ -84,6 +94,11 @@ impl Recipe {
             && old != new
         {
             return Some(describe_lengths(old, new));
+        }
+        for (old, new) in self.extra_columns.iter().zip(&wanted.extra_columns) {
+            if old != new {
+                return Some(format!("a model for --also {} that has other outputs", old.name));
+            }
         }
         let has_other_types = self.raw_outputs.is_some() && self.raw_outputs != wanted.raw_outputs;
         has_other_types.then(|| "a model whose outputs have other types".into())

@@ -138,6 +138,9 @@ impl Settings {
             None => {
                 new.commit = new.commit.or(self.recipe.commit.take());
                 new.each_box_commit = new.each_box_commit.or(self.recipe.each_box_commit.take());
+                for (column, commit) in std::mem::take(&mut self.recipe.also_commits) {
+                    new.also_commits.entry(column).or_insert(commit);
+                }
             }
             Some(_) if parts.allowed_changes.contains(&TableChange::Model) => {
                 self.earlier_models.push(self.recipe.clone());

@@ -60,10 +60,8 @@ impl<'a> Cells<'a> {
             }
             (Cell::Null, _) => Value::Null,
             (Cell::Text(text), _) => Value::Text(text.into()),
-            (Cell::Value(Column { kind: ColumnType::Png, .. }, bytes), _) => {
-                Value::Struct(vec![bytes.clone(), Value::Null])
-            }
-            (Cell::Value(_, value) | Cell::Kept(_, value), _) => value.clone(),
+            (Cell::Value(column, value), _) => with_image_structs(&column.kind, value),
+            (Cell::Kept(_, value), _) => value.clone(),
             (Cell::Ranking(_, ranks), _) => Value::List(ranks.into()),
         }
     }
@@ -76,5 +74,19 @@ impl<'a> Cells<'a> {
             }
             _ => true,
         })
+    }
+}
+
+/// Copies `value`, and turns each [`ColumnType::Png`] in it into a struct of `bytes` and `path`.
+fn with_image_structs(kind: &ColumnType, value: &Value) -> Value {
+    match (kind, value) {
+        (_, Value::Null) => Value::Null,
+        (ColumnType::Png, _) => Value::Struct(vec![value.clone(), Value::Null]),
+        (ColumnType::Optional(kind), _) => with_image_structs(kind, value),
+        (ColumnType::Struct(fields), Value::Struct(values)) => {
+            let pairs = fields.iter().zip(values);
+            Value::Struct(pairs.map(|((_, kind), value)| with_image_structs(kind, value)).collect())
+        }
+        _ => value.clone(),
     }
 }

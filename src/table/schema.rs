@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use dlc_protocol::kept::KeptColumn;
 
+use crate::record::{Record, Value};
+
 /// The type of a column, of a list's elements, or of a struct's field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ColumnType {
@@ -13,6 +15,10 @@ pub enum ColumnType {
     Integer,
     /// A 32-bit float.
     Float,
+    /// A 64-bit float.
+    Double,
+    /// A date and a time without a time zone, in microseconds.
+    Timestamp,
     /// Any number of elements of this type.
     List(Box<ColumnType>),
     /// This many 32-bit floats. In Parquet they are all null in an error row, because pyarrow cannot
@@ -20,7 +26,7 @@ pub enum ColumnType {
     Vector(u32),
     /// Fields with these names and types.
     Struct(Vec<(String, ColumnType)>),
-    /// The bytes of a PNG file, as a whole column. A table has them as Hugging Face stores an image:
+    /// The bytes of a PNG file, outside of any list. A table has them as Hugging Face stores an image:
     /// a struct of `bytes` and a null `path`.
     Png,
     /// A field of a struct that has this type, or is null. Any whole column can be null.
@@ -51,7 +57,7 @@ impl ColumnType {
 pub struct Column {
     /// Its name in the table.
     pub name: String,
-    /// The index of its value in each [`Record`](crate::Record). A schema may thus show only some
+    /// The index of its value in each [`Record`]. A schema may thus show only some
     /// of the values.
     pub position: usize,
     /// The type of its values.
@@ -127,6 +133,29 @@ impl Schema {
             self.kept.push(KeptColumn { name, ..column.clone() });
         }
         self
+    }
+
+    /// Returns the type of a struct that has these columns as its fields, in the order of a table.
+    pub fn to_struct_type(&self) -> ColumnType {
+        let mut fields = Vec::new();
+        for Column { name, kind, .. } in self.ordered_columns() {
+            fields.push((name.clone(), ColumnType::Optional(kind.clone().into())));
+        }
+        ColumnType::Struct(fields)
+    }
+
+    /// Turns a row with this schema into a value of [`Schema::to_struct_type`].
+    pub fn to_struct(&self, row: &Record) -> Value {
+        Value::Struct(
+            self.ordered_columns().map(|column| row.get(column.position).clone()).collect(),
+        )
+    }
+
+    fn ordered_columns(&self) -> impl Iterator<Item = &Column> {
+        self.fields().filter_map(|field| match field {
+            Field::Column(column) => Some(column),
+            _ => None,
+        })
     }
 
     /// Drops all but the scalar columns, which are those of `JOB.csv`.

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use dlc_protocol::kept::KeptType;
+use dlc_protocol::kept::{KeptType, TimeUnit};
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 
@@ -111,6 +111,11 @@ impl Serialize for JsonValue<'_> {
             JsonValue(ColumnType::Integer, Value::Integer(number)) => number.serialize(serializer),
             JsonValue(ColumnType::Float, Value::Float(number)) => {
                 serializer.serialize_f64((*number).into())
+            }
+            JsonValue(ColumnType::Double, Value::Double(number)) => number.serialize(serializer),
+            JsonValue(ColumnType::Timestamp, time) => {
+                let kind = KeptType::Timestamp(TimeUnit::Microsecond, None);
+                Cell::Kept(&kind, time).serialize(serializer)
             }
             JsonValue(ColumnType::List(_) | ColumnType::Vector(_), Value::Floats(vector)) => {
                 serializer.collect_seq(vector.values())

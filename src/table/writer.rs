@@ -9,7 +9,7 @@ use dlc_protocol::results::Row;
 
 use crate::cells::Cells;
 use crate::parquet_encoder::ParquetEncoder;
-use crate::schema::Schema;
+use crate::schema::{ColumnType, Schema};
 use crate::text::{self, JsonRow};
 
 /// Encoded rows are passed on once they amount to this many bytes.
@@ -30,6 +30,12 @@ pub enum TableError {
          .parquet or .jsonl, or use --json for JSON Lines on standard output"
     )]
     NestedInCsv(String),
+    /// CSV was requested for a table with this column of structs.
+    #[error(
+        "CSV cannot hold the column `{0}`, because --also and --metadata give structs: write to a \
+         file that ends in .parquet or .jsonl, or use --json for JSON Lines on standard output"
+    )]
+    StructInCsv(String),
 }
 
 /// The file format of a table.
@@ -73,9 +79,10 @@ impl TableLayout {
     pub fn new(format: TableFormat, schema: Schema) -> Result<TableLayout, TableError> {
         let mut columns = schema.columns.iter();
         match columns.find(|column| !column.kind.is_scalar() && column.rank_fields().is_none()) {
-            Some(column) if format == TableFormat::Csv => {
-                Err(TableError::NestedInCsv(column.name.clone()))
-            }
+            Some(column) if format == TableFormat::Csv => match column.kind {
+                ColumnType::Struct(_) => Err(TableError::StructInCsv(column.name.clone())),
+                _ => Err(TableError::NestedInCsv(column.name.clone())),
+            },
             _ => Ok(TableLayout { format, schema }),
         }
     }

@@ -411,6 +411,18 @@ fn a_table_keeps_its_commit_until_the_model_may_change() {
         let manifest: Value = serde_json::from_slice(&manifest).unwrap();
         assert_eq!(manifest["commit"]["commit"], recorded.repeat(40));
     }
+
+    // Two models of one repository each keep their own commit.
+    fs::remove_dir_all(&table).unwrap();
+    fs::create_dir(&table).unwrap();
+    let old = format!("some/bars@{}", "a".repeat(40));
+    for newest in ["b", "c"] {
+        fixture.write("hub/COMMIT", newest.repeat(40));
+        fixture.write("hub/some/bars/model.safetensors", newest);
+        let arguments = ["infer", &old, "bars", "--also=new=some/bars", "--out", "table/"];
+        let output = fixture.command(&arguments, &hub).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
 }
 
 #[test]

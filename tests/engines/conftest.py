@@ -1,4 +1,4 @@
-"""Fixtures: images, three models with the rows of `dlc infer`, and workers without a home."""
+"""Fixtures: images, four models with the rows of `dlc infer`, and workers without a home."""
 
 import io
 import os
@@ -21,6 +21,7 @@ MODELS = {
     "classifier": (lambda path: write_model(path, "logits", np.eye(3)), {"top": 2}),
     "embedder": (write_embedder, {"normalize": True}),
     "detector": (write_detector, {}),
+    "bundle": (write_embedder, {"metadata": True}),
 }
 
 
@@ -95,6 +96,9 @@ def cases(inputs, tmp_path_factory):
     for name, (write, options) in MODELS.items():
         model = tmp_path_factory.mktemp(name) / "model.onnx"
         write(model)
+        if name == "bundle":
+            write_detector(model.parent / "fruit/model.onnx")
+            options = {**options, "also": {"objects": model.parent / "fruit", "again": model}}
         with pytest.warns(dlc.ErrorRowsWarning):
             rows = dlc.infer(model, inputs, keep="id", progress=False, **options)
         predictor = dlc.Predictor(model, column="bytes", progress=False, **options)

@@ -237,6 +237,15 @@ def test_spot_machines(page, introducer):
     wait_until(lambda: "worker" in members())
 
 
+def test_several_models(page):
+    write_detector("./yolo11n.onnx")
+    page.run()
+    page.run_python()
+    assert page.variables["large"].columns == ["file", "label", "objects", "taken_at"]
+    page.run_python()
+    assert page.variables["table"]["metadata"].null_count == 0
+
+
 def test_tiles_and_crops(page):
     copy_photographs("aerial")
     copy_photographs("traps")

@@ -30,7 +30,7 @@ use image::{DynamicImage, ImageFormat};
 use test_support::bombs;
 
 use crate::limits::Limits;
-use crate::{shard_bombs, shards};
+use crate::{exif, shard_bombs, shards};
 
 const MIB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ impl Decoder {
     }
 }
 
-pub const DECODERS: [Decoder; 15] = [
+pub const DECODERS: [Decoder; 16] = [
     Decoder::new("datagram", datagram, MIB),
     Decoder::new("handshake", handshake, MIB),
     Decoder { seeds: frame_seeds, ..Decoder::new("frame", frame, 32 * MIB) },
@@ -99,6 +99,11 @@ pub const DECODERS: [Decoder; 15] = [
         bombs: || bombs::images().into_iter().map(|(_, file)| file).collect(),
         // A valid image may have 64 MiB of pixels here, and instrumented decoders are slow.
         limits: Limits { bytes: 512 * MIB, cpu_time: Duration::from_secs(20) },
+    },
+    Decoder {
+        seeds: exif::seeds,
+        bombs: exif::bombs,
+        ..Decoder::new("exif", exif::read, 32 * MIB)
     },
     Decoder {
         seeds: || vec![b"file,label\na.png,cat\n./b.png,\"a dog\"\n".into()],

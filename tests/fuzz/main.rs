@@ -5,6 +5,7 @@
 #![no_main]
 
 mod decoders;
+mod exif;
 mod limits;
 mod shard_bombs;
 mod shards;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use dlc_client::registry::ModelCopy;
+use dlc_client::registry::{JobModels, ModelCopy};
 use dlc_client::{Client, ClientError, jobs};
 use dlc_model::backend::Device;
-use dlc_model::postprocess::{OutputRequest, embedding};
+use dlc_model::postprocess::embedding;
 use dlc_predictor::{Predictor, RowSpec};
 use serde_json::json;
 
@@ -29,36 +29,43 @@ pub struct PackArguments {
     options: InferenceOptions,
 }
 
+/// Why a model was not imported.
+#[derive(Debug, thiserror::Error)]
+enum NotImported {
+    #[error("only a node can resolve the name")]
+    NeedsNode,
+    #[error(transparent)]
+    Failed(#[from] ClientError),
+}
+
 impl PackArguments {
-    /// Packs a model that needs no node. Returns `None` if it is a name that only a node can resolve.
+    /// Packs models that need no node. Returns `None` if only a node can resolve one of their names.
     pub fn pack_imported(&self) -> Option<Result<CommandOutput, CommandError>> {
-        let model = self.find(ModelCopy::import).transpose()?;
-        Some(model.map_err(CommandError::from).and_then(|model| self.pack(model)))
+        let names = self.options.models(&self.model);
+        let found = names.find(&self.options.request(), |name, _, request| {
+            ModelCopy::import(name, request)?.ok_or(NotImported::NeedsNode)
+        });
+        match found {
+            Ok(models) => Some(self.pack(models)),
+            Err(NotImported::NeedsNode) => None,
+            Err(NotImported::Failed(error)) => Some(Err(error.into())),
+        }
     }
 
     pub(crate) fn pack_published(
         &self,
         client: &mut Client,
     ) -> Result<CommandOutput, CommandError> {
-        let model = self.find(|name, request| ModelCopy::download(client, name, request).map(Some));
-        self.pack(model?.expect("a download finds its model or fails"))
-    }
-
-    /// Returns the model or the chain, unless `copy` does not know one of the names.
-    fn find(
-        &self,
-        mut copy: impl FnMut(&str, &OutputRequest) -> Result<Option<ModelCopy>, ClientError>,
-    ) -> Result<Option<ModelCopy>, ClientError> {
-        let request = self.options.request();
-        let Some(second) = &self.options.each_box else { return copy(&self.model, &request) };
-        let [for_detector, for_second] = request.split();
-        let Some(detector) = copy(&self.model, &for_detector)? else { return Ok(None) };
-        copy(second, &for_second)?.map(|second| detector.chain(second)).transpose()
+        let names = self.options.models(&self.model);
+        let found = names.find(&self.options.request(), |name, _, request| {
+            ModelCopy::download(client, name, request)
+        });
+        self.pack(found?)
     }
 
     /// The JSON has the file's `digest`, and its `schema` as an empty Arrow stream in Base64.
-    fn pack(&self, model: ModelCopy) -> Result<CommandOutput, CommandError> {
-        let ModelCopy { manifest, weights, origin } = model;
+    fn pack(&self, models: JobModels<ModelCopy>) -> Result<CommandOutput, CommandError> {
+        let ModelCopy { manifest, weights, origin } = models.into_copy()?;
         let labels = self.options.labels.as_deref().map(labels::parse).transpose()?;
         let (output, labels) =
             jobs::choose_rows(&origin, &manifest, &self.options.request(), labels)?;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use dlc_model::postprocess::{self, OutputRequest};
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{OutputSpec, SinkSpec};
+use dlc_protocol::model::{HubCommit, ModelSlot};
 use dlc_protocol::parts::{PartFile, PartsSummary, TableChange};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
@@ -34,45 +35,45 @@ pub fn find_writers(client: &mut Client, root: &str) -> Result<Vec<SocketAddr>, 
     }
 }
 
-/// Finds the model of a job, which is a chain if it has a model for `each_box`. If its `sink` is an
-/// existing table, a hub name means the commit with which that was computed.
+/// Finds the `models` of a job, and returns the one published model that runs them all. If `sink` is
+/// an existing table, a hub name means the commit with which that table was computed.
 ///
 /// # Errors
-/// As for [`registry::find_for`].
+/// As for [`registry::find_for`], or the models cannot be joined.
 pub fn find_model(
     client: &mut Client,
-    name: &str,
-    each_box: Option<&str>,
+    models: &registry::JobModels<String>,
     request: &OutputRequest,
     sink: &SinkSpec,
 ) -> Result<PublishedModel, ClientError> {
-    let Some(second) = each_box else { return find_for_sink(client, name, request, sink) };
-    let [for_detector, for_second] = request.split();
-    let detector = find_for_sink(client, name, &for_detector, sink)?;
-    let second = find_for_sink(client, second, &for_second, sink)?;
-    registry::publish_chain(client, &detector, &second)
-}
-
-fn find_for_sink(
-    client: &mut Client,
-    name: &str,
-    request: &OutputRequest,
-    sink: &SinkSpec,
-) -> Result<PublishedModel, ClientError> {
-    let mut commits = None;
+    let mut commits = Vec::new();
     if let SinkSpec::Parts(parts) = sink
         && !parts.allowed_changes.contains(&TableChange::Model)
-        && name.contains('/')
+        && models.iter().any(|name| name.contains('/'))
     {
-        // If no node can read the table, the job's writer says why, or creates it.
-        commits =
-            find_writers(client, &parts.root)?.into_iter().take(ASKED_NODES_MAX).find_map(|addr| {
-                let mut node = Client::new(addr, client.keyring().clone());
-                let reply = node.request(ConnectionRequest::TableCommits(parts.root.clone()));
-                if let Ok(Reply::TableCommits(commits)) = reply { Some(commits) } else { None }
-            });
+        commits = recorded_commits(client, &parts.root)?;
     }
-    registry::find_pinned(client, name, request, &commits.unwrap_or_default())
+    let found = models.find(request, |name, slot, request| {
+        let recorded = commits.iter().find(|(recorded_slot, _)| recorded_slot == slot);
+        registry::find_pinned(client, name, request, recorded.map(|(_, commit)| commit))
+    });
+    found?.publish(client)
+}
+
+/// Returns the commits of the hub models with which the table at `root` was computed.
+fn recorded_commits(
+    client: &mut Client,
+    root: &str,
+) -> Result<Vec<(ModelSlot, HubCommit)>, ClientError> {
+    for addr in find_writers(client, root)?.into_iter().take(ASKED_NODES_MAX) {
+        let mut node = Client::new(addr, client.keyring().clone());
+        let reply = node.request(ConnectionRequest::TableCommits(root.into()));
+        if let Ok(Reply::TableCommits(commits)) = reply {
+            return Ok(commits);
+        }
+    }
+    // If no node can read the table, the job's writer says why, or creates the table.
+    Ok(Vec::new())
 }
 
 /// The unread parts of a job.

@@ -1,5 +1,6 @@
 //! Says where the time of a job has gone.
 
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::stages::{JobStages, NodeWork, Stage, StageTimes};
 use serde_json::{Map, Value, json};
 
@@ -14,9 +15,20 @@ pub fn describe_limit(times: &StageTimes) -> Option<String> {
     Some(format!("limited by {stage}: the {device} was {percent:.0} % busy"))
 }
 
-/// Adds `stages`, `limited_by` and `nodes` to the JSON object of a job.
-pub fn add_to_json(job: &mut Value, stages: &JobStages) {
+/// Adds `stages`, `limited_by` and `nodes` to the JSON object of a job with this `output`. A job with
+/// extra models also gets `models`, with the seconds of inference for each column.
+pub fn add_to_json(job: &mut Value, stages: &JobStages, output: &OutputSpec) {
     add_times(job, &stages.total);
+    if !output.also.is_empty() {
+        // The first model has no single column.
+        let columns =
+            std::iter::once(None).chain(output.also.iter().map(|extra| Some(&extra.name)));
+        let mut models = Vec::new();
+        for (column, time) in columns.zip(stages.total.by_model()) {
+            models.push(json!({ "column": column, "seconds": time.as_secs_f64() }));
+        }
+        job["models"] = models.into();
+    }
     let nodes = stages.nodes.iter().map(|(name, NodeWork { images, times })| {
         let rate = *images as f64 / times.total().as_secs_f64();
         let mut node =

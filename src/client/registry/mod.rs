@@ -3,7 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`import`] | publishes what [`dlc_import`] has made of a user's model |
-//! | `chains` | joins a detector and a second model |
+//! | `composite` | joins the models of one job |
 //! | `commits` | reuses a published commit of a repository on Hugging Face |
 //! | `identify` | finds the identity by which tables know a model |
 //! | [`saved_probes`] | saves the linear probes that this user has trained |
@@ -11,8 +11,8 @@
 //! | [`probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 
-mod chains;
 mod commits;
+mod composite;
 mod identify;
 pub(crate) mod import;
 pub(crate) mod local;
@@ -27,6 +27,7 @@ use std::time::Duration;
 use dlc_import::Snapshot;
 pub use dlc_import::is_onnx_path;
 use dlc_model::manifest::{Manifest, ManifestError, Role};
+use dlc_model::postprocess::extras::ColumnError;
 use dlc_model::postprocess::{OutputRequest, RequestError};
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::model::{FileRef, HubCommit, Model, ModelFiles, ModelOrigin, OutputKind};
@@ -34,7 +35,7 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{ModelName, NameError};
 use dlc_util::terminal;
 
-pub use self::chains::publish_chain;
+pub use self::composite::JobModels;
 pub use self::identify::identify;
 pub use self::local::LocalModelError;
 use self::stored::{ModelContent, during_publication};
@@ -78,11 +79,11 @@ pub fn find_for(
     name: &str,
     request: &OutputRequest,
 ) -> Result<PublishedModel, ClientError> {
-    find_pinned(client, name, request, &[])
+    find_pinned(client, name, request, None)
 }
 
-/// Like [`find_for`], for a table that has `recorded` commits. The name of such a repository without
-/// a revision stands for its commit, and a notice says if the hub has a newer one.
+/// Like [`find_for`], for a table that has `recorded` a commit for this model. The name of that
+/// repository without a revision stands for the commit, and a notice says if the hub has a newer one.
 ///
 /// # Errors
 /// As for [`find`].
@@ -90,11 +91,11 @@ pub fn find_pinned(
     client: &mut Client,
     name: &str,
     request: &OutputRequest,
-    recorded: &[HubCommit],
+    recorded: Option<&HubCommit>,
 ) -> Result<PublishedModel, ClientError> {
     if let Some(repository) = dlc_import::hub_repository(name) {
         let without_file = name.split(':').next().unwrap_or_default();
-        let recorded = recorded.iter().find(|recorded| recorded.repository == without_file);
+        let recorded = recorded.filter(|recorded| recorded.repository == without_file);
         return match recorded.and_then(|recorded| Snapshot::recorded(repository, &recorded.commit))
         {
             Some(snapshot) => commits::find_snapshot(client, &snapshot, request),
@@ -402,6 +403,9 @@ pub enum RegistryError {
         /// What it lacks.
         cause: RequestError,
     },
+    /// The table cannot have the columns of `--also` or `--metadata`.
+    #[error(transparent)]
+    Column(ColumnError),
     /// The model with this name has no text encoder.
     #[error(
         "model {0} does not support zero-shot labels: use it without --labels, or use a CLIP or \
@@ -419,9 +423,10 @@ pub enum RegistryError {
 impl OperationError for RegistryError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::AmbiguousName { .. } | Self::Request { .. } | Self::NoZeroShot(..) => {
-                ErrorKind::InvalidInput
-            }
+            Self::AmbiguousName { .. }
+            | Self::Request { .. }
+            | Self::Column(..)
+            | Self::NoZeroShot(..) => ErrorKind::InvalidInput,
             Self::NothingToRemove(..) => ErrorKind::NotFound,
             Self::Manifest(..) => ErrorKind::Internal,
         }

@@ -105,9 +105,9 @@ fn reference(published: &PublishedModel) -> &str {
         ModelOrigin::OnnxFile(name) | ModelOrigin::Hub(name) | ModelOrigin::Checkpoint(name) => {
             name
         }
-        ModelOrigin::ModelDirectory | ModelOrigin::LinearProbe { .. } | ModelOrigin::Chain(_) => {
-            published.model.name.as_str()
-        }
+        ModelOrigin::ModelDirectory
+        | ModelOrigin::LinearProbe { .. }
+        | ModelOrigin::Composite(_) => published.model.name.as_str(),
     }
 }
 

@@ -169,11 +169,7 @@ mod tests {
             digest: Digest::of(name.as_bytes()),
         };
         for (time, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
-            let loaded = LoadedModel {
-                backend: Arc::new(BrightnessBackend(4)),
-                manifest: manifest(),
-                each_box: None,
-            };
+            let loaded = LoadedModel::new(Arc::new(BrightnessBackend(4)), manifest());
             models.insert(key(name), Time(time as u64), loaded);
         }
         assert!(models.get(&key("a"), Time(9)).is_some());

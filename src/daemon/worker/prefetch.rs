@@ -162,7 +162,7 @@ mod tests {
             inputs: Vec::new(),
             prefetches: vec![Prefetch {
                 model: model(1),
-                decoding: Decoding::Reduced,
+                decoding: Decoding::default(),
                 inputs: inputs.map(input).collect(),
             }],
             holders: Default::default(),
@@ -196,7 +196,7 @@ mod tests {
 
     /// Takes these inputs, and returns the first element of each cache hit.
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
-        let preparation = Preparation { model: model.clone(), decoding: Decoding::Reduced };
+        let preparation = Preparation { model: model.clone(), decoding: Decoding::default() };
         let key = |counter: &u64| preparation.key((&input(*counter).content).into());
         let taken = counters.iter().map(|counter| prefetcher.take(&key(counter)));
         taken.map(|entry| Some(entry?.view?.image.bytes[0].into())).collect()

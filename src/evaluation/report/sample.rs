@@ -79,12 +79,15 @@ fn describe_area(maps::Area { label, fraction, color }: &maps::Area) -> String {
     format!("{swatch} {} {}<br>", escape(label), percent(f64::from(*fraction)))
 }
 
-/// Shows the start of each column that is not drawn, as JSON Lines has it.
+/// Shows the start of each of the first model's columns that is not drawn, as JSON Lines has it.
 fn first_values(output: &OutputSpec, outcome: &Outcome) -> String {
     let schema = postprocess::schema(output);
     let row = dlc_table::row_json("", outcome, None, &schema).unwrap_or_default();
-    let lines =
-        schema.columns.iter().filter(|column| column.kind != ColumnType::Png).map(|column| {
+    let lines = schema
+        .columns
+        .iter()
+        .filter(|column| !matches!(column.kind, ColumnType::Png | ColumnType::Struct(_)))
+        .map(|column| {
             let value = row[&column.name].to_string();
             let start = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
             let ellipsis = if start == value { "" } else { "…" };

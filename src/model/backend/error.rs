@@ -61,6 +61,18 @@ pub enum BackendError {
          a smaller model"
     )]
     ModelOutOfMemory,
+    /// A bundle of this many models does not fit in memory.
+    #[error(
+        "not enough free memory on this machine for all {0} models at once: use fewer --also models \
+         in each job, or a larger machine"
+    )]
+    BundleOutOfMemory(usize),
+    /// An extra model cannot run its own task. The text has its name and the reason.
+    #[error("its model {0}")]
+    UnusableExtra(String),
+    /// The model of a bundle with this name cannot be loaded.
+    #[error("its model {0} cannot be loaded: {1}")]
+    InBundle(String, Box<BackendError>),
     /// Another process keeps killing the runner. The model is not at fault.
     #[error("another process keeps killing its runner while it loads")]
     KilledInWarmUp,

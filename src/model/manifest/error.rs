@@ -196,6 +196,11 @@ pub enum FieldError {
     /// A chain does not begin with a detector, or has a third model.
     #[error("a chain is a detector and one more model: create it with `infer --each-box`")]
     Chain,
+    /// A bundle has too many extra models, or one of them consists of several models.
+    #[error(
+        "a bundle has up to eight single models beside its first: create it with `infer --also`"
+    )]
+    Bundle,
 }
 
 /// A label that is empty, is too long, or contains control characters.

@@ -93,11 +93,13 @@ pub fn of_row(outcome: &Outcome) -> Result<Detections, &str> {
         _ => None,
     };
     let of_record = |record: Record| match &record.0[..] {
-        [Value::Integer(width), Value::Integer(height), Value::List(boxes)] => Some(Detections {
-            width: (*width).try_into().ok()?,
-            height: (*height).try_into().ok()?,
-            boxes: boxes.iter().map(of_value).collect::<Option<_>>()?,
-        }),
+        [Value::Integer(width), Value::Integer(height), Value::List(boxes), ..] => {
+            Some(Detections {
+                width: (*width).try_into().ok()?,
+                height: (*height).try_into().ok()?,
+                boxes: boxes.iter().map(of_value).collect::<Option<_>>()?,
+            })
+        }
         _ => None,
     };
     of_record(Record::decode(outcome)?).ok_or("the model returned no boxes")

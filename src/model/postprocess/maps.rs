@@ -37,7 +37,7 @@ const OVERSHOOT_MAX: f32 = 0.25;
 const MAP: usize = 2;
 const AREAS: usize = 3;
 const DEPTH_MIN: usize = 3;
-const DEPTH_MAX: usize = 4;
+pub(super) const DEPTH_MAX: usize = 4;
 
 pub(super) fn schema(kind: OutputKind) -> Schema {
     let exact = |name, position| Column {

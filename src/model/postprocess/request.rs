@@ -1,13 +1,14 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
 
 use dlc_image::Plan;
-use dlc_protocol::job::{OutputSpec, SelectedOutput, Tiling};
+use dlc_protocol::job::{ExtraColumn, OutputSpec, SelectedOutput, Tiling};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 
 use super::classification::USUAL_TOP;
 use super::detection::DEFAULT_THRESHOLD;
-use crate::manifest::{LABELS_MAX, Manifest, Output, Role};
+use super::embedding::declared_length;
+use crate::manifest::{ExtraModel, LABELS_MAX, Manifest, Output, Role};
 
 /// A model that crops images of these sizes makes no maps. If it crops only others, they get error rows.
 const USUAL_IMAGE_SIZES: [(u32, u32); 2] = [(640, 480), (480, 640)];
@@ -35,6 +36,8 @@ pub struct OutputRequest {
     pub tile: Option<u32>,
     /// `--overlap`, as a share of a tile's side.
     pub overlap: Option<f64>,
+    /// `--metadata`.
+    pub has_metadata: bool,
 }
 
 impl OutputRequest {
@@ -113,6 +116,9 @@ pub enum RequestError {
     /// The model already has a second model.
     #[error("has a second model already, and there is no third stage: remove --each-box")]
     ThirdStage,
+    /// A chain or a bundle would become a part of another one.
+    #[error("consists of several models already: name each of those models instead")]
+    Composite,
     /// The labels belong to another output.
     #[error(
         "has {labels} labels, but its output {name:?} has {classes} classes: correct the labels, \
@@ -158,6 +164,42 @@ pub fn describe_outputs(outputs: &[Output]) -> String {
 /// # Errors
 /// The model cannot do that, or an option would have no effect.
 pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
+    let mut spec = resolve_first(request, manifest)?;
+    spec.has_metadata = request.has_metadata;
+    let mut all_raw_outputs = raw_outputs(&spec, manifest);
+    for ExtraModel { column, manifest, .. } in manifest.extras() {
+        let own = resolve_for_extra(manifest)?;
+        all_raw_outputs.extend(raw_outputs(&own, manifest));
+        check_row_size(&all_raw_outputs)?;
+        let embedding_length = declared_length(&own, manifest);
+        let OutputSpec { kind, outputs, .. } = own;
+        spec.also.push(ExtraColumn { name: column.clone(), kind, outputs, embedding_length });
+    }
+    Ok(spec)
+}
+
+/// Returns the outputs that the rows of `spec` contain unchanged.
+fn raw_outputs<'a>(spec: &OutputSpec, manifest: &'a Manifest) -> Vec<&'a Output> {
+    if spec.kind != OutputKind::Raw {
+        return Vec::new();
+    }
+    let names = Vec::from_iter(spec.outputs.iter().map(|selected| &selected.name));
+    manifest.outputs.iter().filter(|output| names.contains(&&output.name)).collect()
+}
+
+/// Like [`resolve`], for an extra model, which has its default task and options.
+///
+/// # Errors
+/// The model cannot run its own task, or consists of several models.
+pub fn resolve_for_extra(manifest: &Manifest) -> Result<OutputSpec, RequestError> {
+    if manifest.is_composite() {
+        return Err(RequestError::Composite);
+    }
+    resolve_single(&OutputRequest::default(), manifest)
+}
+
+/// Returns the rows of a model or of a chain, without any extra columns.
+fn resolve_first(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
     let Some(second) = &manifest.each_box else { return resolve_single(request, manifest) };
     let [for_detector, for_second] = request.split();
     let OutputSpec { kind, threshold, tiling, .. } = resolve_single(&for_detector, manifest)?;

@@ -78,6 +78,7 @@ def show(table: Any, images: Any = None, *, column: str | None = None, limit: in
 
 
 def _tile(row: dict[str, Any], position: int, find: ImageFinder) -> str:
+    row = {column: value for column, value in row.items() if not _is_extra_column(value)}
     name = str(row.get("file", f"row {position}"))
     if row["error"]:
         error = redact_words(str(row["error"]).replace(name, redact(name)))
@@ -92,6 +93,11 @@ def _tile(row: dict[str, Any], position: int, find: ImageFinder) -> str:
         f'<figure style="margin:0;overflow-wrap:anywhere"><div style="{_FRAME}">{picture}</div>'
         f'<figcaption style="text-align:left">{caption}</figcaption></figure>'
     )
+
+
+def _is_extra_column(value: Any) -> bool:
+    """A struct of `also` may be named like a column that is drawn. Only a PNG struct is drawn."""
+    return isinstance(value, dict) and not {"bytes", "path"} >= value.keys()
 
 
 def _line(text: str, style: str = "") -> str:

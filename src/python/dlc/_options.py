@@ -38,6 +38,10 @@ class RowOptions(TypedDict, total=False):
     overlap: float
     # A classifier or an embedding model to run on each box of a detector.
     each_box: str | os.PathLike[str]
+    # Up to eight further models, each of which adds a struct column with the name of its key.
+    also: Mapping[str, str | os.PathLike[str]]
+    # Add the struct column `metadata`: each image's size, format, SHA-256, time and position.
+    metadata: bool
 
 
 class Options(RowOptions, total=False):
@@ -85,7 +89,9 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
         if value is None or value is False:
             continue
         flag = "--" + name.replace("_", "-")
-        if value is True:
+        if name == "also":
+            arguments += _also_arguments(value)
+        elif value is True:
             arguments.append(flag)
         elif name == "each_box":
             arguments.append(f"{flag}={model_argument(value)}")
@@ -101,6 +107,18 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
 def as_list(names: Any) -> list[str]:
     """Accepts one name, or several."""
     return [names] if isinstance(names, str) else list(names or [])
+
+
+def _also_arguments(models: Any) -> list[str]:
+    if not isinstance(models, Mapping):
+        raise TypeError('`also` takes a model for each column, such as `also={"nsfw": model}`')
+    arguments = []
+    for column, model in models.items():
+        # The command would take the rest of such a name for a part of the model.
+        if not isinstance(column, str) or "=" in column:
+            raise InvalidInputError(f"`also` cannot name a column {column!r}: use a plain word")
+        arguments.append(f"--also={column}={model_argument(model)}")
+    return arguments
 
 
 def _labels_argument(labels: Any, scratch: Path) -> str:

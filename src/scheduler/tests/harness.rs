@@ -57,7 +57,7 @@ enum Event {
     Control(JobId, JobControl),
     ToWorker(NodeId, u64, NodeId, Box<SchedulerMessage>),
     ToLeader(NodeId, NodeId, Box<WorkerReport>),
-    Computed(NodeId, u64, TaskResult),
+    Computed(NodeId, u64, Box<TaskResult>),
     Loaded(NodeId, u64, &'static str),
     Apply(Vec<FinishedTask>),
     Crash(NodeId),
@@ -241,7 +241,7 @@ impl Simulation {
                 if let Some(machine) = self.machine(&name, incarnation) {
                     machine.busy = false;
                     machine.idle_since = left.then_some(now);
-                    machine.worker.handle_result(result);
+                    machine.worker.handle_result(*result);
                 }
             }
             Event::Loaded(name, incarnation, model_name) => {
@@ -452,7 +452,7 @@ impl Simulation {
         let id = task.id;
         let waited = Duration::ZERO;
         let result = TaskResult::new(id, rows, waited);
-        self.schedule_after(time, Event::Computed(name.clone(), incarnation, result));
+        self.schedule_after(time, Event::Computed(name.clone(), incarnation, result.into()));
     }
 
     /// Whether a job has more untouched inputs than all nodes take in two rounds.

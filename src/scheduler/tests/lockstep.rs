@@ -103,8 +103,8 @@ pub(super) struct Costs {
 }
 
 enum Work {
-    Read(ListRequest),
-    Task(Task),
+    Read(Box<ListRequest>),
+    Task(Box<Task>),
 }
 
 pub(super) struct Lockstep {
@@ -299,7 +299,7 @@ impl Lockstep {
                 WorkerOutput::Send(_, message) => self.send_to_leader(name, message),
                 WorkerOutput::Read(request) => {
                     *self.costs.reads.entry(name.clone()).or_default() += 1;
-                    self.begin_work(name, self.read_time, Work::Read(request));
+                    self.begin_work(name, self.read_time, Work::Read(request.into()));
                 }
                 WorkerOutput::Download(_) => unreachable!("shards have no URLs"),
             }
@@ -340,7 +340,7 @@ impl Lockstep {
                 self.begin_work(
                     to,
                     self.query_times[to] * task.inputs.len() as u32,
-                    Work::Task(task),
+                    Work::Task(task.into()),
                 );
             }
             SchedulerMessage::List(request) => {

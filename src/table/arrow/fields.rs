@@ -36,6 +36,8 @@ impl Typing {
             ColumnType::Text => DataType::Utf8,
             ColumnType::Integer => DataType::Int64,
             ColumnType::Float => DataType::Float32,
+            ColumnType::Double => DataType::Float64,
+            ColumnType::Timestamp => DataType::Timestamp(ArrowUnit::Microsecond, None),
             ColumnType::List(element) => DataType::List(self.result_field(ELEMENT, element).into()),
             ColumnType::Vector(_) if self == Typing::Plain => DataType::List(float()),
             ColumnType::Vector(length) => DataType::FixedSizeList(float(), *length as i32),

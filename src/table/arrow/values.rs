@@ -97,9 +97,10 @@ pub(crate) fn result_value(kind: &ColumnType, array: &dyn Array, row: usize) -> 
             let bytes = array.as_struct().column_by_name("bytes")?;
             kept_value(bytes, row).filter(|value| matches!(value, Value::Bytes(_)))
         }
-        (ColumnType::Text, DataType::Utf8View) | (ColumnType::Integer, DataType::Int64) => {
-            kept_value(array, row)
-        }
+        (ColumnType::Text, DataType::Utf8View)
+        | (ColumnType::Integer, DataType::Int64)
+        | (ColumnType::Double, DataType::Float64)
+        | (ColumnType::Timestamp, DataType::Timestamp(..)) => kept_value(array, row),
         _ => None,
     }
 }

@@ -87,7 +87,7 @@ fn rate(stats: &Value) -> f64 {
     stats["rate_total"].as_f64().expect("a rate")
 }
 
-fn write_images(dir: &Path, images: &[Vec<u8>], count: usize) {
+pub fn write_images(dir: &Path, images: &[Vec<u8>], count: usize) {
     fs::create_dir_all(dir).expect("create a directory");
     for (number, image) in (0..count).zip(images.iter().cycle()) {
         fs::write(dir.join(format!("{number}.jpg")), image).expect("write an image");
@@ -95,7 +95,7 @@ fn write_images(dir: &Path, images: &[Vec<u8>], count: usize) {
 }
 
 /// Writes the model and the directory `first`, and returns some flowers.
-fn prepare_directory(dir: &Path) -> Option<Vec<Vec<u8>>> {
+pub fn prepare_directory(dir: &Path) -> Option<Vec<Vec<u8>>> {
     let paths = Some(sample_images(1_000)).filter(|paths| !paths.is_empty())?;
     let flowers = Vec::from_iter(paths.iter().map(|path| fs::read(path).expect("readable")));
     write_images(&dir.join("first"), &flowers, 2);

@@ -5,6 +5,7 @@
 //! - `accuracy`: LeNet and ResNet-50 on their test sets;
 //! - `feed`: how busy simulated GPUs are kept;
 //! - `large-node`: the same for 96 cores, 8 GPUs and a bucket;
+//! - `also`: three models in one job, compared with three jobs;
 //! - `fairness`: the rates of two concurrent jobs;
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;
 //! - `lease-holder`: the CPU time that the holder of a table's lease needs per embedding;
@@ -12,6 +13,7 @@
 //! - `many-rows`: the memory of a job over 20 million rows of shards, and of its second run.
 
 mod accuracy;
+mod extra_models;
 mod fairness;
 mod feed;
 mod large_node;
@@ -29,6 +31,7 @@ fn main() -> ExitCode {
     run_parts(&[
         ("accuracy", accuracy::measure),
         ("feed", feed::measure),
+        ("also", extra_models::measure),
         ("large-node", large_node::measure),
         ("fairness", fairness::measure),
         ("shards", shards::measure),

@@ -30,6 +30,16 @@ function stageChart({ stages, limited_by }) {
   return [barChart(STAGES.map(entry)), note(limit)];
 }
 
+function modelChart({ models, limited_by }) {
+  if (!models || !limited_by) return [];
+  const entries = models.map(({ column, seconds }) => ({
+    name: column ?? "first model",
+    value: seconds,
+    text: formatDuration(seconds),
+  }));
+  return [barChart(entries), note("The time of inference, by model.")];
+}
+
 function nodeTable({ nodes, model }, devices) {
   if (!nodes.length) return note("No task has finished yet.");
   const cells = (node) => {
@@ -63,7 +73,7 @@ function omissionList({ errors, skipped }) {
 
 /** Shows the response of `/api/jobs/ID`. `devices` are those of the cluster's status. */
 export function renderDetails(job, devices) {
-  update($("stages"), ...stageChart(job));
+  update($("stages"), ...stageChart(job), ...modelChart(job));
   update($("nodes"), nodeTable(job, devices));
   update($("omissions"), omissionList(job.omissions));
 }

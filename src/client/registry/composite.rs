@@ -1,0 +1,204 @@
+//! Joins the models of one job into a single *composite* model.
+//!
+//! `--each-box` makes a *chain* of a detector and a second model. `--also` makes a *bundle* of a first
+//! model, which may be a chain, and of extra models. The composite manifest contains the other
+//! manifests, and its weights file is all files in a row. So the cluster stores, loads and schedules a
+//! composite model like any other model.
+
+use dlc_import::identity;
+use dlc_model::manifest::{Bundle, ExtraModel, Manifest, SecondModel};
+use dlc_model::postprocess::{self, OutputRequest, RequestError, extras};
+use dlc_protocol::client::PublishedModel;
+use dlc_protocol::model::{ModelOrigin, ModelSlot, OutputKind};
+use dlc_protocol::types::{Digest, ModelName};
+
+use super::stored::ModelContent;
+use super::{IfTaken, ModelCopy, RegistryError, identify, publish, published, read_manifest};
+use crate::{Client, ClientError, transfer};
+
+/// The models of one job. `M` is their names at first, and then the models that were found.
+pub struct JobModels<M> {
+    /// The model to which the options of the job belong.
+    pub first: M,
+    /// The model that runs on each box of the first model.
+    pub each_box: Option<M>,
+    /// The name of each extra column, and the model that fills it.
+    pub also: Vec<(String, M)>,
+}
+
+/// What a composite manifest needs to know about one of its models.
+struct Member {
+    manifest: Manifest,
+    origin: ModelOrigin,
+    weights_bytes: usize,
+}
+
+impl<M> JobModels<M> {
+    /// Iterates over the models in the order of their weights.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &M> {
+        let extras = self.also.iter().map(|(_, model)| model);
+        std::iter::once(&self.first).chain(&self.each_box).chain(extras)
+    }
+
+    /// Converts each model, in the order of their weights.
+    fn try_map<T, E>(
+        &self,
+        mut convert: impl FnMut(&M, ModelSlot) -> Result<T, E>,
+    ) -> Result<JobModels<T>, E> {
+        let first = convert(&self.first, ModelSlot::First)?;
+        let each_box =
+            self.each_box.as_ref().map(|model| convert(model, ModelSlot::EachBox)).transpose()?;
+        let mut also = Vec::new();
+        for (column, model) in &self.also {
+            also.push((column.clone(), convert(model, ModelSlot::Also(column.clone()))?));
+        }
+        Ok(JobModels { first, each_box, also })
+    }
+}
+
+impl JobModels<String> {
+    /// Calls `find` with the name and the slot of each model, and the part of `request` that concerns it.
+    ///
+    /// # Errors
+    /// The name of a column is unusable, or `find` fails.
+    pub fn find<T, E: From<ClientError>>(
+        &self,
+        request: &OutputRequest,
+        mut find: impl FnMut(&str, &ModelSlot, &OutputRequest) -> Result<T, E>,
+    ) -> Result<JobModels<T>, E> {
+        // Finding a model can take minutes, so what needs no model is checked first.
+        let columns = Vec::from_iter(self.also.iter().map(|(column, _)| column.as_str()));
+        extras::check_names(&columns, &[])
+            .map_err(|error| ClientError::from(RegistryError::Column(error)))?;
+        let [for_detector, for_boxes] = request.split();
+        self.try_map(|name, slot| match slot {
+            ModelSlot::First if self.each_box.is_none() => find(name, &slot, request),
+            ModelSlot::First => find(name, &slot, &for_detector),
+            ModelSlot::EachBox => find(name, &slot, &for_boxes),
+            ModelSlot::Also(_) => find(name, &slot, &OutputRequest::default()),
+        })
+    }
+}
+
+impl JobModels<PublishedModel> {
+    /// Returns the one model that runs them all, and publishes it unless the cluster has it already.
+    ///
+    /// # Errors
+    /// The models cannot be joined, or their files cannot be read or stored.
+    pub fn publish(self, client: &mut Client) -> Result<PublishedModel, ClientError> {
+        if self.iter().count() == 1 {
+            return Ok(self.first);
+        }
+        let (mut manifest, origin) = self.try_map(|model, _| read_member(client, model))?.join()?;
+        manifest.name = self.name(&manifest)?;
+        // The manifest has the digests of all files, so it identifies the composite model.
+        let digest = Digest::of(&manifest.to_bytes());
+        let mut models = published(client)?.into_iter();
+        if let Some(existing) = models.find(|entry| entry.manifest.blob.digest == digest) {
+            return Ok(existing);
+        }
+        let mut weights = Vec::new();
+        for model in self.iter() {
+            weights.extend(transfer::read(client, &model.weights)?);
+        }
+        publish(client, &manifest, ModelContent::new(weights, "onnx"), origin, IfTaken::Replace)
+    }
+
+    /// Each set of versions gets its own name, so a composite model only ever replaces an equal one.
+    fn name(&self, joined: &Manifest) -> Result<ModelName, ClientError> {
+        let digest = Digest::of(&joined.to_bytes()).to_string();
+        let names = Vec::from_iter(self.iter().map(|entry| entry.model.name.as_str()));
+        let name = match names[..] {
+            [first, second] => format!("{first:.26}-{second:.26}-{digest:.8}"),
+            _ => format!("{:.40}-and-{}-more-{digest:.8}", names[0], names.len() - 1),
+        };
+        Ok(ModelName::new(&name)?)
+    }
+}
+
+fn read_member(client: &mut Client, model: &PublishedModel) -> Result<Member, ClientError> {
+    let mut manifest = read_manifest(client, model)?;
+    manifest.source = identify(client, model)?;
+    // The digest in a composite manifest is already that of its first model's part of the file.
+    if !manifest.is_composite() {
+        manifest.digest = Some(model.weights.blob.digest.to_string());
+    }
+    let weights_bytes = model.weights.blob.bytes as usize;
+    Ok(Member { manifest, origin: model.model.origin.clone(), weights_bytes })
+}
+
+impl JobModels<ModelCopy> {
+    /// Returns the one model that runs them all.
+    ///
+    /// # Errors
+    /// The models cannot be joined.
+    pub fn into_copy(self) -> Result<ModelCopy, ClientError> {
+        if self.iter().count() == 1 {
+            return Ok(self.first);
+        }
+        let members = self.try_map(|ModelCopy { manifest, weights, origin }, _| {
+            let weights_bytes = weights.len();
+            Ok::<_, ClientError>(Member {
+                manifest: manifest.clone(),
+                origin: origin.clone(),
+                weights_bytes,
+            })
+        });
+        let (manifest, origin) = members?.join()?;
+        let weights = Vec::from_iter(self.iter().map(|model| &model.weights[..])).concat();
+        Ok(ModelCopy { manifest, weights, origin })
+    }
+}
+
+impl JobModels<Member> {
+    /// Returns the manifest and the origin of the composite model, which has the first model's name.
+    fn join(self) -> Result<(Manifest, ModelOrigin), RegistryError> {
+        let Member { mut manifest, origin: first_origin, weights_bytes: mut offset } = self.first;
+        if manifest.bundle.is_some() {
+            return Err(refusal(&manifest, RequestError::Composite));
+        }
+        let mut command = manifest.name.to_string();
+        if let Some(Member { manifest: second, origin, weights_bytes }) = self.each_box {
+            command += &format!(" --each-box {}", second.name);
+            manifest = chain(manifest, SecondModel { offset, origin, manifest: second })?;
+            offset += weights_bytes;
+        }
+        let mut extras = Vec::new();
+        for (column, Member { manifest: mut extra, weights_bytes, .. }) in self.also {
+            postprocess::resolve_for_extra(&extra).map_err(|cause| refusal(&extra, cause))?;
+            command += &format!(" --also {column}={}", extra.name);
+            identity::add_extra(&mut manifest.source, &column, std::mem::take(&mut extra.source));
+            extras.push(ExtraModel { column, offset, manifest: extra });
+            offset += weights_bytes;
+        }
+        if !extras.is_empty() {
+            let first_name = manifest.name.clone();
+            manifest.bundle = Some(Bundle { first_name, first_origin, extras }.into());
+        }
+        Ok((manifest, ModelOrigin::Composite(command)))
+    }
+}
+
+/// Returns the manifest that runs `second` on each box of `detector`.
+fn chain(detector: Manifest, mut second: SecondModel) -> Result<Manifest, RegistryError> {
+    if detector.each_box.is_some() {
+        return Err(refusal(&detector, RequestError::ThirdStage));
+    }
+    if detector.detector.is_none() {
+        let cause = RequestError::Option { task: detector.task, option: "--each-box" };
+        return Err(refusal(&detector, cause));
+    }
+    let task = second.manifest.task;
+    if task == OutputKind::Detection || task.has_map() {
+        return Err(refusal(&second.manifest, RequestError::CropTask(task)));
+    }
+    if second.manifest.is_composite() {
+        return Err(refusal(&second.manifest, RequestError::Composite));
+    }
+    let source = identity::of_chain(detector.source, std::mem::take(&mut second.manifest.source));
+    Ok(Manifest { task: OutputKind::Detection, source, each_box: Some(second.into()), ..detector })
+}
+
+fn refusal(model: &Manifest, cause: RequestError) -> RegistryError {
+    RegistryError::Request { model: model.name.clone(), cause }
+}

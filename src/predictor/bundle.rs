@@ -1,0 +1,84 @@
+//! Loads and runs the extra models of a *bundle*, which `--also` has added to a first model.
+//!
+//! The runners of a model sleep while they have no batch, so an idle model holds no cores.
+
+use std::sync::Arc;
+
+use dlc_image::View;
+use dlc_model::backend::{BackendError, BackendLoader};
+use dlc_model::manifest::{ExtraModel, Manifest};
+use dlc_model::postprocess::{self, StopSignal};
+use dlc_table::{Record, Value};
+
+use crate::model::{BatchError, LoadedModel, RowSize, RowSpec};
+
+/// An extra model whose runners have started.
+pub(crate) struct LoadedExtra {
+    pub(crate) model: LoadedModel,
+    /// The rows that the model gives in a job of its own.
+    pub(crate) spec: RowSpec,
+}
+
+/// Loads all models of a bundle, whose `weights` follow each other.
+pub(crate) fn load(
+    loader: &mut dyn BackendLoader,
+    manifest: Manifest,
+    mut weights: &[u8],
+) -> Result<LoadedModel, BackendError> {
+    let count = 1 + manifest.extras().len();
+    let mut extras = Vec::new();
+    for ExtraModel { column, offset, manifest } in manifest.extras().iter().rev() {
+        let own_weights = weights.split_off(*offset..).unwrap_or_default();
+        let name = format!("{} (--also {column})", manifest.name);
+        let output = postprocess::resolve_for_extra(manifest)
+            .map_err(|cause| BackendError::UnusableExtra(format!("{name} {cause}")))?;
+        let model = LoadedModel::load(loader, manifest.clone(), own_weights)
+            .map_err(|error| explain(error, &name, count))?;
+        let spec = RowSpec { output, labels: None };
+        extras.insert(0, LoadedExtra { model: LoadedModel { name, ..model }, spec });
+    }
+    let name = manifest.first_name().to_string();
+    let first = LoadedModel::load_without_extras(loader, manifest, weights)
+        .map_err(|error| explain(error, &name, count))?;
+    Ok(LoadedModel { extras, ..first })
+}
+
+/// Says why the model with this `name` cannot be loaded in a bundle of `count` models.
+fn explain(error: BackendError, name: &str, count: usize) -> BackendError {
+    match error {
+        // The model that happens to find the memory full need not be the large one.
+        BackendError::ModelOutOfMemory | BackendError::BatchOutOfMemory => {
+            BackendError::BundleOutOfMemory(count)
+        }
+        BackendError::OnGpu(cause) => BackendError::OnGpu(explain(*cause, name, count).into()),
+        // No model is at fault, and a node tries again after exactly this error.
+        BackendError::KilledInWarmUp => error,
+        _ => BackendError::InBundle(name.into(), error.into()),
+    }
+}
+
+impl LoadedExtra {
+    /// Returns for each of `views` the value of the model's column, or the message of an error row.
+    pub(crate) fn run(
+        &self,
+        views: &[Arc<View>],
+        row_size: RowSize,
+        stop: &StopSignal,
+    ) -> Result<Vec<Result<Value, String>>, BatchError> {
+        let schema = self.spec.schema();
+        let mut values = Vec::with_capacity(views.len());
+        // The batch has a size that suits the first model, which may be much cheaper.
+        for batch in views.chunks(self.model.batch_size_max(&self.spec)) {
+            if stop.is_raised() {
+                return Err(BatchError::Stopped);
+            }
+            for outcome in self.model.run(batch, &self.spec, row_size, stop)? {
+                values.push(match Record::decode(&outcome) {
+                    Ok(row) => Ok(schema.to_struct(&row)),
+                    Err(reason) => Err(format!("model {}: {reason}", self.model.name)),
+                });
+            }
+        }
+        Ok(values)
+    }
+}

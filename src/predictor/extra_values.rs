@@ -1,0 +1,40 @@
+//! The values of an image's extra columns, which wait for the row of the first model.
+
+use dlc_image::metadata::FileMetadata;
+use dlc_model::postprocess::{detection, extras};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::Outcome;
+use dlc_table::{Record, Value};
+
+/// What `--also` and `--metadata` add to the row of one image.
+#[derive(Default)]
+pub(crate) struct ExtraValues {
+    /// The result of each extra model that has run.
+    pub(crate) results: Vec<Value>,
+    /// Present if the job has the column `metadata`.
+    pub(crate) metadata: Option<Box<FileMetadata>>,
+    /// The upright width and height for that column. They are unknown if the image is decoded only
+    /// for its tiles.
+    pub(crate) size: Option<(u32, u32)>,
+}
+
+impl ExtraValues {
+    /// Adds these values to the `outcome` of the first model. An error stays as it is.
+    pub(crate) fn complete(mut self, outcome: Outcome, spec: &OutputSpec) -> Outcome {
+        let Ok(row) = Record::decode(&outcome) else { return outcome };
+        // A client has made the job's columns, and a wrong count would put values under other names.
+        if self.results.len() != spec.also.len() {
+            return Outcome::Error(
+                "the job has other columns than its models: report a bug".into(),
+            );
+        }
+        if let Some(metadata) = self.metadata {
+            let size = self.size.unwrap_or_else(|| {
+                let found = detection::of_row(&outcome).expect("tiles give the row of a detector");
+                (found.width, found.height)
+            });
+            self.results.push(extras::metadata_value(size, *metadata));
+        }
+        extras::append(spec, row, self.results)
+    }
+}

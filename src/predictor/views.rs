@@ -1,0 +1,92 @@
+//! Decodes one file into the views of several models, and finds out which model has refused it.
+
+use std::sync::Arc;
+
+use dlc_image::convert::convert;
+use dlc_image::isolated::{self, DecodeError};
+use dlc_image::{InputImage, InputSpec, View};
+
+/// What a job needs of each file before its model starts.
+#[derive(Clone)]
+pub struct DecodeSpec {
+    /// How each model sees the whole image. The first model comes first, unless it runs on tiles.
+    pub(crate) views: Arc<[ViewSpec]>,
+    /// Whether the first model runs on tiles.
+    pub(crate) is_tiled: bool,
+    /// Whether the metadata of the file is read.
+    pub(crate) has_metadata: bool,
+    /// Whether tiles or boxes are cut from the image later. Until then only its file is kept, which is
+    /// far smaller.
+    pub(crate) has_regions: bool,
+}
+
+impl DecodeSpec {
+    /// Returns the largest size of the pixels of all views of one image, in bytes.
+    pub fn view_bytes_max(&self) -> usize {
+        self.views.iter().map(|view| InputImage::decoded_bytes_max(&view.input)).sum()
+    }
+}
+
+impl From<InputSpec> for DecodeSpec {
+    fn from(input: InputSpec) -> DecodeSpec {
+        let views = [ViewSpec { model: String::new(), input }].into();
+        DecodeSpec { views, is_tiled: false, has_metadata: false, has_regions: false }
+    }
+}
+
+/// How one model sees a whole image.
+pub(crate) struct ViewSpec {
+    /// What error rows call the model.
+    pub(crate) model: String,
+    pub(crate) input: InputSpec,
+}
+
+/// Returns one view of `file` for each model of `spec`. If `is_isolated`, sandboxes decode the file.
+pub(crate) fn decode(
+    file: &[u8],
+    spec: &DecodeSpec,
+    is_isolated: bool,
+) -> Result<Vec<Arc<View>>, DecodeError> {
+    if spec.views.is_empty() {
+        return Ok(Vec::new());
+    }
+    if is_isolated {
+        return decode_separately(spec, |input| isolated::prepare(file, input));
+    }
+    let file = convert(file)?;
+    let inputs = Vec::from_iter(spec.views.iter().map(|view| &view.input));
+    match dlc_image::prepare_all(&file, &inputs) {
+        // A truncated or huge file may suit some of the models, and the error must name the others.
+        Err(_) if spec.views.len() > 1 || spec.is_tiled => {
+            decode_separately(spec, |input| Ok(dlc_image::prepare(&file, input)?))
+        }
+        result => Ok(result?),
+    }
+}
+
+/// Decodes a file for each model alone. An error names its model, unless all models fail alike.
+fn decode_separately(
+    spec: &DecodeSpec,
+    prepare: impl Fn(&InputSpec) -> Result<View, DecodeError>,
+) -> Result<Vec<Arc<View>>, DecodeError> {
+    let mut views = Vec::new();
+    let mut refusals = Vec::new();
+    for ViewSpec { model, input } in spec.views.iter() {
+        match prepare(input) {
+            Ok(view) => views.push(view.into()),
+            Err(error @ (DecodeError::Invalid(_) | DecodeError::Rejected(_))) => {
+                refusals.push((model, error));
+            }
+            // The decoder itself has failed, and would fail for the next model too.
+            Err(error) => return Err(error),
+        }
+    }
+    let Some((model, error)) = refusals.first() else { return Ok(views) };
+    // A model that runs on tiles has no view here, and accepts larger images than the other models.
+    let may_suit_tiles = spec.is_tiled && matches!(error, DecodeError::Rejected(_));
+    if views.is_empty() && !may_suit_tiles && refusals.iter().all(|(_, other)| other == error) {
+        return Err(error.clone());
+    }
+    // Unlike an invalid file, a rejected file is tried again by a later run, whose models may differ.
+    Err(DecodeError::Rejected(format!("model {model}: {error}")))
+}

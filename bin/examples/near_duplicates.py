@@ -1,6 +1,7 @@
 """Lists the pairs of images that are nearly the same, such as resized or recompressed copies.
 
-    python near_duplicates.py photos/
+    dlc infer facebook/dinov2-small photos --out embeddings/
+    python near_duplicates.py embeddings/
 
 It compares all pairs, which is practical for up to about a million images.
 """
@@ -9,16 +10,15 @@ import sys
 
 import faiss
 import numpy
-
-import dlc
+import pandas
 
 # A lower value also finds other photographs of the same scene.
 SIMILARITY_MIN = 0.9
 
-rows = dlc.infer("facebook/dinov2-small", sys.argv[1], normalize=True).to_pandas()
-rows = rows[rows["error"].isna()]
+rows = pandas.read_parquet(sys.argv[1]).query("error.isna()")
 files = list(rows["file"])
 embeddings = numpy.stack(rows["embedding"])
+faiss.normalize_L2(embeddings)
 
 index = faiss.IndexFlatIP(embeddings.shape[1])
 index.add(embeddings)

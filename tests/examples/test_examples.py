@@ -151,7 +151,10 @@ def test_near_duplicates(store, sample):
         image.resize((image.width * 4 // 5, image.height * 4 // 5)).save(copy, "JPEG", quality=70)
         upload(store, f"data/album/{name}.copy.jpg", copy.getvalue())
 
-    output = run("near_duplicates.py", "s3://data/album")
+    embed = ["dlc", "infer", "facebook/dinov2-small", "s3://data/album", "--out", "embeddings/"]
+    subprocess.run(embed, check=True)
+
+    output = run("near_duplicates.py", "embeddings/")
 
     pairs = {frozenset(line.split()[1:]) for line in output}
     assert pairs == {frozenset([name, f"{name}.copy.jpg"]) for name in originals}

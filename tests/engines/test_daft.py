@@ -32,6 +32,14 @@ def test_a_named_prediction_is_one_column_of_structs(case, inputs):
     case.predictor.close()
 
 
+def without_file_metadata(rows):
+    """A decoded image has lost the format, the size and the hash of its file."""
+    for row in rows:
+        if row.get("metadata"):
+            row["metadata"].update(format=None, bytes=None, sha256=None)
+    return rows
+
+
 def test_decoded_images_give_the_rows_of_their_files(case):
     files = [io.BytesIO(), io.BytesIO()]
     for file, mode in zip(files, ["RGB", "LA"]):
@@ -39,7 +47,8 @@ def test_decoded_images_give_the_rows_of_their_files(case):
     frame = daft.from_pydict({"bytes": [file.getvalue() for file in files]})
     decoded = daft.functions.decode_image(frame["bytes"], mode=None)
     expected = frame.select(case.predictor.daft(frame["bytes"])).to_pylist()
-    assert frame.select(case.predictor.daft(decoded)).to_pylist() == expected
+    rows = frame.select(case.predictor.daft(decoded)).to_pylist()
+    assert without_file_metadata(rows) == without_file_metadata(expected)
     case.predictor.close()
 
 

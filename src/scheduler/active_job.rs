@@ -172,8 +172,8 @@ impl ActiveJob {
             .then(|| "waits for files from other nodes most of the time: check its link".into())
     }
 
-    /// Estimates the time per query on `node` from its own tasks, or from those of all nodes if it
-    /// has finished none. Returns `None` before the first result.
+    /// Estimates the time per query on `node` from that node's tasks. If the node has finished no
+    /// task, the tasks of all nodes count. Returns `None` before the first result.
     pub(crate) fn query_time(&self, node: &NodeId) -> Option<Duration> {
         let own = self.node_stats.get(node);
         own.and_then(|stats| stats.elapsed.checked_div(stats.queries)).or_else(|| {

@@ -19,10 +19,10 @@ use crate::jobs::Job;
 
 /// The interval between two rounds of retries, and the shortest interval between two probes.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The confirmations before an error row.
+/// An input's failure must be confirmed this many times before the input gets an error row.
 const CONFIRMATIONS_MIN: u32 = 3;
-/// The same once a confirmation has turned out wrong in this job, because the source may fail at
-/// random.
+/// An error row needs this many confirmations once a confirmation has turned out wrong in the job,
+/// because the source may then fail at random.
 const CONFIRMATIONS_MIN_IF_FLAKY: u32 = 10;
 /// In a large cluster, the confirmations of this many nodes are enough.
 pub(crate) const NODES_MAX: usize = 8;

@@ -32,7 +32,8 @@ const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// Reading a range of a shard again pays if its owner would need this long for its lease.
 const SHARD_BACKLOG_MIN: Duration = Duration::from_secs(2);
-/// The same for a download, which also costs the server a second request.
+/// Downloading URLs again pays if their owner would need this long for its lease. The time is longer
+/// than for a shard, because each download costs the server a second request.
 const DOWNLOAD_BACKLOG_MIN: Duration = Duration::from_secs(10);
 /// A node's speed on URLs is known once its tasks have taken this long.
 const MEASURING_TIME: Duration = Duration::from_secs(2);

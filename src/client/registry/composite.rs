@@ -119,7 +119,7 @@ impl JobModels<PublishedModel> {
 fn read_member(client: &mut Client, model: &PublishedModel) -> Result<Member, ClientError> {
     let mut manifest = read_manifest(client, model)?;
     manifest.source = identify(client, model)?;
-    // The digest in a composite manifest is already that of its first model's part of the file.
+    // A composite manifest already has the right digest, which covers only its first model's weights.
     if !manifest.is_composite() {
         manifest.digest = Some(model.weights.blob.digest.to_string());
     }

@@ -12,7 +12,7 @@ fn finish_as_scripted(mut cluster: Lockstep, name: &str) {
         std::fs::write(&path, &actual).expect("the script can be written");
     }
     let expected = std::fs::read_to_string(&path).expect("the script exists");
-    assert!(actual == expected, "the messages are not those of {path}, but:\n{actual}");
+    assert!(actual == expected, "the messages differ from {path}. They are:\n{actual}");
 }
 
 #[test]

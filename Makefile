@@ -111,7 +111,7 @@ rerun-test: build ## changes datasets at random between runs of `infer --out DIR
 reader-test: build ## writes random datasets with pyarrow, Polars, csv and tarfile, and checks what `infer` reads; MINUTES=30
 	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/readers
 
-model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped architectures wrong-crop reproducible from-torch checkpoints workloads exporters maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
+model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped architectures wrong-crop reproducible from-torch checkpoints workloads exporters yolo-outputs yolo maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
 	@tests/models/run.sh $(PARTS)
 
 engine-test: build ## runs dlc.Predictor in the real Ray, Daft and Spark, and their examples; ARGS=

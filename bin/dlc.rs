@@ -91,6 +91,9 @@ enum Action {
     /// Run an ONNX file for `dlc.Model.from_onnx`
     #[command(hide = true)]
     OnnxSession(SessionArguments),
+    /// Print why the outputs of a `dlc.Model` do not suit its task, or nothing
+    #[command(hide = true)]
+    CheckOutputs { directory: PathBuf },
 }
 
 fn help_template() -> String {
@@ -141,6 +144,11 @@ fn main() -> ExitCode {
                 .map_or_else(|error| finish(Err(error), false), |()| ExitCode::SUCCESS);
         }
         Action::OnnxSession(session) => return write_status(session.serve()),
+        Action::CheckOutputs { directory } => {
+            let refusal = dlc_cli::check_description(&directory).err();
+            let text = refusal.map(|error| error.to_string()).unwrap_or_default();
+            return write_status(write_stdout(text.as_bytes()));
+        }
     };
     if let Command::Help { text } = command {
         // Needs neither a key nor a node.

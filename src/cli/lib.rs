@@ -41,6 +41,7 @@ mod tests;
 mod train;
 mod wait;
 
+pub use dlc_import::check_description;
 use dlc_protocol::client::EventFilter;
 use serde_json::Value;
 

@@ -148,6 +148,7 @@ impl TableOutput {
             interruptible.check().map_err(ClientError::from)?;
             table.write_row(&row?).map_err(unwrap_error)?;
         }
+        table.record_labels(&summary.labels);
         table.describe_coverage(summary.skipped, summary.is_complete);
         let rows = table.row_count();
         let MeasuredSink { sink, bytes, footer_bytes } = table.finish().map_err(unwrap_error)?;

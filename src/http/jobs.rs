@@ -414,6 +414,7 @@ impl Table<'_> {
         let JobResults { summary, rows } = self.results;
         let job = summary.job;
         let mut table = TableWriter::new(output, self.layout, &rows.model);
+        table.record_labels(&summary.labels);
         table.describe_coverage(summary.skipped, summary.is_complete);
         for row in rows {
             let row = row.inspect_err(|error| log::warn!("cannot send job {job}'s table: {error}"));

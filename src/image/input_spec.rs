@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::is_default;
 use crate::modes::Modes;
-use crate::steps::{Extent, Filter, Formula, Rounding, Scaling, Step, Window};
+use crate::steps::{Extent, Filter, Formula, Rounding, Scaling, Step, Window, WindowEnd};
 
 const SIDE_MAX: u32 = 4096;
 /// Bounds memory use: a runner holds the tensors of several images, at 12 bytes per pixel.
@@ -316,6 +316,9 @@ fn check_window(window: &Window) -> Result<(), &'static str> {
     match window.size {
         Extent::Pixels(_) | Extent::MultipleOf(_) if window.rounding != Rounding::Down => {
             Err("no `rounding` for a window of whole pixels")
+        }
+        Extent::Pixels(_) | Extent::MultipleOf(_) if window.end != WindowEnd::Length => {
+            Err("no `end` for a window of whole pixels")
         }
         Extent::Pixels(size) => check_sides(size.iter()),
         Extent::MultipleOf(stride) => check_sides([stride].iter()),

@@ -62,7 +62,7 @@ pub use self::modes::{Modes, Treatment};
 pub use self::permit::revoke_permits;
 pub use self::pixels::{DecodedImage, Warning};
 pub use self::plan::Plan;
-pub use self::steps::{Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window};
+pub use self::steps::{Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window, WindowEnd};
 pub use self::view::View;
 
 /// Returns the view of a whole image file. A JPEG is decoded only at the scale that `input` needs,

@@ -167,6 +167,30 @@ impl Plan {
         })
     }
 
+    /// Returns the width and the height of one pixel of the tensor, in pixels of the image.
+    pub fn scales(&self) -> [f64; 2] {
+        let across = self.stages.iter().map(|stage| stage.columns.scale()).product();
+        let down = self.stages.iter().map(|stage| stage.rows.scale()).product();
+        [across, down]
+    }
+
+    /// Returns whether a step changes the aspect ratio by more than the rounding of a side does.
+    pub fn stretches(&self) -> bool {
+        self.stages.iter().any(|Stage { rows, columns, .. }| {
+            let distortion = (rows.scale() / columns.scale() - 1.0).abs();
+            distortion * rows.resized.min(columns.resized) > 1.0
+        })
+    }
+
+    /// Maps `[x, y]` in pixels of the image to pixels of the tensor.
+    pub fn to_tensor(&self, [mut x, mut y]: [f64; 2]) -> [f64; 2] {
+        for Stage { rows, columns, .. } in &self.stages {
+            x = x / columns.scale() - columns.offset;
+            y = y / rows.scale() - rows.offset;
+        }
+        [x, y]
+    }
+
     /// Maps `[x, y]` in pixels of the tensor to pixels of the image. Points in the padding lie
     /// outside of the image.
     pub fn to_image(&self, point: [f32; 2]) -> [f32; 2] {

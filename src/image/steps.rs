@@ -100,6 +100,8 @@ pub enum Rounding {
     Up,
     /// The fraction stays, as in Pillow's `ImageOps.fit`.
     None,
+    /// The next smaller whole number, which makes `(side - 1) // 2` of half a side.
+    Below,
 }
 
 /// A resampling filter. The first six are those of Pillow, which antialias, except for the first.
@@ -157,6 +159,28 @@ pub struct Window {
     /// fractions.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fill: [f32; 3],
+    /// Rounds the image's center instead of the margin, as in `side // 2 - length // 2`. Then
+    /// `crop` rounds the half of the length, and `pad` has no effect.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub center: Option<Rounding>,
+    /// Where the rectangle ends. Only a size that is a fraction of the image can have this setting.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub end: WindowEnd,
+}
+
+/// How the bottom and the right edge of a [`Window`] are computed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WindowEnd {
+    /// `start + length`
+    #[default]
+    Length,
+    /// The end is rounded like the start, as in Pillow's `crop`. This applies without `center`.
+    Rounded,
+    /// `center + half`, which makes the length even. This applies with `center`.
+    Symmetric,
+    /// `min(start + length, side)`, as in a slice of an array. This applies with `center`.
+    Clipped,
 }
 
 fn center() -> [f64; 2] {
@@ -187,6 +211,7 @@ impl Rounding {
             Rounding::HalfUp => (pixels + 0.5).floor(),
             Rounding::Up => pixels.ceil(),
             Rounding::None => pixels,
+            Rounding::Below => pixels.ceil() - 1.0,
         }
     }
 }
@@ -286,7 +311,16 @@ impl Window {
     /// Returns a centered window whose margins are rounded down, and whose padding is black.
     pub fn centered(size: Extent) -> Window {
         let rounding = Rounding::Down;
-        Window { size, rounding, position: center(), crop: rounding, pad: rounding, fill: [0.0; 3] }
+        Window {
+            size,
+            rounding,
+            position: center(),
+            crop: rounding,
+            pad: rounding,
+            fill: [0.0; 3],
+            center: None,
+            end: WindowEnd::Length,
+        }
     }
 
     /// Returns where it begins on one `axis` of an image of `size`, and its length. It begins below 0
@@ -301,14 +335,30 @@ impl Window {
             Extent::MultipleOf(stride) => (side / f64::from(stride)).ceil() * f64::from(stride),
         });
         let length = length.max(1.0);
+        if let Some(rounding) = self.center {
+            return self.around_center(rounding, side, length.floor(), axis);
+        }
         let margin = (side - length).abs() * self.position[axis];
         if length > side {
             return (-self.pad.apply(margin).floor(), length.floor());
         }
         let start = self.crop.apply(margin);
-        match self.rounding {
-            Rounding::None => (start, (self.crop.apply(margin + length) - start).round().max(1.0)),
-            _ => (start, length),
+        if self.rounding == Rounding::None || self.end == WindowEnd::Rounded {
+            return (start, (self.crop.apply(margin + length) - start).round().max(1.0));
         }
+        (start, length)
+    }
+
+    /// Like [`Window::apply`], for a window whose `center` is `rounding`.
+    fn around_center(&self, rounding: Rounding, side: f64, length: f64, axis: usize) -> (f64, f64) {
+        let center = rounding.apply(side * self.position[axis]);
+        let half = self.crop.apply(length * self.position[axis]);
+        let start = (center - half).floor().min(side.floor() - 1.0);
+        let length = match self.end {
+            WindowEnd::Length | WindowEnd::Rounded => length,
+            WindowEnd::Symmetric => 2.0 * half,
+            WindowEnd::Clipped => length.min(side - start),
+        };
+        (start, length.floor().max(1.0))
     }
 }

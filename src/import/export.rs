@@ -153,6 +153,20 @@ pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryM
     Ok(DirectoryModel::Exported(export.read()?.into()))
 }
 
+/// Checks that the outputs of a model suit its task, given the files that `dlc.Model` has written
+/// into the directory `path`. The slow conversion to `model.onnx` need not have happened yet.
+///
+/// # Errors
+/// The files are invalid, no output suits the task, or several outputs do.
+pub fn check_description(path: &Path) -> Result<(), ExportError> {
+    let directory = checkpoint::open_directory(path)?;
+    let (description, _) = Description::read(&directory)?;
+    let graph = path.join("model.onnx");
+    let file = graph.exists().then(|| directory.read_model(&graph)).transpose();
+    let file = file.map_err(PrepareError::from)?;
+    Ok(description.check(file.as_deref(), &description.read_outputs(&directory)?)?)
+}
+
 /// One revision of a model, as this version of the exporter converts it.
 struct Export {
     display_name: String,

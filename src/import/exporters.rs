@@ -12,6 +12,8 @@
 //!   or `class_names.txt`.
 //! - **Ultralytics**: `imgsz`, `names` and `task` in `metadata_props`. Its own pipeline takes a
 //!   square crop or a letterbox, with values from 0 to 1.
+//! - **RF-DETR**: labels, normalization and filter in the entry `rfdetr_inference` of
+//!   `metadata_props`.
 //! - **Custom Vision**: pixel range and channel order in the `Image.…` entries of `metadata_props`;
 //!   without them, BGR from 0 to 255. The labels are the keys of the output map. Its sample code
 //!   resizes without cropping (bicubic).
@@ -26,7 +28,7 @@
 //! A detector without any settings gets those of its family. [`tasks`](super::tasks) interprets the
 //! outputs.
 
-use dlc_model::manifest::{Layout, Output};
+use dlc_model::manifest::{LABELS_MAX, Layout, Output};
 use dlc_model::onnx::{GraphInfo, PixelRange};
 use serde_json::{Value, json};
 
@@ -37,8 +39,11 @@ pub(crate) const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_n
 const KERAS_GUESS: &str = "a guess, as usual in Keras";
 /// The side of the input of YOLO, in pixels, if neither the graph nor its metadata says anything.
 const YOLO_SIDE: u32 = 640;
+/// The side of the input of RF-DETR's base model, in pixels.
+const RF_DETR_SIDE: u32 = 560;
 
 /// The metadata found in and beside an ONNX file.
+#[derive(Default)]
 pub(crate) struct ExportMetadata {
     /// Settings in the format of `preprocessor_config.json`, each with its source, by precedence.
     pub(crate) preprocessing: Vec<Sourced<Value>>,
@@ -46,6 +51,8 @@ pub(crate) struct ExportMetadata {
     pub(crate) label_lists: Vec<Sourced<Vec<String>>>,
     /// The content of `config.json`, or null.
     pub(crate) config: Value,
+    /// What RF-DETR has recorded in the file, or null.
+    pub(crate) rf_detr: Value,
 }
 
 impl ExportMetadata {
@@ -56,11 +63,13 @@ impl ExportMetadata {
     ) -> Result<ExportMetadata, MetadataError> {
         let config = directory.read_json("config.json")?;
         let keras_hub = directory.read_json("image_converter.json")?;
+        let rf_detr = rf_detr_record(model);
         let preprocessing = [
             read_processor_file(directory)?,
             Sourced::new(Some(config["pretrained_cfg"].clone()), "config.json"),
             Sourced::new(keras_hub_settings(&keras_hub["config"]), "image_converter.json"),
             Sourced::new(ultralytics_settings(model), "as in Ultralytics"),
+            Sourced::new(rf_detr_settings(&rf_detr), "as in RF-DETR"),
             Sourced::new(custom_vision_settings(model), "as in Custom Vision"),
             Sourced::new(
                 model.pixel_range.map(scaling_settings),
@@ -76,6 +85,7 @@ impl ExportMetadata {
             preprocessing: preprocessing.into_iter().flatten().collect(),
             label_lists: with_embedded_labels(lists, model),
             config,
+            rf_detr,
         })
     }
 
@@ -83,7 +93,12 @@ impl ExportMetadata {
     pub(crate) fn of_labels(labels: &[String], model: &GraphInfo) -> ExportMetadata {
         let lists = vec![Sourced::new(Some(labels.to_vec()), "Python")];
         let label_lists = with_embedded_labels(lists, model);
-        ExportMetadata { preprocessing: Vec::new(), label_lists, config: Value::Null }
+        ExportMetadata { label_lists, rf_detr: rf_detr_record(model), ..ExportMetadata::default() }
+    }
+
+    /// Returns the `model_type` in `config.json`, or an empty text.
+    pub(crate) fn model_type(&self) -> &str {
+        self.config["model_type"].as_str().unwrap_or_default()
     }
 
     /// Returns the labels of a model with `count` classes. The directory may also hold another
@@ -116,14 +131,20 @@ impl ExportMetadata {
         layout: Layout,
         model: &GraphInfo,
     ) -> Result<(), MetadataError> {
+        // Only its names tell an early export of RF-DETR from RT-DETR, which does not normalize.
+        let is_rf_detr = layout == Layout::RfDetr
+            || layout == Layout::RtDetr && model.outputs.iter().any(|output| output.name == "dets");
         let (value, source) = match layout {
+            _ if is_rf_detr => {
+                (json!({ "size": RF_DETR_SIDE, "do_normalize": true }), "a guess, as for RF-DETR")
+            }
             Layout::Detr => {
                 let is_yolos = self.config["model_type"] == "yolos";
                 let class = if is_yolos { "YolosImageProcessor" } else { "DetrImageProcessor" };
                 self.preprocessing.iter_mut().for_each(|file| name_class(&mut file.value, class));
                 (json!({ "image_processor_type": class }), "a guess, as for DETR")
             }
-            Layout::RtDetr => (
+            Layout::RtDetr | Layout::RfDetr | Layout::UltralyticsDetr | Layout::DFine => (
                 json!({ "image_processor_type": "RTDetrImageProcessor" }),
                 "a guess, as for RT-DETR",
             ),
@@ -162,6 +183,7 @@ fn with_embedded_labels(
     model: &GraphInfo,
 ) -> Vec<Sourced<Vec<String>>> {
     let embedded = model.metadata.get("names").map(|names| parse_quoted_strings(names));
+    let embedded = embedded.or_else(|| rf_detr_labels(&rf_detr_record(model)));
     lists.push(Sourced::new(embedded.or(Some(model.class_names.clone())), "the file"));
     lists.into_iter().flatten().filter(|list| !list.value.is_empty()).collect()
 }
@@ -213,8 +235,48 @@ fn ultralytics_settings(model: &GraphInfo) -> Option<Value> {
             let crop_fraction = (size[0] == size[1]).then_some(1.0);
             Some(json!({ "size": size, "crop_pct": crop_fraction, "do_normalize": false }))
         }
+        _ if is_ultralytics_detr(model) => {
+            Some(json!({ "size": size, "interpolation": "linear", "do_normalize": false }))
+        }
         _ => Some(letterbox_settings(size)),
     }
+}
+
+/// Returns whether Ultralytics has exported an RT-DETR instead of a YOLO.
+pub(crate) fn is_ultralytics_detr(model: &GraphInfo) -> bool {
+    // Older releases record no head, but only a description with the model's name.
+    let name = model.metadata.get("head").map_or(model.property("description"), String::as_str);
+    name.to_lowercase().replace(['-', '_'], "").contains("rtdetr")
+}
+
+fn rf_detr_record(model: &GraphInfo) -> Value {
+    let text = model.property("rfdetr_inference");
+    if dlc_model::document::check_complexity(text.as_bytes()).is_err() {
+        return Value::Null;
+    }
+    serde_json::from_str(text).unwrap_or_default()
+}
+
+fn rf_detr_settings(record: &Value) -> Option<Value> {
+    let size = record["input_shape"].as_array()?.get(2..)?;
+    let filter = if record["resize_antialias"] == true { "bilinear" } else { "linear" };
+    Some(
+        json!({ "size": size, "interpolation": filter, "mean": record["means"], "std": record["stds"] }),
+    )
+}
+
+/// Returns one label per class number. COCO's numbers have gaps, each of which is named by its number.
+fn rf_detr_labels(record: &Value) -> Option<Vec<String>> {
+    let names = record["class_id_to_name"].as_object()?;
+    let last = names.keys().filter_map(|key| key.parse::<u32>().ok()).max()?;
+    let count = record["num_classes"].as_u64()?.max(u64::from(last) + 1);
+    let mut labels = Vec::new();
+    for class in 0..count.min(LABELS_MAX as u64) {
+        let number = class.to_string();
+        let name = names.get(&number).and_then(Value::as_str).filter(|name| !name.is_empty());
+        labels.push(name.map_or(number, String::from));
+    }
+    Some(labels)
 }
 
 fn letterbox_settings(size: Value) -> Value {

@@ -19,7 +19,7 @@
 //! | `hub` | downloads files from Hugging Face |
 //! | [`identity`] | says what determines the rows of a model |
 //! | `prepare` | derives the manifest of an ONNX file |
-//! | `tasks`, `detectors` | decide what the outputs mean |
+//! | `tasks`, `detectors`, `roles` | decide what the outputs mean |
 //! | `exporters` | collects the metadata that each exporter writes |
 //! | `preprocessor` | derives the image preprocessing from that metadata |
 //! | `directory`, `file_names` | find and read the files of an untrusted model |
@@ -35,11 +35,12 @@ pub mod identity;
 mod prepare;
 mod preprocessor;
 mod resolve;
+mod roles;
 mod tasks;
 
 pub use self::commits::{RefreshError, Snapshot};
 pub use self::directory::{ReadError, read_onnx_file};
-pub use self::export::ExportError;
+pub use self::export::{ExportError, check_description};
 pub use self::file_names::{ONNX_FILES, has_model, is_onnx_path};
 pub use self::hub::{DownloadError, HubError, Repository};
 pub use self::prepare::PrepareError;

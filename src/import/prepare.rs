@@ -5,11 +5,15 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use dlc_image::Extent;
-use dlc_model::manifest::{Activation, Fit, InputSpec, Layout, Manifest, ManifestError, Role};
+use dlc_model::manifest::{
+    Activation, Fit, InputSpec, Layout, Manifest, ManifestError, Role, count_classes,
+};
 use dlc_model::onnx::{self, GraphInfo, OnnxError};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::model::OutputKind;
+use serde::Deserialize;
 
+use crate::detectors::{DetectorSettings, Evidence, test_run};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::exporters::{self, ExportMetadata, MetadataError};
 use crate::preprocessor::{InputError, Preprocessing, Sourced};
@@ -32,24 +36,25 @@ pub(crate) struct PreparedModel {
     pub(crate) is_chosen: bool,
 }
 
-/// Reads the ONNX file at `path`. A manifest of the same name beside it replaces all inference from
-/// other files. `request` decides the task if the files leave a choice.
+/// Reads the ONNX file at `path`. A complete manifest of the same name beside it replaces all
+/// inference from other files. `request` decides the task if the files leave a choice.
 pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedModel, PrepareError> {
     let directory = ModelDirectory::locate(path).map_err(ReadError::from)?;
     let file = directory.read_model(path)?;
     let mut graph = onnx::describe(&file)?;
     let manifest_path = path.with_extension("toml");
     let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-    // `models show > NAME.toml` creates the file before it has any content.
-    let text = directory.read_text(name)?.filter(|text| !text.is_empty());
-    let Interpretation { manifest, mut note, is_guess, is_chosen } = match text {
-        Some(text) => {
-            let note = format!("its manifest is {}", manifest_path.display());
-            let manifest = Manifest::parse(text.as_bytes(), name)?;
-            Interpretation { manifest, note, is_guess: false, is_chosen: false }
-        }
-        None => derive_manifest(&graph, &directory, request)?,
-    };
+    let text = directory.read_text(name)?.unwrap_or_default();
+    let Interpretation { manifest, mut note, is_guess, is_chosen } =
+        match parse_partial_manifest(&text, name)? {
+            Some(settings) => derive_manifest(&file, &graph, &directory, &settings, request)?,
+            None => {
+                let note = format!("its manifest is {}", manifest_path.display());
+                let manifest = Manifest::parse(text.as_bytes(), name)?;
+                Interpretation { manifest, note, is_guess: false, is_chosen: false }
+            }
+        };
+    check_size_input(&graph, &manifest)?;
     if !graph.unusable_outputs.is_empty() && manifest.task == OutputKind::Raw {
         note += &format!(", without {:?}, which are not numbers", graph.unusable_outputs);
     }
@@ -62,6 +67,45 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
     Ok(PreparedModel { path: path.into(), file, manifest, note, is_guess, is_chosen })
 }
 
+/// A manifest that only settles how a detector is decoded, and leaves the rest to the other files.
+#[derive(Deserialize)]
+struct PartialManifest {
+    // `models show > NAME.toml` creates the file before it has any content.
+    #[serde(default)]
+    detector: DetectorSettings,
+}
+
+/// Returns `None` if `text` has more than the table `detector`, and so must be a complete manifest.
+fn parse_partial_manifest(
+    text: &str,
+    name: &str,
+) -> Result<Option<DetectorSettings>, PrepareError> {
+    // `Manifest::parse` explains both of these failures.
+    if dlc_model::document::check_complexity(text.as_bytes()).is_err() {
+        return Ok(None);
+    }
+    let Ok(table) = text.parse::<toml::Table>() else { return Ok(None) };
+    if table.keys().any(|key| key != "detector") {
+        return Ok(None);
+    }
+    match table.try_into() {
+        Ok(PartialManifest { detector }) => Ok(Some(detector)),
+        Err(error) => Err(PrepareError::DetectorSettings {
+            file: name.into(),
+            reason: error.message().into(),
+        }),
+    }
+}
+
+/// Refuses a second input with two values per image, unless it is the size that scales the boxes.
+pub(crate) fn check_size_input(graph: &GraphInfo, manifest: &Manifest) -> Result<(), PrepareError> {
+    let scales_boxes = manifest.detector.is_some_and(|detector| detector.layout == Layout::DFine);
+    match graph.size_input() {
+        Some(name) if !scales_boxes => Err(PrepareError::SecondInput(name)),
+        _ => Ok(()),
+    }
+}
+
 /// The fields of a [`PreparedModel`] that follow from the files beside its graph.
 struct Interpretation {
     manifest: Manifest,
@@ -71,12 +115,16 @@ struct Interpretation {
 }
 
 fn derive_manifest(
+    file: &[u8],
     graph: &GraphInfo,
     directory: &ModelDirectory,
+    settings: &DetectorSettings,
     request: &OutputRequest,
 ) -> Result<Interpretation, PrepareError> {
     let mut metadata = ExportMetadata::collect(graph, directory)?;
-    let meaning = tasks::interpret(graph, &metadata, request)?;
+    let mut evidence = Evidence::new(graph, &metadata, settings);
+    test_run::observe(&mut evidence, file);
+    let meaning = tasks::interpret(&evidence, request)?;
     if let Some(detector) = meaning.detector {
         metadata.add_family_settings(detector.layout, graph)?;
     }
@@ -126,7 +174,7 @@ fn check_pixel_range(manifest: &Manifest, range: &RangeInclusive<i32>) -> Result
 }
 
 fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced<Vec<String>>> {
-    let classes = count_classes(meaning);
+    let classes = count_classes(meaning.task, meaning.detector, &meaning.outputs);
     let found = match meaning.task {
         OutputKind::Embedding | OutputKind::Matting | OutputKind::Depth => return None,
         // A job may choose another task than raw.
@@ -155,23 +203,6 @@ pub(crate) fn imagenet_labels(classes: Option<u64>) -> Option<Vec<String>> {
     Some(Manifest::read(&path).ok()?.labels)
 }
 
-fn count_classes(meaning: &Meaning) -> Option<u64> {
-    let Some(detector) = meaning.detector else {
-        // A single score stands for two classes.
-        let least = if meaning.task == OutputKind::MultiLabel { 1 } else { 2 };
-        return Some(meaning.output(Role::Scores)?.length()?.max(least));
-    };
-    let size = |role, axis: usize| meaning.output(role)?.shape.as_ref()?.get(axis).copied();
-    let classes = match detector.layout {
-        Layout::Detr => size(Role::Scores, 1)? - 1,
-        Layout::RtDetr => size(Role::Scores, 1)?,
-        Layout::Yolov5 => size(Role::Boxes, 1)? - 5,
-        Layout::Yolov8 => size(Role::Boxes, 0)? - 4,
-        Layout::EndToEnd | Layout::Torchvision => return None,
-    };
-    classes.try_into().ok()
-}
-
 fn describe(meaning: &Meaning, labels: Option<&Sourced<Vec<String>>>) -> String {
     let name = |role| meaning.output(role).map(|output| format!("{:?}", output.name));
     let labels = match labels {
@@ -184,7 +215,10 @@ fn describe(meaning: &Meaning, labels: Option<&Sourced<Vec<String>>>) -> String 
     let map = name(Role::Map).unwrap_or_default();
     match (meaning.task, meaning.output(Role::Scores), meaning.detector) {
         (OutputKind::Detection, _, Some(detector)) => {
-            format!("boxes in the layout of {}, {labels}", detector.layout)
+            let field =
+                detector.head.map(|head| format!(" with the field `{}`", head.field().name()));
+            let field = field.unwrap_or_default();
+            format!("boxes{field} in the layout of {}, {labels}", detector.layout)
         }
         (OutputKind::Classification | OutputKind::MultiLabel, Some(scores), _) => {
             let activation = match scores.activation {
@@ -224,6 +258,21 @@ pub enum PrepareError {
     /// The labels or the preprocessing settings are invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
+    /// A manifest that has only the table `detector` is invalid.
+    #[error("the table `detector` in {file} is invalid: {reason}")]
+    DetectorSettings {
+        /// The manifest's file name.
+        file: String,
+        /// The parser's message.
+        reason: String,
+    },
+    /// The graph has a second input of this name, whose meaning is unknown.
+    #[error(
+        "its second input {0:?} does not behave like the image's size in D-FINE, by which a detector \
+         multiplies its boxes: export the model with images as its only input. If the model is such \
+         a detector, write `detector = {{ layout = \"d-fine\" }}` into NAME.toml beside NAME.onnx"
+    )]
+    SecondInput(String),
     /// The preprocessing does not suit an 8-bit input.
     #[error(
         "its 8-bit input holds {} to {}, but its settings give pixel values from {} to {}: correct \

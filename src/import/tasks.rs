@@ -15,21 +15,9 @@ use dlc_model::onnx::{Ending, GraphInfo, GraphOutput};
 use dlc_model::postprocess::{OutputRequest, describe_outputs};
 use dlc_protocol::model::OutputKind;
 
-use crate::detectors::{self, DetectorError};
+use crate::detectors::{self, DetectorError, Evidence};
 use crate::exporters::ExportMetadata;
-
-/// The embeddings of transformers, in order of preference: CLIP has both `image_embeds`, which is in
-/// the space of its texts, and `pooler_output`.
-const KNOWN_EMBEDDINGS: [&str; 2] = ["image_embeds", "pooler_output"];
-/// Parts of the names that other exporters give to an embedding.
-const EMBEDDING_NAMES: [&str; 4] = ["feature", "embed", "pooler", "pooled"];
-/// Parts of the names of class scores.
-const SCORE_NAMES: [&str; 4] = ["logit", "prob", "score", "class"];
-/// The output of transformers with all tokens.
-const TOKENS: &str = "last_hidden_state";
-/// The beginnings of each `model_type` whose first token is an ordinary patch.
-const WITHOUT_CLASS_TOKEN: [&str; 9] =
-    ["siglip", "swin", "donut", "focalnet", "levit", "hiera", "ijepa", "aimv2", "dinat"];
+use crate::roles::{self, RoleError, is_embedding};
 
 /// The task of a model, and the roles of its outputs.
 pub(crate) struct Meaning {
@@ -40,40 +28,44 @@ pub(crate) struct Meaning {
     pub(crate) is_chosen: bool,
 }
 
-/// Interprets the outputs of `graph`. `request` matters only if the files leave a choice.
+/// Interprets the outputs of a model. `request` matters only if the `evidence` leaves a choice.
 pub(crate) fn interpret(
-    graph: &GraphInfo,
-    metadata: &ExportMetadata,
+    evidence: &Evidence,
     request: &OutputRequest,
 ) -> Result<Meaning, UnclearTask> {
+    let Evidence { graph, metadata, .. } = evidence;
     let outputs = graph.outputs.iter().map(|output| to_output(output, metadata)).collect();
     let mut meaning = Meaning { task: OutputKind::Raw, outputs, detector: None, is_chosen: false };
-    let embedding = find_embedding(&meaning.outputs, metadata);
-    meaning.assign(embedding.as_deref().ok(), Role::Embedding);
-    let has_choice = request.task.is_some() || request.has_embedding || !request.outputs.is_empty();
-    let result = match meaning.follow_evidence(graph, metadata) {
-        Ok(()) if request.task.is_some_and(|task| meaning.yields_to(task, metadata)) => meaning
-            .follow_request(graph, metadata, request)
-            .or_else(|cause| cause.map_or(Ok(()), Err)),
-        Err(unclear) if has_choice => meaning
-            .follow_request(graph, metadata, request)
-            .map_err(|cause| cause.unwrap_or(unclear)),
-        result => result,
-    };
-    match result {
+    roles::assign_named_embedding(&mut meaning.outputs, metadata);
+    match meaning.decide(evidence, request) {
         Ok(()) => Ok(meaning),
         Err(cause) => Err(UnclearTask::new(cause, &meaning.outputs)),
     }
 }
 
+/// Refuses class scores whose positions are ranks.
+pub(crate) fn check_unsorted(graph: &GraphInfo, outputs: &[Output]) -> Result<(), TaskError> {
+    for sorted in graph.outputs.iter().filter(|output| output.ending == Ending::Sorted) {
+        if outputs
+            .iter()
+            .any(|output| output.name == sorted.name && output.role == Some(Role::Scores))
+        {
+            return Err(TaskError::Sorted(sorted.name.clone()));
+        }
+    }
+    Ok(())
+}
+
 impl Meaning {
-    fn assign(&mut self, name: Option<&str>, role: Role) {
-        for output in &mut self.outputs {
-            if Some(output.name.as_str()) == name {
-                output.role = Some(role);
-            } else if output.role == Some(role) {
-                output.role = None;
+    fn decide(&mut self, evidence: &Evidence, request: &OutputRequest) -> Result<(), TaskError> {
+        let has_choice =
+            request.task.is_some() || request.has_embedding || !request.outputs.is_empty();
+        match self.follow_evidence(evidence) {
+            Ok(()) if request.task.is_some_and(|task| self.yields_to(task, evidence.metadata)) => {
+                self.follow_request(evidence, request)
             }
+            Err(_) if has_choice => self.follow_request(evidence, request),
+            result => result,
         }
     }
 
@@ -86,11 +78,6 @@ impl Meaning {
         found.assign_roles(&mut self.outputs);
         self.detector = Some(found.detector);
         self.task = OutputKind::Detection;
-    }
-
-    fn set_scores(&mut self, name: &str, task: OutputKind) {
-        self.assign(Some(name), Role::Scores);
-        self.task = task;
     }
 
     /// Returns whether the model must be published with `task` in place of the one that its files
@@ -107,12 +94,9 @@ impl Meaning {
         task != self.task && (!is_certain || task == OutputKind::Detection || task.has_map())
     }
 
-    fn follow_evidence(
-        &mut self,
-        graph: &GraphInfo,
-        metadata: &ExportMetadata,
-    ) -> Result<(), TaskError> {
-        if let Some(found) = detectors::recognize(graph, metadata)? {
+    fn follow_evidence(&mut self, evidence: &Evidence) -> Result<(), TaskError> {
+        let Evidence { graph, metadata, .. } = evidence;
+        if let Some(found) = detectors::recognize(evidence)? {
             self.set_detector(found);
             return Ok(());
         }
@@ -132,28 +116,26 @@ impl Meaning {
         match &candidates[..] {
             [scores] => {
                 check_scores(scores, metadata)?;
-                self.set_scores(&scores.name, classifier_task(metadata));
+                roles::assign(&mut self.outputs, &scores.name, Role::Scores);
+                self.task = classifier_task(metadata);
             }
-            [] => {
-                find_embedding(&self.outputs, metadata)?;
-                self.task = OutputKind::Embedding;
-            }
-            _ => return Err(TaskError::Several),
+            [] if self.output(Role::Embedding).is_some() => self.task = OutputKind::Embedding,
+            [] if !self.outputs.iter().any(is_embedding) => return Err(TaskError::NoVector),
+            _ => return Err(RoleError::Several.into()),
         }
         Ok(())
     }
 
-    /// Fails without a cause if the request does not make the choice either.
     fn follow_request(
         &mut self,
-        graph: &GraphInfo,
-        metadata: &ExportMetadata,
+        evidence: &Evidence,
         request: &OutputRequest,
-    ) -> Result<(), Option<TaskError>> {
+    ) -> Result<(), TaskError> {
+        let Evidence { graph, metadata, .. } = evidence;
         self.is_chosen = true;
         let named = |name: &String| self.outputs.iter().find(|output| output.name == *name);
         if let Some(unknown) = request.outputs.iter().find(|name| named(name).is_none()) {
-            return Err(Some(TaskError::UnknownOutput(unknown.clone())));
+            return Err(RoleError::UnknownOutput(unknown.clone()).into());
         }
         let chosen = match (&request.outputs[..], &self.outputs[..]) {
             ([name], _) => named(name).cloned(),
@@ -170,29 +152,14 @@ impl Meaning {
             _ if request.has_embedding => OutputKind::Embedding,
             _ => OutputKind::Raw,
         });
-        match (task, chosen) {
-            (OutputKind::Raw, _) => self.task = task,
-            (OutputKind::Detection, _) => {
-                self.set_detector(detectors::assume(graph, metadata).map_err(TaskError::from)?);
-            }
-            (task, Some(output)) if task.is_classifier() && output.activation.is_some() => {
-                self.set_scores(&output.name, task);
-            }
-            (task, Some(output)) if task.has_map() && output.may_be_map() => {
-                self.assign(Some(&output.name), Role::Map);
-                self.task = task;
-            }
-            (task, None) if task.has_map() => return Err(Some(TaskError::Several)),
-            (OutputKind::Embedding, Some(output)) if can_embed(&output, metadata) => {
-                self.assign(Some(&output.name), Role::Embedding);
-                self.task = task;
-            }
-            (OutputKind::Embedding, None) if self.output(Role::Embedding).is_some() => {
-                self.task = task;
-            }
-            _ => return Err(None),
+        if task == OutputKind::Detection {
+            self.set_detector(detectors::assume(evidence)?);
+            return Ok(());
         }
-        Ok(())
+        let name = chosen.as_ref().map(|output| output.name.as_str());
+        roles::assign_for_task(&mut self.outputs, task, name, metadata)?;
+        self.task = task;
+        if task.is_classifier() { check_unsorted(graph, &self.outputs) } else { Ok(()) }
     }
 }
 
@@ -206,47 +173,13 @@ fn to_output(graph_output: &GraphOutput, metadata: &ExportMetadata) -> Output {
     let output = Output { name, shape, is_integer, ..Output::default() };
     let is_multi_label = classifier_task(metadata) == OutputKind::MultiLabel;
     let activation = match ending {
-        // The scale of quantized scores is not in the graph.
-        _ if is_integer || !output.may_be_vector() || is_tokens(&output) => None,
+        _ if !roles::is_vector(&output) => None,
         Ending::Sorted => None,
         Ending::Probabilities => Some(Activation::None),
         _ if is_multi_label || output.length() == Some(1) => Some(Activation::Sigmoid),
         Ending::Squashed | Ending::Other => Some(Activation::Auto),
     };
     Output { activation, ..output }
-}
-
-fn name_contains(output: &Output, parts: &[&str]) -> bool {
-    let name = output.name.to_lowercase();
-    parts.iter().any(|part| name.contains(part))
-}
-
-/// Hugging Face often declares no sizes for tokens, so their shape could be that of a vector.
-fn is_tokens(output: &Output) -> bool {
-    name_contains(output, &["hidden_state", "attentions"])
-}
-
-fn is_embedding(output: &Output) -> bool {
-    output.activation.is_some() && name_contains(output, &EMBEDDING_NAMES)
-}
-
-fn can_embed(output: &Output, metadata: &ExportMetadata) -> bool {
-    let model_type = metadata.config["model_type"].as_str().unwrap_or_default();
-    let has_class_token = !WITHOUT_CLASS_TOKEN.iter().any(|name| model_type.starts_with(name));
-    output.activation.is_some() || output.may_be_tokens() && has_class_token
-}
-
-/// Returns the name of the only output that is named like an embedding, or else of the tokens.
-fn find_embedding(outputs: &[Output], metadata: &ExportMetadata) -> Result<String, TaskError> {
-    let named = |name: &str| outputs.iter().find(|output| output.name == name);
-    let known = KNOWN_EMBEDDINGS.into_iter().filter_map(named).find(|output| is_embedding(output));
-    let mut others = outputs.iter().filter(|output| is_embedding(output));
-    let tokens = named(TOKENS).filter(|tokens| can_embed(tokens, metadata));
-    match (known, others.next(), others.next()) {
-        (Some(output), ..) | (None, Some(output), None) => Ok(output.name.clone()),
-        (None, Some(_), Some(_)) => Err(TaskError::Several),
-        (None, None, _) => Ok(tokens.ok_or(TaskError::NoVector)?.name.clone()),
-    }
 }
 
 /// Refuses a vector that may just as well be a regression or an embedding.
@@ -262,7 +195,7 @@ fn check_scores(scores: &Output, metadata: &ExportMetadata) -> Result<(), TaskEr
         Some(length @ 128..)
             if length % 32 == 0
                 && !metadata.has_labels_for(scores)
-                && !name_contains(scores, &SCORE_NAMES) =>
+                && !roles::is_named_like_scores(scores) =>
         {
             Err(TaskError::MayBeEmbedding)
         }
@@ -288,12 +221,9 @@ impl UnclearTask {
 /// What is unclear. The message follows a list of the outputs.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TaskError {
-    /// Several outputs could be the result.
-    #[error("Choose one with --output NAME, or get all of them unchanged with --task raw")]
-    Several,
-    /// `--output` names no output.
-    #[error("It has no output {0:?}: correct --output")]
-    UnknownOutput(String),
+    /// No output suits the task, or several do.
+    #[error(transparent)]
+    Role(#[from] RoleError),
     /// The output of this name comes from `TopK`.
     #[error(
         "{0:?} is sorted by TopK, so its positions are not classes: use --task raw, or export the \

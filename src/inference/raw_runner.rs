@@ -1,13 +1,16 @@
 //! A runner for an ONNX file that has no manifest yet. `dlc.Model.from_onnx` uses it to find out
-//! what the file computes on the arrays of the user's own preprocessing.
+//! what the file computes on the arrays of the user's own preprocessing, and the import uses it to
+//! recognize a detector.
 
 use std::io;
 
 use dlc_model::backend::BackendError;
-use dlc_sandbox::{Hardware, OWN_PROGRAM, Sandbox, Server};
+use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_sandbox::{Hardware, OWN_PROGRAM, Sandbox, SandboxError, Server};
 use dlc_util::compute_threads;
 
 use crate::onnx::{self, RawModel};
+use crate::runner::tensors;
 
 pub(crate) const WORKLOAD: &str = "raw-model";
 
@@ -38,6 +41,22 @@ impl RawRunner {
     /// Fails if the model rejects the inputs, or exceeds its limit on time or memory.
     pub fn run(&self, inputs: &[u8]) -> Result<Vec<u8>, BackendError> {
         self.0.request(&[inputs])?
+    }
+
+    /// Runs a model that has a single `input`. `outputs` must be all outputs of the signature.
+    ///
+    /// # Errors
+    ///
+    /// As for [`RawRunner::run`].
+    pub fn run_on_tensor(
+        &self,
+        input: Tensor,
+        outputs: &[&str],
+    ) -> Result<NamedTensors, BackendError> {
+        // The encoding has no names, so any name will do for the input.
+        let request = tensors::encode(&[NamedTensors::from([(String::new(), input)])], &[""]);
+        let runs = tensors::decode(&self.run(&request)?, 1, outputs);
+        Ok(runs.and_then(|mut runs| runs.pop()).ok_or(SandboxError::MalformedMessage)?)
     }
 }
 

@@ -5,6 +5,7 @@
 //! example, `weights` must be a plain file name, so that it cannot point outside the model
 //! directory. The contents of the weights file are checked by `dlc_inference`.
 
+mod detector;
 mod error;
 mod outputs;
 mod v1;
@@ -18,8 +19,9 @@ use dlc_protocol::model::{ModelIdentity, ModelOrigin, OutputKind};
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
+pub use self::detector::{Detector, Layout, YoloHead};
 pub use self::error::{FieldError, InvalidLabel, ManifestError};
-pub use self::outputs::{Activation, Detector, Layout, Output, Role, TextEncoder};
+pub use self::outputs::{Activation, Output, Role, TextEncoder};
 use crate::linear::LinearHead;
 
 /// The version of the manifests that this release writes.
@@ -44,6 +46,21 @@ pub fn check_label(label: &str) -> Result<(), InvalidLabel> {
         return Err(InvalidLabel { label: label.into(), bytes_max: LABEL_LENGTH_MAX });
     }
     Ok(())
+}
+
+/// Returns the number of classes of a classifier or a detector, if its `outputs` declare it.
+pub fn count_classes(
+    task: OutputKind,
+    detector: Option<Detector>,
+    outputs: &[Output],
+) -> Option<u64> {
+    if let Some(detector) = detector {
+        return Some(detector.count_classes(outputs)? as u64);
+    }
+    let scores = outputs.iter().find(|output| output.role == Some(Role::Scores))?;
+    // The single score of a binary classifier stands for two classes.
+    let least = if task == OutputKind::MultiLabel { 1 } else { 2 };
+    Some(scores.length()?.max(least))
 }
 
 /// A model's architecture, which determines its backend and the format of its weights.
@@ -386,13 +403,16 @@ impl Manifest {
     }
 
     fn check_detector(&self) -> Result<(), FieldError> {
-        let Some(Detector { layout, iou, suppresses_across_classes, .. }) = self.detector else {
-            return Ok(());
-        };
+        let Some(detector) = self.detector else { return Ok(()) };
+        let Detector { layout, iou, suppresses_across_classes, head, .. } = detector;
+        let has_invalid_keypoints = matches!(head, Some(YoloHead::Pose([0, _] | [_, ..2 | 4..])));
+        if has_invalid_keypoints || head.is_some() && !layout.is_yolo() {
+            return Err(FieldError::YoloHead);
+        }
         if iou.map_or(suppresses_across_classes, |iou| !(0.0..=1.0).contains(&iou)) {
             return Err(FieldError::Iou);
         }
-        if layout.roles().iter().any(|role| self.output(*role).is_none()) {
+        if detector.roles().iter().any(|role| self.output(*role).is_none()) {
             return Err(FieldError::DetectorOutputs);
         }
         Ok(())
@@ -460,6 +480,17 @@ impl Manifest {
     /// Returns whether the model is a chain or a bundle.
     pub fn is_composite(&self) -> bool {
         self.each_box.is_some() || self.bundle.is_some()
+    }
+
+    /// Returns the classes as rows name them, in the model's order. A model without labels names its
+    /// classes by their numbers. The list is empty if the number of classes is unknown too.
+    pub fn class_names(&self) -> Vec<String> {
+        if !self.labels.is_empty() {
+            return self.labels.clone();
+        }
+        let count = count_classes(self.task, self.detector, &self.outputs);
+        let count = count.filter(|count| *count <= LABELS_MAX as u64).unwrap_or(0);
+        (0..count).map(|class| class.to_string()).collect()
     }
 
     /// Returns the output with this role.

@@ -163,7 +163,9 @@ pub fn schema(spec: &OutputSpec) -> Schema {
     let mut own = match spec.kind {
         OutputKind::Classification | OutputKind::MultiLabel => classification::schema(spec),
         OutputKind::Embedding => Schema::new(vec![embedding::column()]),
-        OutputKind::Detection => detection::schema(spec.of_crops().as_ref().map(schema)),
+        OutputKind::Detection => {
+            detection::schema(spec.box_field, spec.of_crops().as_ref().map(schema))
+        }
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
             maps::schema(spec.kind)
         }
@@ -181,7 +183,7 @@ pub fn known_schemas() -> Vec<Schema> {
     let classifiers = options.map(|options| schema(&spec(options)));
     let maps = [OutputKind::Segmentation, OutputKind::Matting, OutputKind::Depth].map(maps::schema);
     classifiers
-        .chain([schema(&OutputSpec::embedding()), detection::schema(None)])
+        .chain([schema(&OutputSpec::embedding()), detection::schema(None, None)])
         .chain(maps)
         .collect()
 }

@@ -231,6 +231,8 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
         },
         first_epoch: writing.first_epoch,
         pending: pending_parts(ctx, job, writing),
+        // A table can be completed without the labels of a model that is lost.
+        labels: ctx.locate_file(job.label_file()).filter(|file| !file.holders.is_empty()),
         node_count: ctx.view.members.len(),
         goal,
     })

@@ -109,7 +109,7 @@ pub struct PartOrder {
     pub errors: Vec<Range<u32>>,
     /// How to encode the rows.
     pub format: PartFormat,
-    /// The file that names the labels: the job's parameters, or else its model's manifest.
+    /// The file that names the labels: the job's zero-shot labels, or else its model's manifest.
     pub labels: Option<LocatedBlob>,
     /// Where the part goes.
     pub target: PartTarget,

@@ -112,6 +112,32 @@ pub struct OutputSpec {
     /// Whether there is a struct column `metadata`, which describes the image's file.
     #[serde(deserialize_with = "since_v3")]
     pub has_metadata: bool,
+    /// The further field of each box, if the detector has masks, keypoints or rotated boxes.
+    #[serde(deserialize_with = "since_v3")]
+    pub box_field: Option<BoxField>,
+}
+
+/// A field that some detectors give each box, beside its label, confidence and bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BoxField {
+    /// The object's pixels, in COCO's compressed run-length encoding.
+    Mask,
+    /// The landmarks of a pose.
+    Keypoints,
+    /// The four corners of a rotated box.
+    Corners,
+}
+
+impl BoxField {
+    /// Returns the name of the field in a table.
+    pub fn name(self) -> &'static str {
+        match self {
+            BoxField::Mask => "mask",
+            BoxField::Keypoints => "keypoints",
+            BoxField::Corners => "corners",
+        }
+    }
 }
 
 /// The struct column of an *extra model*, which `--also` runs beside the first model of a job.
@@ -125,6 +151,8 @@ pub struct ExtraColumn {
     pub outputs: Vec<SelectedOutput>,
     /// The length of the model's embeddings, if the model declares that length.
     pub embedding_length: Option<u32>,
+    /// See [`OutputSpec::box_field`].
+    pub box_field: Option<BoxField>,
 }
 
 /// How an image is cut into square tiles.
@@ -227,8 +255,15 @@ impl OutputSpec {
             each_box: None,
             also: Vec::new(),
             has_metadata: false,
+            box_field: None,
             ..self.clone()
         })
+    }
+
+    /// Returns the file of the zero-shot labels, if those labels replace the classes of the job's
+    /// first model. With `--each-box`, they belong to the second model.
+    pub fn own_label_set(&self) -> Option<&FileRef> {
+        self.parameters.as_ref().filter(|_| self.each_box.is_none())
     }
 
     /// Returns how the images are decoded.

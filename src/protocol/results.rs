@@ -182,7 +182,7 @@ pub struct ResultSummary {
     pub job: JobId,
     /// The parameters of that job, from which the columns follow.
     pub spec: JobSpec,
-    /// The labels that it could predict.
+    /// The classes of the job's first model, in the model's order.
     pub labels: Vec<String>,
     /// The number of inputs with a true label that it would have if no file in its dataset's table
     /// of labels were absent. It may be 0 if there is no such table.

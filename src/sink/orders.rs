@@ -29,6 +29,8 @@ pub struct WriterOrders {
     pub first_epoch: Option<u32>,
     /// The committed parts that are not known to be in the table, oldest first.
     pub pending: Vec<PendingPart>,
+    /// The file that names the model's classes, which each part records in its metadata.
+    pub labels: Option<LocatedBlob>,
     /// The number of the cluster's members, each of which may write parts.
     pub node_count: usize,
     /// What to do once the pending parts are in the table.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::job::{ExtraColumn, JobSpec, SelectedOutput};
+use dlc_protocol::job::{BoxField, ExtraColumn, JobSpec, SelectedOutput};
 use dlc_protocol::model::{HubCommit, OutputKind};
 use dlc_protocol::parts::PartsSpec;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,8 @@ pub(crate) struct Recipe {
     /// The types of the columns of `--also`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     extra_columns: Vec<ExtraColumn>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    box_field: Option<BoxField>,
 }
 
 impl Recipe {
@@ -63,6 +65,7 @@ impl Recipe {
             each_box_commit: parts.model.each_box_commit.clone(),
             also_commits: parts.model.also_commits.clone(),
             extra_columns: output.also.clone(),
+            box_field: output.box_field,
             options: options.map(|(name, value)| (name.into(), value)).collect(),
             embedding_length: parts.embedding_length,
             raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
@@ -94,6 +97,12 @@ impl Recipe {
             && old != new
         {
             return Some(describe_lengths(old, new));
+        }
+        if self.box_field != wanted.box_field {
+            return Some(match self.box_field {
+                Some(field) => format!("a model whose boxes have the field `{}`", field.name()),
+                None => "a model whose boxes have no masks, keypoints or corners".into(),
+            });
         }
         for (old, new) in self.extra_columns.iter().zip(&wanted.extra_columns) {
             if old != new {

@@ -195,6 +195,14 @@ impl<W: Write> TableWriter<W> {
         }
     }
 
+    /// Records the classes of the model, in the model's order, as the JSON list `dlc.labels` in the
+    /// metadata of a Parquet file. The text formats have no place for that list.
+    pub fn record_labels(&mut self, labels: &[String]) {
+        if let Encoder::Parquet(encoder) = &mut self.encoder {
+            encoder.annotate("dlc.labels", serde_json::Value::from(labels));
+        }
+    }
+
     /// Completes the table, and returns the output.
     ///
     /// # Errors

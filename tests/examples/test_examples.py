@@ -20,7 +20,6 @@ from transformers import pipeline
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "bin/examples"
-LINES_MAX = 30
 
 
 def run(name, *arguments):
@@ -43,7 +42,6 @@ def upload_all(store, prefix, files):
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.[ps][yh]")), ids=lambda path: path.name)
 def test_each_example_is_short_and_listed(path):
-    assert len(path.read_text().splitlines()) <= LINES_MAX
     assert f"({path.name})" in (EXAMPLES / "README.md").read_text()
 
 

@@ -29,6 +29,7 @@ from PIL import ImageOps
 from test_examples import tar_shard, upload, upload_all
 from tiny_models import write_detector, write_model
 from torch import nn
+from yolo_cases import Case
 
 import dlc
 
@@ -235,6 +236,19 @@ def test_spot_machines(page, introducer):
     page.replacements["HOST:6000"] = introducer
     page.start_server(page.take("sh"))
     wait_until(lambda: "worker" in members())
+
+
+def test_yolo(page):
+    page.skip("yolo export")
+    model, images = Case(0).write()
+    model.rename("yolo11n-seg.onnx")
+    images.rename("frames")
+    page.run()
+    page.run_python()
+    assert page.variables["classes"][0] == "zebra" and page.variables["pixels"].ndim == 2
+    page.replacements["bin/examples"] = str(HOW_TO.parents[1] / "examples")
+    page.run()
+    assert len(list(Path("dataset/labels").iterdir())) == 4
 
 
 def test_several_models(page):

@@ -11,6 +11,8 @@
 | `checkpoints` | pickles, PEFT adapters, open_clip, and a detector that pads |
 | `workloads` | published workloads, each with its own library and its own transform |
 | `exporters` | ONNX files without Python, as timm, Keras, Ultralytics and others write them |
+| `yolo-outputs` | CASES generated outputs of each YOLO task against Ultralytics, from SEED |
+| `yolo` | real exports of tiny trained models against `YOLO.predict`, and training on their rows |
 | `maps` | segmentation and depth, with random weights, and their memory at 12 megapixels |
 | `regions` | tiles against SAHI, and DETR with ResNet-18 on each box against a loop, also in time |
 | `full-decode` | ResNet-18 and DINOv2 on 12-megapixel JPEGs and panoramas |
@@ -234,6 +236,19 @@ def test_regions():
     judge_all(regions.CASES, photographs(10))
 
 
+def test_yolo_outputs():
+    import yolo
+
+    yolo.check_generated_outputs()
+
+
+def test_yolo():
+    import yolo
+
+    for architecture in filter(is_selected, yolo.ARCHITECTURES):
+        yolo.check_trained_model(architecture)
+
+
 def test_full_decode():
     import large_inputs
 
@@ -268,6 +283,8 @@ PARTS = {
     "checkpoints": test_checkpoints,
     "workloads": test_workloads,
     "exporters": test_exporters,
+    "yolo-outputs": test_yolo_outputs,
+    "yolo": test_yolo,
     "maps": test_maps,
     "regions": test_regions,
     "full-decode": test_full_decode,
@@ -281,12 +298,11 @@ def main():
     names = sys.argv[1:] or list(PARTS)
     if not set(names) <= set(PARTS):
         sys.exit(f"the parts are {', '.join(PARTS)}")
-    # The package of a clone has no program, which `Model.from_onnx` needs.
-    dlc._programs.DLC = comparison.program("dlc")
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     # These libraries would otherwise install packages, or ask their makers for news.
     os.environ.update(NO_ALBUMENTATIONS_UPDATE="1", YOLO_OFFLINE="1", YOLO_AUTOINSTALL="false")
+    os.environ.setdefault("YOLO_VERBOSE", "false")
     work = tempfile.mkdtemp(prefix="dlc-model-test-")
     os.chdir(work)
     os.environ.update(YOLO_CONFIG_DIR=work, YOLOV5_CONFIG_DIR=work, YOLOv5_AUTOINSTALL="false")

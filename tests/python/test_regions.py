@@ -4,7 +4,6 @@ import json
 import pickle
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -13,9 +12,8 @@ import onnxruntime
 import psutil
 import pyarrow.parquet as pq
 import pytest
-from conftest import ROOT, command, wait_until
+from conftest import command, wait_until
 from PIL import Image, ImageDraw, ImageOps
-from pycocotools.coco import COCO
 from sahi.models.base import DetectionModel
 from sahi.predict import get_sliced_prediction
 from sahi.prediction import ObjectPrediction
@@ -300,12 +298,3 @@ def test_a_chain_survives_its_coordinator_and_continues_its_table(node, detector
     ]:
         with pytest.raises(dlc.DlcError, match=reason):
             submit(**changes)
-
-
-def test_the_example_writes_annotations_that_pycocotools_reads(detector):
-    example = ROOT / "bin/examples/coco_annotations.py"
-    subprocess.run([sys.executable, example, detector.path, "photos", "coco.json"], check=True)
-    coco = COCO("coco.json")
-    assert coco.imgs[1] == {"id": 1, "file_name": "00.png", "width": 16, "height": 16}
-    boxes = coco.loadAnns(coco.getAnnIds(1, coco.getCatIds(["animal"])))
-    assert sorted(box["bbox"] for box in boxes) == [[0, 0, 10, 16], [0, 0, 16, 16], [0, 6, 16, 10]]

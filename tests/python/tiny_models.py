@@ -43,3 +43,34 @@ def write_detector(path):
 def write_embedder(path, length=16):
     Path(path).parent.mkdir(exist_ok=True)
     write_model(path, "image_embeds", np.random.default_rng(0).normal(size=(3, length)))
+
+
+def write_constant_model(path, outputs, metadata=None, size=(64, 64), scaled=None):
+    """Writes a model that returns the arrays `outputs` for any image of this height and width.
+
+    `scaled` names an output with boxes, which the model multiplies by a second input.
+    """
+    inputs = [helper.make_tensor_value_info("images", onnx.TensorProto.FLOAT, [1, 3, *size])]
+    nodes = []
+    if scaled:
+        inputs.append(helper.make_tensor_value_info("sizes", onnx.TensorProto.INT64, ["batch", 2]))
+        nodes.append(helper.make_node("Cast", ["sizes"], ["sides"], to=onnx.TensorProto.FLOAT))
+        nodes.append(helper.make_node("Concat", ["sides", "sides"], ["factors"], axis=1))
+    constants = []
+    declared = []
+    for name, values in outputs.items():
+        batch = np.asarray([values])
+        batch = np.float32(batch) if batch.dtype.kind == "f" else batch
+        constant = numpy_helper.from_array(batch, f"{name}_values")
+        constants.append(constant)
+        declared.append(helper.make_tensor_value_info(name, constant.data_type, batch.shape))
+        if name == scaled:
+            nodes.append(helper.make_node("Mul", [constant.name, "factors"], [name]))
+        else:
+            nodes.append(helper.make_node("Identity", [constant.name], [name]))
+    graph = helper.make_graph(nodes, "model", inputs, declared, constants)
+    model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
+    helper.set_model_props(model, metadata or {})
+    Path(path).parent.mkdir(exist_ok=True)
+    onnx.save(model, path)
+    return path

@@ -1,5 +1,7 @@
 //! Encodes the rows of a part as Parquet.
 
+use std::sync::Arc;
+
 use dlc_model::postprocess::{self, embedding};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
@@ -11,6 +13,8 @@ use super::cancellation::Cancellation;
 #[derive(Default)]
 pub(super) struct PartEncoder {
     pub(super) cancellation: Cancellation,
+    /// The classes of the model, for the parts of a table in a destination.
+    pub(super) labels: Option<Arc<[String]>>,
 }
 
 impl Encoder for PartEncoder {
@@ -24,6 +28,9 @@ impl Encoder for PartEncoder {
             embedding::fix_length(&mut schema, length);
         }
         let mut table = TableWriter::with_preamble(Vec::new(), schema, layout.model, preamble);
+        if let Some(labels) = &self.labels {
+            table.record_labels(labels);
+        }
         for row in rows {
             self.cancellation.check()?;
             table.write_row(row)?;

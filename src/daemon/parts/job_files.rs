@@ -65,18 +65,21 @@ impl JobFileThread {
     }
 
     fn encode(&mut self, upload: &JobFileUpload) -> Option<Vec<u8>> {
-        let mut labels = Vec::new();
-        if let JobFileContent::Summary(summary) = &upload.file.content
-            && let Some(file) = &upload.labels
-        {
-            match self.uploader.read_labels(&upload.format.output, file) {
-                Some(names) => labels = names,
-                None if summary.is_complete => return None,
-                // A job that was cancelled because its model is lost must still be able to end.
-                None => {}
+        let needs_labels = match &upload.file.content {
+            JobFileContent::Summary(_) => true,
+            JobFileContent::Part(_) => upload.format.table.is_some(),
+            JobFileContent::Page { .. } | JobFileContent::Notes(_) => false,
+        };
+        // A job that was cancelled because its model is lost must still be able to end.
+        let ends_cancelled_job = matches!(&upload.file.content, JobFileContent::Summary(summary) if !summary.is_complete);
+        let mut encoder = PartEncoder::default();
+        if needs_labels && let Some(file) = &upload.labels {
+            encoder.labels = self.uploader.read_labels(&upload.format.output, file);
+            if encoder.labels.is_none() && !ends_cancelled_job {
+                return None;
             }
         }
-        let content = upload.encode(&PartEncoder::default(), labels);
+        let content = upload.encode(&encoder, encoder.labels.as_deref().unwrap_or_default().into());
         content
             .inspect_err(|error| log::error!("cannot encode {}: {error}", upload.file.name()))
             .ok()

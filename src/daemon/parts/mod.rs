@@ -11,6 +11,7 @@ mod decoder;
 mod encoder;
 mod environment;
 pub(crate) mod job_files;
+mod labels;
 mod part_threads;
 pub(crate) mod reading;
 mod uploader;

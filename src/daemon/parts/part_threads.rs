@@ -52,7 +52,7 @@ impl PartThreads {
             order,
             writable: self.writable.clone(),
             uploader: Uploader::new(&self.scrubber),
-            encoder: PartEncoder { cancellation: cancellation.clone() },
+            encoder: PartEncoder { cancellation: cancellation.clone(), labels: None },
         };
         let results = self.results.clone();
         let spawned = std::thread::Builder::new().name("part".into()).spawn(move || {
@@ -92,6 +92,16 @@ struct PartThread {
 impl PartThread {
     fn write(mut self, rows: Vec<Row>) -> Result<LoggedPart, PartFailure> {
         let order = &self.order;
+        if order.format.table.is_some()
+            && let Some(file) = &order.labels
+        {
+            self.encoder.labels = self.uploader.read_labels(&order.format.output, file);
+            // A job that has failed because its model is unreadable still keeps its rows.
+            if self.encoder.labels.is_none() && !order.is_cancelled {
+                let name = &file.blob.name;
+                return Err(PartFailure::Upload(format!("cannot read the labels in {name}")));
+            }
+        }
         let accuracy = self.uploader.accuracy(&order.format.output, order.labels.as_ref(), &rows);
         let content = encode_part(&self.encoder, &order.format, &rows)
             .map_err(|cause| PartFailure::Encoding(cause.to_string()))?;

@@ -1,9 +1,9 @@
 //! The accesses to SDFS that the files of a job need, on the coordinator and on its workers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use dlc_model::manifest::Manifest;
-use dlc_model::postprocess::classification::{self, LabelSet};
+use dlc_model::postprocess::classification::{self};
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::peer::BlobHeader;
@@ -13,10 +13,11 @@ use dlc_protocol::types::{Blob, Digest, FileName};
 use dlc_transport::Dialer;
 use dlc_transport::push::{BlobSource, PushSink, StreamError, Targets, push};
 
+use super::labels::read_labels;
 use crate::storage::reader::ReplicaReader;
 use crate::storage::scrub::Scrubber;
 
-/// Size limit of a page or a manifest, in bytes.
+/// Size limit of a page, in bytes.
 const READ_BYTES_MAX: u64 = 1 << 30;
 
 struct EncodedFile {
@@ -37,15 +38,12 @@ impl BlobSource for EncodedFile {
 pub(super) struct Uploader {
     dialer: Dialer,
     reader: ReplicaReader,
-    /// The labels that were read last, with the digest of their file. The thread `job-files`
-    /// needs them for each page of a job.
-    labels: Option<(Digest, Vec<String>)>,
 }
 
 impl Uploader {
     pub(super) fn new(scrubber: &Scrubber) -> Uploader {
         let dialer = Dialer::for_member(scrubber.shared.keyring.clone());
-        Uploader { dialer, reader: ReplicaReader::new(scrubber), labels: None }
+        Uploader { dialer, reader: ReplicaReader::new(scrubber) }
     }
 
     /// Returns the file with the targets that have stored it, which may be none.
@@ -92,24 +90,13 @@ impl Uploader {
         accuracy
     }
 
-    /// A file that cannot be parsed has no labels, and no node has computed a row with it.
+    /// Returns the classes that `file` names, or `None` if no replica can be read.
     pub(super) fn read_labels(
         &mut self,
         output: &OutputSpec,
         file: &LocatedBlob,
-    ) -> Option<Vec<String>> {
-        if let Some((digest, labels)) = &self.labels
-            && *digest == file.blob.digest
-        {
-            return Some(labels.clone());
-        }
-        let content = self.read(file)?;
-        let labels = match output.parameters {
-            Some(_) => LabelSet::parse(&content).map(|set| set.labels),
-            None => Manifest::parse(&content, "").ok().map(|manifest| manifest.labels),
-        };
-        let labels = labels.unwrap_or_default();
-        self.labels = Some((file.blob.digest, labels.clone()));
-        Some(labels)
+    ) -> Option<Arc<[String]>> {
+        let labels = read_labels(&mut self.reader, output, file);
+        labels.inspect_err(|error| log::warn!("cannot read {}: {error}", file.blob.name)).ok()
     }
 }

@@ -16,10 +16,14 @@ use dlc_source::Writable;
 use super::cancellation::Cancellation;
 use super::encoder::PartEncoder;
 use super::environment::NodeEnvironment;
+use super::labels::read_labels;
 use crate::channels::send_latest;
 use crate::clock::Clock;
-use crate::storage::reader::ReplicaReader;
+use crate::storage::reader::{ReadError, ReplicaReader};
 use crate::storage::scrub::Scrubber;
+
+/// How long a writer waits before it tries again to read the labels of its model.
+const LABEL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The newest orders of a writer that it has not taken yet. Dropping it stops the writer.
 struct Mailbox {
@@ -70,7 +74,7 @@ impl WriterThreads {
         let job = orders.job;
         let cancellation = Cancellation::default();
         let environment = NodeEnvironment {
-            encoder: PartEncoder { cancellation: cancellation.clone() },
+            encoder: PartEncoder { cancellation: cancellation.clone(), labels: None },
             writable: self.writable.clone(),
             root: orders.parts.root.clone(),
             storage: self.writable.destination(&orders.parts.root)?,
@@ -78,13 +82,15 @@ impl WriterThreads {
         };
         let (sender, unread) = bounded(1);
         let thread = WriterThread {
-            writer: Writer::new(orders),
+            writer: Writer::new(orders.clone()),
             environment,
             clock: self.scrubber.shared.clock,
             results: self.results.clone(),
         };
         let mailbox = unread.clone();
-        std::thread::Builder::new().name("writer".into()).spawn(move || thread.run(&mailbox))?;
+        std::thread::Builder::new()
+            .name("writer".into())
+            .spawn(move || thread.run(orders, &mailbox))?;
         self.mailboxes.insert(job, Mailbox { sender, unread, cancellation });
         Ok(())
     }
@@ -98,18 +104,49 @@ struct WriterThread {
 }
 
 impl WriterThread {
-    fn run(mut self, mailbox: &Receiver<WriterOrders>) {
+    fn run(mut self, mut orders: WriterOrders, mailbox: &Receiver<WriterOrders>) {
         loop {
-            let due = self.writer.step(self.clock.now(), &mut self.environment);
-            if let Some(report) = self.writer.poll_report(self.clock.now()) {
-                // Fails only during shutdown.
-                let _ = self.results.send(NodeEvent::Writer(report));
-            }
-            match mailbox.recv_timeout(self.clock.until(Some(due), Duration::MAX)) {
-                Ok(orders) => self.writer.handle_orders(orders),
+            let wait = match self.load_labels(&orders) {
+                Ok(()) => self.step(),
+                Err(error) => {
+                    log::warn!("cannot read the labels of job {}: {error}", orders.job);
+                    LABEL_RETRY_INTERVAL
+                }
+            };
+            match mailbox.recv_timeout(wait) {
+                Ok(newer) => {
+                    self.writer.handle_orders(newer.clone());
+                    orders = newer;
+                }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
+    }
+
+    /// Gives the encoder the model's classes, unless the encoder has them already.
+    fn load_labels(&mut self, orders: &WriterOrders) -> Result<(), ReadError> {
+        let NodeEnvironment { encoder, reader, .. } = &mut self.environment;
+        let Some(file) = &orders.labels else { return Ok(()) };
+        if encoder.labels.is_some() {
+            return Ok(());
+        }
+        match read_labels(reader, &orders.spec.output, file) {
+            Ok(labels) => encoder.labels = Some(labels),
+            // A job that has failed because its model is unreadable must still be able to end.
+            Err(_) if orders.goal == Goal::Abandon => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Lets the writer take one step, and returns the time until its next step is due.
+    fn step(&mut self) -> Duration {
+        let due = self.writer.step(self.clock.now(), &mut self.environment);
+        if let Some(report) = self.writer.poll_report(self.clock.now()) {
+            // Fails only during shutdown.
+            let _ = self.results.send(NodeEvent::Writer(report));
+        }
+        self.clock.until(Some(due), Duration::MAX)
     }
 }

@@ -11,8 +11,9 @@ use std::sync::{Arc, OnceLock};
 use crossbeam_channel::Receiver;
 use dlc_protocol::WireError;
 use dlc_protocol::client::DashboardAddress;
-use dlc_protocol::types::{ClusterId, ServerId};
+use dlc_protocol::types::{ClusterId, Digest, ServerId};
 use dlc_transport::secure::Keyring;
+use dlc_util::small_lru::SmallLru;
 use parking_lot::RwLock;
 
 use self::connections::Connections;
@@ -25,6 +26,8 @@ use crate::counters::Counters;
 use crate::history::History;
 use crate::supervisor::{ExitReason, ThreadSupervisor};
 
+const CACHED_LABEL_LISTS: usize = 16;
+
 /// State shared by all threads of a process.
 pub(crate) struct Shared {
     pub(crate) clock: Clock,
@@ -34,6 +37,8 @@ pub(crate) struct Shared {
     pub(crate) inference: InferenceActivity,
     pub(crate) unfinished: UnfinishedImages,
     pub(crate) connections: Connections,
+    /// The classes of recent models, by the digest of the file that names them.
+    pub(crate) labels: SmallLru<Digest, Option<Arc<[String]>>, CACHED_LABEL_LISTS>,
     /// This node's name and storage id. Unused by an introducer.
     pub(crate) me: ServerId,
     /// The address that this process advertises to others.
@@ -62,6 +67,7 @@ impl Shared {
             inference: InferenceActivity::default(),
             unfinished: UnfinishedImages::default(),
             connections: Connections::new(),
+            labels: SmallLru::default(),
             me,
             advertised_addr: RwLock::new(advertised_addr),
             cluster: RwLock::new(cluster),

@@ -1,6 +1,6 @@
 //! Selects the images and the boxes that a report draws.
 
-use dlc_model::postprocess::detection::{Detection, Detections};
+use dlc_model::postprocess::detection::{BoxDetail, Detection, Detections};
 
 use super::annotations::Annotations;
 use super::matching::{AREA_RANGES, Matcher, Rectangle, TrueBox, Verdict, iou_threshold};
@@ -38,6 +38,8 @@ pub struct DrawnBox {
     pub confidence: Option<f32>,
     /// Where it is.
     pub rectangle: Rectangle,
+    /// The mask, the keypoints or the corners of a detection.
+    pub detail: Option<BoxDetail>,
     /// The label and the confidence that a second model has given it.
     pub crop: Option<(String, f32)>,
 }
@@ -73,7 +75,8 @@ impl DrawnImage {
             kind: BoxKind::Detected,
             label: detection.label.clone(),
             confidence: Some(detection.confidence),
-            rectangle: Rectangle::from_corners(detection.corners),
+            rectangle: Rectangle::from_corners(detection.bounds),
+            detail: detection.detail.clone(),
             crop: detection.crop_prediction().map(|(label, confidence)| (label.into(), confidence)),
         };
         let confident = detections.boxes.iter().filter(|found| found.confidence >= confidence_min);
@@ -119,6 +122,7 @@ impl DrawnImage {
             label: annotations.classes[truth.class].clone(),
             confidence: None,
             rectangle: truth.rectangle,
+            detail: None,
             crop: None,
         };
         self.boxes.extend(truths.iter().zip(is_found).take(BOXES_MAX).map(draw));

@@ -259,7 +259,7 @@ impl<'a> Evaluator<'a> {
         }
         for found in detections.iter().flat_map(|detections| &detections.boxes) {
             self.detections += 1;
-            let rectangle = Rectangle::from_corners(found.corners);
+            let rectangle = Rectangle::from_corners(found.bounds);
             let scored = ScoredBox { confidence: found.confidence, rectangle };
             match self.annotations.class(&found.label) {
                 Some(class) => by_class.entry(class).or_default().detections.push(scored),

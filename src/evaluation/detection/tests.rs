@@ -13,7 +13,13 @@ fn parse(file: &Value) -> Result<Annotations, AnnotationsProblem> {
 }
 
 fn found(label: &str, confidence: f32, corners: [u16; 4]) -> Detection {
-    Detection { label: label.into(), confidence, corners: corners.map(f32::from), crop: None }
+    Detection {
+        label: label.into(),
+        confidence,
+        detail: None,
+        bounds: corners.map(f32::from),
+        crop: None,
+    }
 }
 
 fn evaluate(annotations: &Value, rows: Vec<TestRow>) -> Comparison {
@@ -175,7 +181,8 @@ fn random_cases_agree_with_pycocotools() {
         crop: None,
         label: found["label"].as_str().unwrap().into(),
         confidence: found["confidence"].as_f64().unwrap() as f32,
-        corners: serde_json::from_value(found["box"].clone()).unwrap(),
+        detail: None,
+        bounds: serde_json::from_value(found["box"].clone()).unwrap(),
     };
     let to_row = |row: &Value| {
         let boxes = row["boxes"].as_array().map(|boxes| boxes.iter().map(to_detection).collect());

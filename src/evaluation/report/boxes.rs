@@ -1,5 +1,8 @@
 //! The report of a detection job: thumbnails with their boxes.
 
+use std::collections::BTreeMap;
+
+use dlc_model::postprocess::maps::class_color;
 use dlc_protocol::address::redact;
 use dlc_protocol::results::ResultSummary;
 use dlc_util::progress;
@@ -38,7 +41,7 @@ pub fn render_comparison(
     let warnings = paragraphs("warning", warnings);
     let confidence_min = drawn_confidence_min(summary);
     let legend: String = LEGEND.iter().map(|(kind, text)| legend_entry(*kind, text)).collect();
-    let cards = cards(job, &comparison.gallery, |image| {
+    let cards = cards(job, &comparison.gallery, "by-verdict", |image| {
         let [correct, wrong, missed] =
             [BoxKind::Correct, BoxKind::Wrong, BoxKind::Missed].map(|kind| image.count(kind));
         format!("{correct} correct, {wrong} wrong, {missed} missed")
@@ -70,8 +73,9 @@ pub(super) fn render_overview(
 ) -> String {
     let headline = overview_headline(summary, overview);
     let warnings = paragraphs("warning", &overview_warnings(summary, overview));
-    let cards =
-        cards(job, &overview.gallery, |image| counted(image.boxes.len() as u64, "detection"));
+    let cards = cards(job, &overview.gallery, "by-class", |image| {
+        counted(image.boxes.len() as u64, "detection")
+    });
     let class_row =
         |(label, count): (&String, &u64)| table_row(label, &[HumanCount(*count).to_string()]);
     let classes: String = overview.boxes.iter().map(class_row).collect();
@@ -107,18 +111,33 @@ fn legend_entry(kind: BoxKind, text: &str) -> String {
     )
 }
 
+/// Gives each class in `gallery` a color of its own, which the class has in all images.
+fn assign_colors(gallery: &Gallery) -> BTreeMap<&str, String> {
+    let mut colors = BTreeMap::new();
+    for drawn in gallery.images.iter().flat_map(|image| &image.boxes) {
+        let next = colors.len();
+        colors.entry(drawn.label.as_str()).or_insert_with(|| class_color(next));
+    }
+    colors
+}
+
+/// Draws the images of `gallery`. `coloring` is the CSS class that chooses the colors of the lines.
 fn cards(
     job: &mut impl EndedJob,
     gallery: &Gallery,
+    coloring: &str,
     caption: impl Fn(&DrawnImage) -> String,
 ) -> String {
+    let colors = assign_colors(gallery);
     let bar = progress::files(gallery.images.len() as u64, "report");
     let cards = bar.wrap_iter(gallery.images.iter()).map(|image| {
         let DrawnImage { file, width, height, boxes } = image;
         let thumbnail = html::thumbnail(job, file, THUMBNAIL_SIDE);
         // In reverse, so that the most confident detection is on top.
         let placed = boxes.iter().zip(place_captions(image)).rev();
-        let shapes: String = placed.map(|(drawn, place)| shape(drawn, place, image)).collect();
+        let shapes: String = placed
+            .map(|(drawn, place)| shape(drawn, place, image, &colors[drawn.label.as_str()]))
+            .collect();
         format!(
             "<figure><div class=\"frame\" style=\"--ratio:{width}/{height}\">{thumbnail}\
              <svg>{shapes}</svg></div><figcaption><b>{}</b><br><span class=\"dim\">{}</span>\
@@ -127,12 +146,12 @@ fn cards(
             escape(&redact(file))
         )
     });
-    format!("<div class=\"detections\">\n{}</div>\n", cards.collect::<String>())
+    format!("<div class=\"detections {coloring}\">\n{}</div>\n", cards.collect::<String>())
 }
 
 /// Draws a box in percent of its image, so that lines and captions keep their size on any screen. A
 /// caption without a `place` is only a tooltip.
-fn shape(drawn: &DrawnBox, place: Option<Rectangle>, image: &DrawnImage) -> String {
+fn shape(drawn: &DrawnBox, place: Option<Rectangle>, image: &DrawnImage, color: &str) -> String {
     let in_percent = |Rectangle { x, y, width, height }| {
         let [x, width] = [x, width].map(|pixels| 100.0 * pixels / f64::from(image.width));
         let [y, height] = [y, height].map(|pixels| 100.0 * pixels / f64::from(image.height));
@@ -146,10 +165,17 @@ fn shape(drawn: &DrawnBox, place: Option<Rectangle>, image: &DrawnImage) -> Stri
         )
     });
     let Rectangle { x, y, width, height } = in_percent(drawn.rectangle);
+    let detail = drawn.detail.as_ref().map(|detail| {
+        format!(
+            "<svg viewBox=\"0 0 {} {}\" preserveAspectRatio=\"none\"><path class=\"{}\" d=\"{}\"/></svg>",
+            image.width, image.height, detail.field().name(), detail.svg_path(image.width, image.height)
+        )
+    });
     format!(
-        "<g class=\"{}\"><title>{text}</title><rect x=\"{x:.2}%\" y=\"{y:.2}%\" \
-         width=\"{width:.2}%\" height=\"{height:.2}%\"/>{}</g>",
+        "<g class=\"{}\" style=\"--class-color:{color}\"><title>{text}</title>{}<rect x=\"{x:.2}%\" \
+         y=\"{y:.2}%\" width=\"{width:.2}%\" height=\"{height:.2}%\"/>{}</g>",
         css_class(drawn.kind),
+        detail.unwrap_or_default(),
         caption.unwrap_or_default()
     )
 }

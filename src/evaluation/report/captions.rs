@@ -52,6 +52,7 @@ mod tests {
             label: "bird".into(),
             confidence: Some(0.9),
             crop: None,
+            detail: None,
             rectangle: Rectangle { x, y, width, height },
         };
         let boxes = boxes.iter().map(draw).collect();

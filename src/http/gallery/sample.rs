@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, jobs};
 use dlc_model::postprocess::{classification, detection, maps};
-use dlc_protocol::job::OutputSpec;
+use dlc_protocol::job::{BoxField, OutputSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{FileLocation, Row};
@@ -35,7 +35,17 @@ struct Prediction {
     label: String,
     confidence: f32,
     #[serde(rename = "box", skip_serializing_if = "Option::is_none")]
-    corners: Option<[f32; 4]>,
+    bounds: Option<[f32; 4]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    drawing: Option<Drawing>,
+}
+
+/// The mask, the keypoints or the corners of a box.
+#[derive(Serialize)]
+struct Drawing {
+    field: BoxField,
+    /// An SVG path, in pixels of the image.
+    path: String,
 }
 
 #[derive(Default, Serialize)]
@@ -128,6 +138,7 @@ fn sample_size(output: &OutputSpec) -> usize {
     match output.kind {
         // Such a row can have megabytes.
         OutputKind::Detection if output.has_embedding || output.tiling.is_some() => TILES,
+        OutputKind::Detection if output.box_field.is_some() => 100,
         OutputKind::Embedding | OutputKind::Raw => TILES,
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => TILES,
         OutputKind::Classification | OutputKind::MultiLabel if !output.has_embedding => 10_000,
@@ -169,18 +180,23 @@ impl Tile {
 
 fn label_of(outcome: &Outcome) -> Result<Vec<Prediction>, String> {
     let best = classification::prediction(outcome).map_err(|error| error.to_string())?;
-    let describe = |(label, confidence)| Prediction { label, confidence, corners: None };
+    let describe =
+        |(label, confidence)| Prediction { label, confidence, bounds: None, drawing: None };
     Ok(best.into_iter().map(describe).collect())
 }
 
 fn boxes_of(outcome: &Outcome) -> Result<(Option<[u32; 2]>, Vec<Prediction>), String> {
     let found = detection::of_row(outcome).map_err(|error| error.to_string())?;
+    let detection::Detections { width, height, .. } = found;
     let boxes = found.boxes.into_iter().take(BOXES_MAX).map(|found| {
         let (label, confidence) = match found.crop_prediction() {
             Some((label, confidence)) => (format!("{}: {label}", found.label), confidence),
             None => (found.label, found.confidence),
         };
-        Prediction { label, confidence, corners: Some(found.corners) }
+        let drawing = found
+            .detail
+            .map(|detail| Drawing { field: detail.field(), path: detail.svg_path(width, height) });
+        Prediction { label, confidence, bounds: Some(found.bounds), drawing }
     });
-    Ok((Some([found.width, found.height]), boxes.collect()))
+    Ok((Some([width, height]), boxes.collect()))
 }

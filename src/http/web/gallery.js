@@ -4,6 +4,10 @@ import { formatPercent } from "./dashboard/format.js";
 import { element, svgElement } from "./dom.js";
 
 const BOX_COLORS = ["#ffd43b", "#69db7c", "#74c0fc", "#ffa8a8", "#e599f7", "#66d9e8", "#ffc078"];
+const GOLDEN_ANGLE = 137.508;
+
+/** The color of each class that the page has shown, by label. */
+const classColors = new Map();
 
 /** Loads an image only when it comes near the viewport. */
 const lazyLoader = new IntersectionObserver(
@@ -16,20 +20,31 @@ const lazyLoader = new IntersectionObserver(
   { rootMargin: "600px" },
 );
 
-/** Returns the `label`, the `color` and the `members` of each class, the most confident one first. */
-function classesOf(boxes) {
-  const groups = [...Map.groupBy(boxes, (box) => box.label)];
-  const colorOf = (index) => BOX_COLORS[index % BOX_COLORS.length];
-  return groups.map(([label, members], index) => ({ label, members, color: colorOf(index) }));
+/** Gives each class a color of its own, in the sequence of `class_color` in dlc-model. */
+function colorOf(label) {
+  if (!classColors.has(label)) {
+    const index = classColors.size;
+    const hue = ((index * GOLDEN_ANGLE) % 360).toFixed(1);
+    classColors.set(label, BOX_COLORS[index] ?? `hsl(${hue}, 100%, ${42 + (index % 2) * 16}%)`);
+  }
+  return classColors.get(label);
 }
 
-function drawBox({ label, confidence, box: [left, top, right, bottom] }, stroke) {
-  const frame = { x: left, y: top, width: right - left, height: bottom - top, stroke };
-  return svgElement(
-    "rect",
-    frame,
-    svgElement("title", {}, `${label} ${formatPercent(confidence)}`),
-  );
+/** Returns the `label`, the `color` and the `members` of each class, the most confident first. */
+function classesOf(boxes) {
+  const groups = [...Map.groupBy(boxes, (box) => box.label)];
+  return groups.map(([label, members]) => ({ label, members, color: colorOf(label) }));
+}
+
+/** Draws a box, with the `drawing` of its mask, its keypoints or its corners. */
+function drawBox({ label, confidence, box: [left, top, right, bottom], drawing }, color) {
+  const title = svgElement("title", {}, `${label} ${formatPercent(confidence)}`);
+  const group = svgElement("g", { stroke: color, fill: color }, title);
+  if (drawing) group.append(svgElement("path", { class: drawing.field, d: drawing.path }));
+  // A rotated box replaces the upright box that encloses it.
+  if (drawing?.field === "corners") return group;
+  group.append(svgElement("rect", { x: left, y: top, width: right - left, height: bottom - top }));
+  return group;
 }
 
 /** The overlay is fitted into the tile like the image, so both have the same coordinates. */

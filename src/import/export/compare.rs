@@ -37,8 +37,8 @@ pub(crate) struct Prediction {
 }
 
 impl From<Detection> for Prediction {
-    fn from(Detection { label, confidence, corners, .. }: Detection) -> Prediction {
-        Prediction { label, confidence: confidence.into(), corners: corners.map(f64::from) }
+    fn from(Detection { label, confidence, bounds, .. }: Detection) -> Prediction {
+        Prediction { label, confidence: confidence.into(), corners: bounds.map(f64::from) }
     }
 }
 

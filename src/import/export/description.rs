@@ -5,19 +5,20 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use dlc_model::manifest::{Activation, Detector, InputSpec, Manifest, Output, Role, TextEncoder};
-use dlc_model::onnx::{self, Ending, GraphInfo, InputForm};
+use dlc_model::manifest::{Activation, InputSpec, Manifest, Output, Role, TextEncoder};
+use dlc_model::onnx::{self, Ending, GraphInfo, GraphOutput, InputForm};
 use dlc_model::vector::is_distribution;
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
 use super::compare::Prediction;
 use super::error::{ExportError, invalid};
-use crate::detectors;
+use crate::detectors::{self, DetectorSettings, Evidence};
 use crate::directory::ModelDirectory;
 use crate::exporters::ExportMetadata;
-use crate::prepare::{PrepareError, PreparedModel, imagenet_labels};
-use crate::tasks::UnclearTask;
+use crate::prepare::{PrepareError, PreparedModel, check_size_input, imagenet_labels};
+use crate::roles;
+use crate::tasks::{TaskError, UnclearTask, check_unsorted};
 
 const DESCRIPTION_FILE: &str = "description.json";
 /// Size limit of the files of all samples together, which the verification holds in memory. It
@@ -25,7 +26,7 @@ const DESCRIPTION_FILE: &str = "description.json";
 const SAMPLE_BYTES_MAX: u64 = 512 << 20;
 const SAMPLES_MAX: usize = 32;
 
-/// By the name of an output, its values for each test image.
+/// By the name of an output, its values for each test image, or only for the first.
 pub(super) type ObservedOutputs = BTreeMap<String, Vec<Vec<f32>>>;
 
 /// What the exporter has measured, and what the user or the model's library has declared.
@@ -43,10 +44,16 @@ pub(super) struct Description {
     form: InputForm,
     /// The only batch size with which the graph may run, if there is one.
     batch_size: Option<u64>,
-    pub(super) task: OutputKind,
+    /// `None` if the user has named no task.
+    pub(super) task: Option<OutputKind>,
+    /// The output that the user or the library has named for the task.
+    output: Option<String>,
+    /// The `model_type` of a module of transformers, which shows whether it has a class token.
+    model_type: Option<String>,
     #[serde(default)]
     pub(super) labels: Vec<String>,
-    /// Their shapes are those that were observed. The graph decides a missing activation.
+    /// The outputs, with their observed shapes. The graph decides a missing activation. Only the
+    /// descriptions of earlier exporters have roles.
     pub(super) outputs: Vec<Output>,
     #[serde(default)]
     detector: DetectorSettings,
@@ -55,16 +62,6 @@ pub(super) struct Description {
     /// All samples come from one pipeline, so they have the same kinds of results. Only a shipped
     /// graph has none.
     pub(super) samples: Vec<Sample>,
-}
-
-/// What replaces the defaults of a [`Detector`]'s layout.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct DetectorSettings {
-    iou: Option<f32>,
-    boxes_max: Option<u32>,
-    across_classes: bool,
-    ignores_padding: bool,
 }
 
 /// One test image in the original pipeline. Its tensors are files of little-endian floats.
@@ -127,14 +124,20 @@ impl Description {
         self.brief() == self.summary
     }
 
-    /// Reads the values of the outputs whose activation is not known.
+    /// Reads the values from which the meaning of the outputs is inferred.
     pub(super) fn read_outputs(
         &self,
         directory: &ModelDirectory,
     ) -> Result<ObservedOutputs, ExportError> {
         let mut observed = ObservedOutputs::new();
-        for output in self.outputs.iter().filter(|output| needs_activation(output)) {
-            let files = self.samples.iter().filter_map(|sample| sample.outputs.get(&output.name));
+        for output in &self.outputs {
+            // One image shows how a detector behaves.
+            let count = if needs_activation(output) { self.samples.len() } else { 1 };
+            let files = self
+                .samples
+                .iter()
+                .take(count)
+                .filter_map(|sample| sample.outputs.get(&output.name));
             let vectors = files.map(|file| read_floats(directory, file));
             observed.insert(output.name.clone(), vectors.collect::<Result<_, _>>()?);
         }
@@ -150,28 +153,7 @@ impl Description {
         revision: &str,
     ) -> Result<PreparedModel, ExportError> {
         let mut graph = onnx::describe(&file)?;
-        self.correct(&mut graph);
-        let mut manifest =
-            Manifest::of_onnx(self.input.clone(), self.mean.clone(), self.std.clone());
-        manifest.task = self.task;
-        manifest.labels = self.labels.clone();
-        manifest.outputs = self.outputs.clone();
-        for output in manifest.outputs.iter_mut().filter(|output| needs_activation(output)) {
-            output.activation = Some(self.choose_activation(output, &graph, observed));
-        }
-        self.add_detector(&mut manifest, &graph)?;
-        if manifest.labels.is_empty() && self.task.is_classifier() {
-            let classes = manifest.output(Role::Scores).and_then(Output::length);
-            let embedded = ExportMetadata::of_labels(&[], &graph).label_lists.pop();
-            let embedded = embedded.map(|labels| labels.value);
-            manifest.labels = embedded.or_else(|| imagenet_labels(classes)).unwrap_or_default();
-        }
-        // A binary classifier with one logit may name only its positive class.
-        if let (OutputKind::Classification | OutputKind::Segmentation, [only]) =
-            (self.task, &manifest.labels[..])
-        {
-            manifest.labels.insert(0, format!("not {only}"));
-        }
+        let mut manifest = self.to_manifest(&mut graph, observed)?;
         let revision = revision.into();
         manifest.text_encoder =
             self.text_activation.map(|activation| TextEncoder { activation, revision });
@@ -179,7 +161,7 @@ impl Description {
         let source = if self.samples.is_empty() { "config.json" } else { DESCRIPTION_FILE };
         manifest.validate(source).map_err(PrepareError::from)?;
         let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
-        let note = format!("{} (measured). Its default task is {}", self.summary, self.task);
+        let note = format!("{} (measured). Its default task is {}", self.summary, manifest.task);
         Ok(PreparedModel {
             path: path.into(),
             file,
@@ -188,6 +170,120 @@ impl Description {
             is_guess: false,
             is_chosen: false,
         })
+    }
+
+    /// Checks that the outputs suit the task. `file` is `None` if the model is not converted yet.
+    pub(super) fn check(
+        &self,
+        file: Option<&[u8]>,
+        observed: &ObservedOutputs,
+    ) -> Result<(), PrepareError> {
+        let mut graph = file.map(onnx::describe).transpose()?.unwrap_or_default();
+        if file.is_none() {
+            for Output { name, shape, is_integer, .. } in self.outputs.iter().cloned() {
+                graph.outputs.push(GraphOutput { name, shape, is_integer, ending: Ending::Other });
+            }
+        }
+        Ok(self.to_manifest(&mut graph, observed)?.validate("the model")?)
+    }
+
+    fn to_manifest(
+        &self,
+        graph: &mut GraphInfo,
+        observed: &ObservedOutputs,
+    ) -> Result<Manifest, PrepareError> {
+        self.correct(graph);
+        let mut metadata = ExportMetadata::of_labels(&self.labels, graph);
+        metadata.config = serde_json::json!({ "model_type": self.model_type });
+        let mut evidence = Evidence::new(graph, &metadata, &self.detector);
+        // The values of an untrained model could mislead. They are not needed if the predictions of
+        // the model's library will verify the layout.
+        if self.samples.iter().all(|sample| sample.predictions.is_none()) {
+            let first = observed
+                .iter()
+                .filter_map(|(name, all)| Some((name.clone(), all.first()?.clone())));
+            evidence.add_values(first.collect());
+        }
+
+        let mut manifest =
+            Manifest::of_onnx(self.input.clone(), self.mean.clone(), self.std.clone());
+        manifest.task = self.choose_task(&evidence);
+        manifest.outputs = self.outputs.clone();
+        self.assign_roles(&mut manifest, &evidence)
+            .map_err(|cause| UnclearTask::new(cause, &self.outputs))?;
+        check_size_input(graph, &manifest)?;
+        // The layout of a detector has its own activation.
+        if manifest.detector.is_none() {
+            for output in manifest.outputs.iter_mut().filter(|output| needs_activation(output)) {
+                output.activation = Some(choose_activation(manifest.task, output, graph, observed));
+            }
+        }
+        manifest.labels = self.choose_labels(&manifest, &metadata);
+        Ok(manifest)
+    }
+
+    /// Labels ask for a detector or a classifier. Without labels or a task, the outputs stay raw.
+    fn choose_task(&self, evidence: &Evidence) -> OutputKind {
+        match self.task {
+            Some(task) => task,
+            None if self.labels.is_empty() => OutputKind::Raw,
+            None if self.output.is_some() => OutputKind::Classification,
+            None => match detectors::recognize(evidence) {
+                Ok(None) => OutputKind::Classification,
+                Ok(Some(_)) | Err(_) => OutputKind::Detection,
+            },
+        }
+    }
+
+    fn assign_roles(&self, manifest: &mut Manifest, evidence: &Evidence) -> Result<(), TaskError> {
+        let Manifest { task, outputs, .. } = manifest;
+        let named = self.output.as_deref();
+        // A model that an earlier release has saved keeps its roles, and so its rows.
+        if outputs.iter().all(|output| output.role.is_none()) {
+            let is_regression = *task == OutputKind::Raw && !self.labels.is_empty();
+            let regression_output = named.filter(|_| is_regression);
+            if task.is_classifier() || regression_output.is_some() {
+                roles::assign_named_embedding(outputs, evidence.metadata);
+            }
+            roles::assign_for_task(outputs, *task, named, evidence.metadata)?;
+            if let Some(name) = regression_output {
+                roles::assign(outputs, name, Role::Scores);
+            }
+        }
+        let found = match *task {
+            OutputKind::Classification | OutputKind::MultiLabel => {
+                return check_unsorted(evidence.graph, outputs);
+            }
+            OutputKind::Detection => Some(detectors::assume(evidence)?),
+            // A model with raw outputs gets its layout too, if that is clear, for `--task detection`.
+            OutputKind::Raw => detectors::assume(evidence).ok(),
+            _ => None,
+        };
+        if let Some(found) = found {
+            found.assign_roles(outputs);
+            manifest.detector = Some(found.detector);
+        }
+        Ok(())
+    }
+
+    fn choose_labels(&self, manifest: &Manifest, metadata: &ExportMetadata) -> Vec<String> {
+        let task = manifest.task;
+        let mut labels = self.labels.clone();
+        if (task.is_classifier() || manifest.detector.is_some())
+            && let Some(found) = metadata.labels(None)
+        {
+            labels.clone_from(&found.value);
+        }
+        if labels.is_empty() && task.is_classifier() {
+            let classes = manifest.output(Role::Scores).and_then(Output::length);
+            labels = imagenet_labels(classes).unwrap_or_default();
+        }
+        // A binary classifier with one logit may name only its positive class.
+        if let (OutputKind::Classification | OutputKind::Segmentation, [only]) = (task, &labels[..])
+        {
+            labels.insert(0, format!("not {only}"));
+        }
+        labels
     }
 
     /// Replaces what `graph` has inferred from declared shapes by what was observed.
@@ -202,50 +298,6 @@ impl Description {
                 declared.shape.clone_from(&observed.shape);
             }
         }
-    }
-
-    fn choose_activation(
-        &self,
-        output: &Output,
-        graph: &GraphInfo,
-        observed: &ObservedOutputs,
-    ) -> Activation {
-        if observed
-            .get(&output.name)
-            .is_some_and(|vectors| are_probabilities(output, graph, vectors))
-        {
-            Activation::None
-        } else if self.task == OutputKind::MultiLabel || output.length() == Some(1) {
-            Activation::Sigmoid
-        } else {
-            Activation::Softmax
-        }
-    }
-
-    /// A model with raw outputs gets its layout too, if that is clear, for `--task detection`.
-    fn add_detector(&self, manifest: &mut Manifest, graph: &GraphInfo) -> Result<(), PrepareError> {
-        let metadata = ExportMetadata::of_labels(&self.labels, graph);
-        let found = match (self.task, detectors::assume(graph, &metadata)) {
-            (OutputKind::Detection | OutputKind::Raw, Ok(found)) => found,
-            (OutputKind::Detection, Err(cause)) => {
-                return Err(UnclearTask::new(cause.into(), &manifest.outputs).into());
-            }
-            _ => return Ok(()),
-        };
-        found.assign_roles(&mut manifest.outputs);
-        let DetectorSettings { iou, boxes_max, across_classes, ignores_padding } = self.detector;
-        manifest.detector = Some(Detector {
-            layout: found.detector.layout,
-            iou: iou.or(found.detector.iou),
-            boxes_max: boxes_max.or(found.detector.boxes_max),
-            suppresses_across_classes: across_classes,
-            // A model that is told about its padding places boxes on the rest.
-            ignores_padding: ignores_padding || self.form.masks_padding,
-        });
-        if let Some(labels) = metadata.labels(None) {
-            manifest.labels.clone_from(&labels.value);
-        }
-        Ok(())
     }
 }
 
@@ -265,4 +317,19 @@ fn are_probabilities(output: &Output, graph: &GraphInfo, vectors: &[Vec<f32>]) -
     });
     let is_in_range = vectors.iter().flatten().all(|value| (0.0..=1.0).contains(value));
     is_squashed && is_in_range || vectors.iter().all(|vector| is_distribution(vector))
+}
+
+fn choose_activation(
+    task: OutputKind,
+    output: &Output,
+    graph: &GraphInfo,
+    observed: &ObservedOutputs,
+) -> Activation {
+    if observed.get(&output.name).is_some_and(|vectors| are_probabilities(output, graph, vectors)) {
+        Activation::None
+    } else if task == OutputKind::MultiLabel || output.length() == Some(1) {
+        Activation::Sigmoid
+    } else {
+        Activation::Softmax
+    }
 }

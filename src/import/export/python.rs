@@ -35,7 +35,7 @@ macro_rules! embed {
 }
 
 /// The name and the text of each file of the package that its command line needs.
-const SOURCES: [(&str, &str); 24] = embed!(
+const SOURCES: [(&str, &str); 25] = embed!(
     "__init__.py",
     "__main__.py",
     "adapters.py",
@@ -52,6 +52,7 @@ const SOURCES: [(&str, &str); 24] = embed!(
     "preprocessing/filters.py",
     "preprocessing/guesses.py",
     "preprocessing/modes.py",
+    "preprocessing/obstacles.py",
     "preprocessing/probes.py",
     "preprocessing/search.py",
     "preprocessing/steps.py",

@@ -267,6 +267,7 @@ impl Verifier<'_> {
                 .compare(&self.rows(above_zero(), outputs, views)?, Agreement::add_all_boxes);
         }
         self.compare(&outputs, Agreement::add_outputs)?;
+        self.expect_class_tokens(&outputs);
         if !self.manifest.task.is_classifier() {
             return Ok(());
         }
@@ -280,6 +281,20 @@ impl Verifier<'_> {
             original.predictions = Some(ranking.map(Prediction::from).collect());
         }
         Ok(())
+    }
+
+    /// Lets the third check expect only the class token, if the model's embedding consists of tokens.
+    /// Python may have stored only some values, so the token comes from our verified `outputs`.
+    fn expect_class_tokens(&mut self, outputs: &[NamedTensors]) {
+        let Some(embedding) = self.manifest.output(Role::Embedding) else { return };
+        for (original, tensors) in self.originals.iter_mut().zip(outputs) {
+            if let Some(tokens) = tensors.get(&embedding.name)
+                && !tokens.is_vector()
+                && tokens.element_count() > 0
+            {
+                original.outputs = vec![(embedding.name.clone(), tokens.slice(0).into_floats())];
+            }
+        }
     }
 
     /// Makes the second check for a model with maps.

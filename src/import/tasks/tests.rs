@@ -56,13 +56,16 @@ impl Case {
         let file = with_metadata(file, &self.metadata);
         let labels = Some(vec![String::from("a"); self.labels]).filter(|list| !list.is_empty());
         let metadata = ExportMetadata {
-            preprocessing: Vec::new(),
             label_lists: Sourced::new(labels, "").into_iter().collect(),
             config: self.config,
+            ..ExportMetadata::default()
         };
         let graph = dlc_model::onnx::describe(&file).expect("valid");
-        let actual = match interpret(&graph, &metadata, &self.request) {
-            Ok(Meaning { detector: Some(detector), .. }) => format!("={:?}", detector.layout),
+        let settings = detectors::DetectorSettings::default();
+        let actual = match interpret(&Evidence::new(&graph, &metadata, &settings), &self.request) {
+            Ok(Meaning { detector: Some(detector), .. }) => {
+                format!("={:?} {:?}", detector.layout, detector.head)
+            }
             Ok(meaning) => {
                 let name = |role| meaning.output(role).map_or("-", |output| &output.name);
                 format!("={} {} {}", meaning.task, name(Role::Scores), name(Role::Embedding))
@@ -135,7 +138,7 @@ fn an_embedding_is_a_named_vector_or_the_class_token() {
     model(&[tokens]).config(json!({ "model_type": "siglip_vision_model" })).gives("None is");
     model(&[("y", &[197, 768])]).gives("None is");
     model(&[("y", &[197, 768])]).task(OutputKind::Embedding).gives("=embedding - y");
-    model(&[("y", &[512, 7, 7])]).task(OutputKind::Embedding).gives("None is");
+    model(&[("y", &[512, 7, 7])]).task(OutputKind::Embedding).gives("needs one vector");
 }
 
 #[test]
@@ -162,6 +165,18 @@ fn a_detector_has_the_only_layout_that_fits() {
     // YOLOX, the RT-DETR of Ultralytics, and a pose model.
     yolo(8400, 85).labels(80).task(OutputKind::Detection).gives("not clearly");
     yolo(300, 84).labels(80).metadata("task", "detect").gives("not clearly");
-    yolo(56, 8400).labels(1).metadata("task", "pose").gives("\"pose\" is not supported");
+    yolo(56, 8400).labels(1).metadata("task", "pose").gives("pose = [17, 3]");
     yolo(56, 8400).metadata("task", "pose").task(OutputKind::Raw).gives("=raw");
+}
+
+#[test]
+fn the_values_of_a_yolo_head_are_not_classes() {
+    let prototypes = ("output1", &[32, 160, 160][..]);
+    model(&[("output0", &[116, 8400]), prototypes]).gives("=Yolov8 Some(Segment)");
+    model(&[("output0", &[25_200, 117]), prototypes]).labels(80).gives("=Yolov5 Some(Segment)");
+    model(&[("output0", &[84, 8400]), prototypes]).labels(80).gives("=Yolov8 None");
+    model(&[("output0", &[84, 8400]), ("map", &[64, 80, 80])]).gives("=Yolov8 None");
+    model(&[("output0", &[300, 7])]).labels(2).metadata("task", "obb").gives("=EndToEnd Some(Obb)");
+    let pose = model(&[("output0", &[56, -1])]).labels(1).metadata("task", "pose");
+    pose.metadata("kpt_shape", "(17, 3)").gives("=Yolov8 Some(Pose([17, 3]))");
 }

@@ -139,10 +139,17 @@ pub enum FieldError {
     Iou,
     /// A detector lacks an output.
     #[error(
-        "a detector needs an output with role = \"boxes\", and the layouts detr and rt-detr also \
-         one with role = \"scores\""
+        "a detector needs an output with role = \"boxes\". The layouts detr, rt-detr and rf-detr \
+         also need \"scores\", torchvision and d-fine need \"scores\" and \"classes\", and the head \
+         \"segment\" needs \"prototypes\""
     )]
     DetectorOutputs,
+    /// The `head` of a detector is invalid, or does not suit its layout.
+    #[error(
+        "`head` needs the layout yolov5, yolov8 or end-to-end, and `pose` needs the number of \
+         keypoints and then 2 or 3, as in {{ pose = [17, 3] }}"
+    )]
+    YoloHead,
     /// Other fields do not provide for the task.
     #[error("{task} needs {needs}")]
     Task {

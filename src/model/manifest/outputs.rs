@@ -1,7 +1,5 @@
 //! The outputs of a model, and what they mean.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::is_default;
@@ -34,12 +32,14 @@ pub enum Role {
     Scores,
     /// A vector, or tokens of which the first is the class token.
     Embedding,
-    /// The boxes of a detector. See [`Layout`].
+    /// The boxes of a detector. See [`Layout`](super::Layout).
     Boxes,
-    /// The class of each box, in the layout of torchvision.
+    /// The class of each box, in the layouts of torchvision and D-FINE.
     Classes,
     /// Values per pixel, at any resolution: the scores of each class, an opacity or a depth.
     Map,
+    /// The planes `[prototypes, height, width]` from which a detector's instance masks are mixed.
+    Prototypes,
 }
 
 /// A function from the scores of all classes to their confidences.
@@ -101,93 +101,6 @@ impl Output {
     /// Returns whether this can be `[tokens, dimensions]`.
     pub fn may_be_tokens(&self) -> bool {
         self.shape.as_ref().is_none_or(|shape| shape.len() == 2)
-    }
-}
-
-/// How the outputs of a detector are decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Detector {
-    /// The shapes and units of the outputs.
-    pub layout: Layout,
-    /// Non-maximum suppression drops a box if its intersection over union with a better box of its
-    /// class exceeds this. Without a value, there is no suppression.
-    pub iou: Option<f32>,
-    /// The maximum number of boxes per image. The default is one per query or anchor.
-    pub boxes_max: Option<u32>,
-    /// Whether a better box of any class suppresses a box. Its TOML key is `across_classes`.
-    #[serde(rename = "across_classes", default, skip_serializing_if = "is_default")]
-    pub suppresses_across_classes: bool,
-    /// Whether relative boxes refer to the image without its padding, as in transformers.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub ignores_padding: bool,
-}
-
-/// The outputs of a family of detectors with `C` classes, for one image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Layout {
-    /// Logits `[queries, C + 1]`, whose last class is "no object", and boxes `[queries, 4]`: center
-    /// and size, from 0 to 1 (Carion et al., 2020). Each query has its best class.
-    Detr,
-    /// Logits `[queries, C]` of independent classes, and the same boxes (Zhao et al., 2024). A
-    /// query can have several classes.
-    RtDetr,
-    /// `[anchors, 5 + C]`: center and size in input pixels, objectness, and class probabilities.
-    Yolov5,
-    /// `[4 + C, anchors]`: center and size in input pixels, and class probabilities. YOLO11 has
-    /// it too.
-    Yolov8,
-    /// `[boxes, 6]`: corners in input pixels, confidence, and class.
-    EndToEnd,
-    /// The same in three outputs: `[boxes, 4]`, `[boxes]` and `[boxes]`.
-    Torchvision,
-}
-
-impl Layout {
-    /// Returns the outputs that it needs.
-    pub fn roles(self) -> &'static [Role] {
-        match self {
-            Layout::Detr | Layout::RtDetr => &[Role::Scores, Role::Boxes],
-            Layout::Yolov5 | Layout::Yolov8 | Layout::EndToEnd => &[Role::Boxes],
-            Layout::Torchvision => &[Role::Scores, Role::Boxes, Role::Classes],
-        }
-    }
-
-    /// Returns whether its coordinates are from 0 to 1, rather than pixels.
-    pub fn has_relative_boxes(self) -> bool {
-        matches!(self, Layout::Detr | Layout::RtDetr)
-    }
-}
-
-impl fmt::Display for Layout {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Layout::Detr => "DETR",
-            Layout::RtDetr => "RT-DETR",
-            Layout::Yolov5 => "YOLOv5",
-            Layout::Yolov8 => "YOLOv8",
-            Layout::EndToEnd => "an end-to-end export",
-            Layout::Torchvision => "torchvision",
-        })
-    }
-}
-
-impl From<Layout> for Detector {
-    /// Uses the defaults of the family's own pipeline.
-    fn from(layout: Layout) -> Detector {
-        let (iou, boxes_max) = match layout {
-            Layout::Yolov5 => (Some(0.45), Some(1_000)),
-            Layout::Yolov8 => (Some(0.7), Some(300)),
-            Layout::Detr | Layout::RtDetr | Layout::EndToEnd | Layout::Torchvision => (None, None),
-        };
-        Detector {
-            layout,
-            iou,
-            boxes_max,
-            suppresses_across_classes: false,
-            ignores_padding: false,
-        }
     }
 }
 

@@ -120,11 +120,11 @@ impl ChainBuilder {
         }
     }
 
-    /// Fills `mask`, which is `[batch, height, width]`, with ones.
-    fn fill_mask(&mut self, mask: &ValueInfo) {
+    /// Fills a mask `[batch, height, width]`, or a size `[batch, 2]`, with ones.
+    fn fill_with_ones(&mut self, input: &ValueInfo) {
         let shape = self.add_node("Shape", &[INPUT_NAME], &[]);
         let mut sizes = Vec::new();
-        for (declared, axis) in mask.shape.iter().zip([0, 2, 3]) {
+        for (declared, axis) in input.shape.iter().zip([0, 2, 3]) {
             sizes.push(match declared {
                 Some(size) => self.add_integers(&[*size as i64]),
                 None => {
@@ -137,8 +137,8 @@ impl ChainBuilder {
         let shape = self.add_node("Concat", &sizes, &integer_attribute("axis", 0));
         let one = self.add_integers(&[1]);
         let ones = self.add_node("Expand", &[&one, &shape], &[]);
-        let to_type = integer_attribute("to", mask.element_type);
-        self.nodes.extend(node("Cast", &[&ones], mask.name, &to_type));
+        let to_type = integer_attribute("to", input.element_type);
+        self.nodes.extend(node("Cast", &[&ones], input.name, &to_type));
     }
 }
 
@@ -159,8 +159,12 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
             mask_input =
                 field(graph_proto::INPUT, &value_info(name, data_type::FLOAT, Some(&[None; 3])));
         }
-        Some(mask) => chain.fill_mask(mask),
+        Some(mask) => chain.fill_with_ones(mask),
         None => {}
+    }
+    // With a size of 1 x 1, the boxes are fractions of the image, whichever side comes first.
+    if let Some(size) = &info.size_input {
+        chain.fill_with_ones(size);
     }
     let graph = get_bytes(file, model_proto::GRAPH)?;
     let declared = get_repeated(graph, graph_proto::OUTPUT)?;
@@ -181,7 +185,8 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
         graph_proto::INPUT,
         &value_info(INPUT_NAME, data_type::FLOAT, Some(&info.input_shape)),
     );
-    let replaced = [&info.image_input].into_iter().chain(&info.mask_input).map(|input| input.name);
+    let replaced = [&info.image_input].into_iter().chain(&info.mask_input).chain(&info.size_input);
+    let replaced = replaced.map(|input| input.name);
     let added = [&chain.nodes[..], &bridge, &input, &mask_input, &added];
     replace_inputs(file, &Vec::from_iter(replaced), &added).map(Some)
 }

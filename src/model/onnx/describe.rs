@@ -60,8 +60,8 @@ pub struct GraphInfo<'a> {
     pub outputs: Vec<GraphOutput>,
     /// The names of the others, such as strings, which no task can use.
     pub unusable_outputs: Vec<String>,
-    /// Whether the model quantizes dynamically, which makes the output for an image depend on the
-    /// other images of its batch.
+    /// Whether the output for an image may depend on the rest of its batch, because the model
+    /// quantizes dynamically, or suppresses boxes in a loop that its export has unrolled.
     pub depends_on_batch: bool,
     /// The class names, if the output is a map (`ZipMap`).
     pub class_names: Vec<String>,
@@ -73,6 +73,33 @@ pub struct GraphInfo<'a> {
     pub first_convolution: String,
     pub(super) image_input: ValueInfo<'a>,
     pub(super) mask_input: Option<ValueInfo<'a>>,
+    pub(super) size_input: Option<ValueInfo<'a>>,
+}
+
+impl GraphInfo<'_> {
+    /// Returns the name of a second input with two values per image. [`adapt`](super::adapt())
+    /// fills that input with ones, which is right only if it is the size by which a detector
+    /// multiplies its boxes.
+    pub fn size_input(&self) -> Option<String> {
+        Some(String::from_utf8_lossy(self.size_input.as_ref()?.name).into())
+    }
+
+    /// Returns the entry of the `metadata_props` with this key, or an empty text.
+    pub fn property(&self, key: &str) -> &str {
+        self.metadata.get(key).map_or("", String::as_str)
+    }
+
+    /// Returns whether Ultralytics has exported the model with `nms=True`.
+    pub fn has_ultralytics_nms(&self) -> bool {
+        self.property("args").contains("'nms': True")
+    }
+}
+
+/// The inputs of a graph, by their meaning.
+struct Inputs<'a> {
+    images: ValueInfo<'a>,
+    mask: Option<ValueInfo<'a>>,
+    size: Option<ValueInfo<'a>>,
 }
 
 /// One output of a graph.
@@ -198,7 +225,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     inputs.retain(|input| !constants.contains_key(input.name));
     // The mask of an adapted graph.
     inputs.retain(|input| input.name != MASK_NAME.as_bytes());
-    let (image_input, mask_input) = split_inputs(inputs)?;
+    let Inputs { images: image_input, mask: mask_input, size: size_input } = split_inputs(inputs)?;
     let mut outputs = value_infos(graph_proto::OUTPUT)?;
     let class_names = unwrap_class_map(&mut outputs, &nodes)?;
     let unusable = outputs.iter().filter(|output| !is_number(output));
@@ -217,7 +244,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     let entry =
         |entry| Ok((get_string(entry, entry_proto::KEY)?, get_string(entry, entry_proto::VALUE)?));
     let first_convolution = nodes.iter().find(|node| node.operator == "Conv");
-    Ok(GraphInfo {
+    let mut info = GraphInfo {
         input_shape,
         form: InputForm { is_channels_last, ..InputForm::default() },
         pixel_range: match image_input.element_type {
@@ -245,7 +272,19 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
         )?,
         image_input,
         mask_input,
-    })
+        size_input,
+    };
+    info.depends_on_batch |= has_unrolled_suppression(&info, &nodes);
+    Ok(info)
+}
+
+/// Returns whether a graph with a dynamic batch size suppresses boxes. Exporters trace that loop for
+/// the images of their example, so any further image of a batch would silently get no boxes.
+fn has_unrolled_suppression(info: &GraphInfo, nodes: &[Node]) -> bool {
+    let has_dynamic_batch = info.input_shape.first() == Some(&None);
+    let has_operator = nodes.iter().any(|node| node.operator == "NonMaxSuppression");
+    // Rotated boxes are suppressed with ordinary operators.
+    has_dynamic_batch && (has_operator || info.has_ultralytics_nms())
 }
 
 /// Searches all nodes in `message`, including those of subgraphs and functions.
@@ -287,16 +326,15 @@ fn find_constants<'a>(
     Ok(constants)
 }
 
-/// Returns the input of the images, and that of their masks if there is one.
-fn split_inputs(
-    mut inputs: Vec<ValueInfo<'_>>,
-) -> Result<(ValueInfo<'_>, Option<ValueInfo<'_>>), OnnxError> {
+fn split_inputs(mut inputs: Vec<ValueInfo<'_>>) -> Result<Inputs<'_>, OnnxError> {
     let names = inputs.iter().map(|input| String::from_utf8_lossy(input.name).into()).collect();
     let mask = inputs.iter().position(|input| input.name == MASK_INPUT && input.shape.len() == 3);
     let mask = mask.map(|index| inputs.remove(index));
+    let size = inputs.iter().position(|input| matches!(input.shape[..], [Some(2)] | [_, Some(2)]));
+    let size = size.filter(|_| inputs.len() > 1).map(|index| inputs.remove(index));
     match (inputs.pop(), inputs.is_empty()) {
         (None, _) => Err(OnnxError::Malformed),
-        (Some(images), true) => Ok((images, mask)),
+        (Some(images), true) => Ok(Inputs { images, mask, size }),
         (Some(_), false) => Err(OnnxError::Inputs(names)),
     }
 }

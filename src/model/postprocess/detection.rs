@@ -1,58 +1,93 @@
 //! Rows with the boxes and labels of the objects in an image.
 
+mod bounds;
 mod crops;
+mod detail;
 mod layouts;
+mod masks;
+mod rotated;
+mod run_length;
+mod suppression;
 pub mod tiles;
 
 use dlc_image::{Geometry, Padding, Plan};
-use dlc_protocol::job::OutputSpec;
+use dlc_protocol::job::{BoxField, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
-use self::layouts::{Candidate, Outputs};
+use self::bounds::{clip, enclose};
+pub use self::detail::{BoxDetail, Keypoint};
+use self::layouts::{Candidate, Outputs, Proposals};
+use self::masks::MaskDecoder;
+use self::rotated::RotatedBox;
 use super::budget::Budget;
 use super::{LABELED_ITEM_BYTES, OutputError, Postprocessor, StopSignal, label_of};
-use crate::manifest::{Detector, Manifest};
+use crate::manifest::{Detector, Manifest, YoloHead};
 use crate::tensor::NamedTensors;
 
 /// The confidence that a box must exceed, unless the job has another threshold.
 pub const DEFAULT_THRESHOLD: f32 = 0.5;
-/// No coordinate of boxes that are fractions of the image reaches this. Those in pixels always do.
-const NORMALIZED_EXTENT_MAX: f32 = 2.0;
-/// Non-maximum suppression considers only this many of the best candidates, as in Ultralytics.
-const CANDIDATES_MAX: usize = 30_000;
+/// The memory that a keypoint takes on its way into a row, in bytes.
+const KEYPOINT_BYTES: usize = 256;
 
 /// The objects in one image.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Detections {
     /// The width of the upright, full-size image, in pixels.
     pub width: u32,
-    /// Its height.
+    /// The height of the upright, full-size image, in pixels.
     pub height: u32,
-    /// The most confident one comes first.
+    /// The most confident box comes first.
     pub boxes: Vec<Detection>,
 }
 
 /// One object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Detection {
-    /// Its class.
+    /// The object's class.
     pub label: String,
     /// From 0 to 1.
     pub confidence: f32,
     /// `[x0, y0, x1, y1]`, in pixels of the upright, full-size image.
-    pub corners: [f32; 4],
+    pub bounds: [f32; 4],
+    /// The mask, the keypoints or the corners, if the model has them.
+    pub detail: Option<BoxDetail>,
     /// The result of the second model, in a job that has one.
     pub crop: Option<Value>,
 }
 
-/// `crop` has the columns of the second model.
-pub(super) fn schema(crop: Option<Schema>) -> Schema {
+impl Detection {
+    fn into_value(self) -> Value {
+        let bounds = Value::Floats(Floats::new(&self.bounds));
+        let mut fields = vec![Value::Text(self.label), Value::Float(self.confidence), bounds];
+        fields.extend(self.detail.map(BoxDetail::into_value));
+        fields.extend(self.crop);
+        Value::Struct(fields)
+    }
+
+    fn from_value(value: &Value) -> Option<Detection> {
+        let Value::Struct(fields) = value else { return None };
+        let [Value::Text(label), Value::Float(confidence), Value::Floats(bounds), rest @ ..] =
+            &fields[..]
+        else {
+            return None;
+        };
+        // Both further fields are optional, but only a crop is a struct.
+        let detail = rest.first().and_then(BoxDetail::from_value);
+        let crop = rest.last().filter(|field| matches!(field, Value::Struct(_))).cloned();
+        let bounds = Vec::from_iter(bounds.values()).try_into().ok()?;
+        Some(Detection { label: label.clone(), confidence: *confidence, bounds, detail, crop })
+    }
+}
+
+/// Returns the columns of a detector. `crop` has the columns of the second model.
+pub(super) fn schema(field: Option<BoxField>, crop: Option<Schema>) -> Schema {
     let mut fields = vec![
         ("label".into(), ColumnType::Text),
         ("confidence".into(), ColumnType::Float),
         ("box".into(), ColumnType::list(ColumnType::Float)),
     ];
+    fields.extend(field.map(|field| (field.name().into(), detail::field_type(field))));
     fields.extend(crop.map(|crop| ("crop".into(), crops::field_type(crop))));
     Schema::new(vec![
         Column::new("width", 0, ColumnType::Integer),
@@ -63,12 +98,7 @@ pub(super) fn schema(crop: Option<Schema>) -> Schema {
 
 /// Encodes the row of an image.
 pub fn row(Detections { width, height, boxes }: Detections) -> Outcome {
-    let to_value = |Detection { label, confidence, corners, crop }| {
-        let corners = Value::Floats(Floats::new(&corners));
-        let own = [Value::Text(label), Value::Float(confidence), corners];
-        Value::Struct(own.into_iter().chain(crop).collect())
-    };
-    let boxes = Value::List(boxes.into_iter().map(to_value).collect());
+    let boxes = Value::List(boxes.into_iter().map(Detection::into_value).collect());
     Record(vec![Value::Integer(width.into()), Value::Integer(height.into()), boxes]).encode()
 }
 
@@ -77,32 +107,19 @@ pub fn row(Detections { width, height, boxes }: Detections) -> Outcome {
 /// # Errors
 /// Why the row has no boxes, as an error row would say it.
 pub fn of_row(outcome: &Outcome) -> Result<Detections, &str> {
-    let of_value = |value: &Value| match value {
-        Value::Struct(fields)
-            if let [
-                Value::Text(label),
-                Value::Float(confidence),
-                Value::Floats(corners),
-                rest @ ..,
-            ] = &fields[..] =>
-        {
-            let corners = Vec::from_iter(corners.values()).try_into().ok()?;
-            let crop = rest.first().cloned();
-            Some(Detection { label: label.clone(), confidence: *confidence, corners, crop })
-        }
-        _ => None,
+    of_record(&Record::decode(outcome)?).ok_or("the model returned no boxes")
+}
+
+fn of_record(record: &Record) -> Option<Detections> {
+    let [Value::Integer(width), Value::Integer(height), Value::List(boxes), ..] = &record.0[..]
+    else {
+        return None;
     };
-    let of_record = |record: Record| match &record.0[..] {
-        [Value::Integer(width), Value::Integer(height), Value::List(boxes), ..] => {
-            Some(Detections {
-                width: (*width).try_into().ok()?,
-                height: (*height).try_into().ok()?,
-                boxes: boxes.iter().map(of_value).collect::<Option<_>>()?,
-            })
-        }
-        _ => None,
-    };
-    of_record(Record::decode(outcome)?).ok_or("the model returned no boxes")
+    Some(Detections {
+        width: (*width).try_into().ok()?,
+        height: (*height).try_into().ok()?,
+        boxes: boxes.iter().map(Detection::from_value).collect::<Option<_>>()?,
+    })
 }
 
 /// The postprocessor of detectors.
@@ -124,43 +141,34 @@ impl<'a> Decoder<'a> {
     ) -> Result<Detections, OutputError> {
         let Manifest { input, labels, detector, .. } = self.manifest;
         let detector = detector.ok_or(OutputError::Missing)?;
-        let Detector { layout, iou, boxes_max, .. } = detector;
         let plan = Plan::new(input, image.size());
-        let outputs = Outputs { tensors, manifest: self.manifest };
-        let decoded =
-            outputs.decode(layout, unit_square(&plan, &detector), self.threshold, budget)?;
-        let mut candidates = decoded.candidates;
-        let corners = candidates.iter().flat_map(|candidate| candidate.corners);
-        let extent = corners.fold(0.0, f32::max);
-        if !layout.has_relative_boxes() && 0.0 < extent && extent < NORMALIZED_EXTENT_MAX {
-            return Err(OutputError::NormalizedBoxes);
+        let unit_square = unit_square(&plan, &detector);
+        let outputs = Outputs { tensors, manifest: self.manifest, detector, unit_square };
+        let proposals = outputs.decode(self.threshold, budget)?;
+        let selected = suppression::select(&proposals, &detector, budget)?;
+        budget.reserve(selected.len(), LABELED_ITEM_BYTES)?;
+
+        let mut boxes = Vec::new();
+        for candidate in &selected {
+            let bounds = to_image_pixels(candidate.bounds, &plan, image);
+            boxes.push(Detection {
+                label: label_of(labels, candidate.class)?,
+                confidence: candidate.confidence,
+                bounds: if detector.layout.clips_boxes() { clip(bounds, image) } else { bounds },
+                detail: None,
+                crop: None,
+            });
         }
-        candidates.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
-        let count = boxes_max.map_or(decoded.queries, |count| count as usize);
-        match iou {
-            Some(iou) => {
-                candidates =
-                    suppress(&candidates, iou, detector.suppresses_across_classes, count, budget)?
-            }
-            None => candidates.truncate(count),
+        if let Some(head) = detector.head {
+            add_details(boxes.iter_mut().zip(&selected), head, &proposals, &plan, image, budget)?;
         }
-        budget.reserve(candidates.len(), LABELED_ITEM_BYTES)?;
-        let to_detection = |Candidate { class, confidence, corners }| {
-            let mut corners = to_image_pixels(corners, &plan, image);
-            // Each family's own pipeline does the same: transformers leaves boxes as they are.
-            if !layout.has_relative_boxes() {
-                corners = clip(corners, image);
-            }
-            Ok(Detection { label: label_of(labels, class)?, confidence, corners, crop: None })
-        };
-        let boxes = candidates.into_iter().map(to_detection).collect::<Result<_, OutputError>>()?;
         Ok(Detections { width: image.width, height: image.height, boxes })
     }
 }
 
 impl Postprocessor for Decoder<'_> {
     fn outputs(&self) -> Vec<&str> {
-        let roles = self.manifest.detector.iter().flat_map(|detector| detector.layout.roles());
+        let roles = self.manifest.detector.iter().flat_map(Detector::roles);
         let outputs = roles.filter_map(|role| self.manifest.output(*role));
         outputs.map(|output| output.name.as_str()).collect()
     }
@@ -186,43 +194,56 @@ fn unit_square(plan: &Plan, detector: &Detector) -> [f32; 4] {
     [left, top, width - right, height - bottom].map(|pixels| pixels as f32)
 }
 
-/// Greedy non-maximum suppression. `candidates` are sorted, best first.
-fn suppress(
-    candidates: &[Candidate],
-    iou_max: f32,
-    is_across_classes: bool,
-    count_max: usize,
+/// Gives each of the `boxes` the mask, the keypoints or the corners of its candidate.
+fn add_details<'a>(
+    boxes: impl Iterator<Item = (&'a mut Detection, &'a Candidate)>,
+    head: YoloHead,
+    proposals: &Proposals,
+    plan: &Plan,
+    image: Geometry,
     budget: &mut Budget,
-) -> Result<Vec<Candidate>, OutputError> {
-    let mut kept: Vec<Candidate> = Vec::new();
-    for candidate in candidates.iter().take(CANDIDATES_MAX) {
-        if kept.len() == count_max {
-            break;
+) -> Result<(), OutputError> {
+    assert_eq!((image.left, image.top), (0, 0), "a model with a head never runs on tiles");
+    match head {
+        YoloHead::Segment => {
+            let masks = MaskDecoder::new(&proposals.prototypes, plan, image, budget)?;
+            for (found, candidate) in boxes {
+                let coefficients = proposals.appended_values(candidate);
+                found.detail =
+                    Some(BoxDetail::Mask(masks.decode(coefficients, found.bounds, budget)?));
+            }
         }
-        budget.spend(kept.len())?;
-        let covers = |better: &Candidate| {
-            (is_across_classes || better.class == candidate.class)
-                && iou(better.corners, candidate.corners) > iou_max
-        };
-        if !kept.iter().any(covers) {
-            kept.push(*candidate);
+        YoloHead::Pose([count, values_per_point]) => {
+            for (found, candidate) in boxes {
+                budget.reserve(count.into(), KEYPOINT_BYTES)?;
+                let values = proposals.appended_values(candidate).to_vec();
+                let points = values.chunks(values_per_point.into());
+                let points = points.map(|point| to_keypoint(point, plan, image));
+                found.detail = Some(BoxDetail::Keypoints(points.collect()));
+            }
+        }
+        YoloHead::Obb => {
+            for (found, candidate) in boxes {
+                let angle = proposals.appended_values(candidate)[0];
+                let corners = RotatedBox::new(candidate.bounds, angle).corners_in_image(plan);
+                let [first, others @ ..] = corners.map(|[x, y]| [x, y, x, y]);
+                found.bounds = clip(others.into_iter().fold(first, enclose), image);
+                found.detail = Some(BoxDetail::Corners(corners));
+            }
         }
     }
-    Ok(kept)
+    Ok(())
 }
 
-/// Returns the intersection over union of two boxes, or NaN if both are empty.
-fn iou(a: [f32; 4], b: [f32; 4]) -> f32 {
-    let intersection = intersection(a, b);
-    intersection / (area(a) + area(b) - intersection)
-}
-
-fn area([x0, y0, x1, y1]: [f32; 4]) -> f32 {
-    (x1 - x0).max(0.0) * (y1 - y0).max(0.0)
-}
-
-fn intersection(a: [f32; 4], b: [f32; 4]) -> f32 {
-    area([a[0].max(b[0]), a[1].max(b[1]), a[2].min(b[2]), a[3].min(b[3])])
+/// Converts x and y in pixels of the input tensor, and perhaps a confidence. As in Ultralytics, a
+/// keypoint outside of the image moves to the image's edge.
+fn to_keypoint(values: &[f32], plan: &Plan, image: Geometry) -> Keypoint {
+    let [x, y] = plan.to_image([values[0], values[1]]);
+    Keypoint {
+        x: x.clamp(0.0, image.width as f32),
+        y: y.clamp(0.0, image.height as f32),
+        confidence: values.get(2).copied().unwrap_or(1.0),
+    }
 }
 
 /// Undoes the padding or the crop, and the resizing, of corners in pixels of the input tensor.
@@ -230,10 +251,4 @@ fn to_image_pixels([x0, y0, x1, y1]: [f32; 4], plan: &Plan, image: Geometry) -> 
     let [[x0, y0], [x1, y1]] = [[x0, y0], [x1, y1]].map(|corner| plan.to_image(corner));
     let [left, top] = [image.left, image.top].map(|pixels| pixels as f32);
     [left + x0, top + y0, left + x1, top + y1]
-}
-
-fn clip([x0, y0, x1, y1]: [f32; 4], image: Geometry) -> [f32; 4] {
-    let clip_x = |x: f32| x.clamp(image.left as f32, image.left as f32 + image.width as f32);
-    let clip_y = |y: f32| y.clamp(image.top as f32, image.top as f32 + image.height as f32);
-    [clip_x(x0), clip_y(y0), clip_x(x1), clip_y(y1)]
 }

@@ -86,8 +86,13 @@ pub fn check(spec: &OutputSpec) -> Result<(), ColumnError> {
 pub(super) fn columns(spec: &OutputSpec) -> Vec<Column> {
     let first = first_position(spec);
     let mut columns = Vec::new();
-    for ExtraColumn { name, kind, outputs, .. } in &spec.also {
-        let own = OutputSpec { kind: *kind, outputs: outputs.clone(), ..OutputSpec::default() };
+    for ExtraColumn { name, kind, outputs, box_field, .. } in &spec.also {
+        let own = OutputSpec {
+            kind: *kind,
+            outputs: outputs.clone(),
+            box_field: *box_field,
+            ..OutputSpec::default()
+        };
         columns.push(Column::new(name, first + columns.len(), schema(&own).to_struct_type()));
     }
     if spec.has_metadata {

@@ -17,7 +17,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Record, Schema, Value};
 use ndarray::{Array3, Axis};
 
-pub use self::drawing::{Area, draw, legend};
+pub use self::drawing::{Area, class_color, draw, legend};
 use self::grid::Grid;
 use super::budget::Budget;
 use super::{OutputError, Postprocessor, StopSignal, finite_values, label_of, selected_output};

@@ -1,14 +1,14 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
 
 use dlc_image::Plan;
-use dlc_protocol::job::{ExtraColumn, OutputSpec, SelectedOutput, Tiling};
+use dlc_protocol::job::{BoxField, ExtraColumn, OutputSpec, SelectedOutput, Tiling};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 
 use super::classification::USUAL_TOP;
 use super::detection::DEFAULT_THRESHOLD;
 use super::embedding::declared_length;
-use crate::manifest::{ExtraModel, LABELS_MAX, Manifest, Output, Role};
+use crate::manifest::{ExtraModel, LABELS_MAX, Manifest, Output, Role, YoloHead};
 
 /// A model that crops images of these sizes makes no maps. If it crops only others, they get error rows.
 const USUAL_IMAGE_SIZES: [(u32, u32); 2] = [(640, 480), (480, 640)];
@@ -110,6 +110,13 @@ pub enum RequestError {
     /// The tiles would not advance.
     #[error("needs a --tile of at least 1 pixel, and an --overlap from 0 to below 1")]
     Tiling,
+    /// The detector gives each box this field, which cannot be merged across tiles.
+    #[error(
+        "gives each box the field `{}`, which dlc cannot merge for an object that spans several \
+         tiles: remove --tile, and export the model with a larger `imgsz` for small objects",
+        .0.name()
+    )]
+    TiledField(BoxField),
     /// The second model of a chain has this task.
     #[error("runs the task {0}, but --each-box takes a classifier or an embedding model")]
     CropTask(OutputKind),
@@ -172,8 +179,14 @@ pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpe
         all_raw_outputs.extend(raw_outputs(&own, manifest));
         check_row_size(&all_raw_outputs)?;
         let embedding_length = declared_length(&own, manifest);
-        let OutputSpec { kind, outputs, .. } = own;
-        spec.also.push(ExtraColumn { name: column.clone(), kind, outputs, embedding_length });
+        let OutputSpec { kind, outputs, box_field, .. } = own;
+        spec.also.push(ExtraColumn {
+            name: column.clone(),
+            kind,
+            outputs,
+            embedding_length,
+            box_field,
+        });
     }
     Ok(spec)
 }
@@ -202,9 +215,10 @@ pub fn resolve_for_extra(manifest: &Manifest) -> Result<OutputSpec, RequestError
 fn resolve_first(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
     let Some(second) = &manifest.each_box else { return resolve_single(request, manifest) };
     let [for_detector, for_second] = request.split();
-    let OutputSpec { kind, threshold, tiling, .. } = resolve_single(&for_detector, manifest)?;
+    let OutputSpec { kind, threshold, tiling, box_field, .. } =
+        resolve_single(&for_detector, manifest)?;
     let crops = resolve_for_crops(&for_second, &second.manifest)?;
-    Ok(OutputSpec { kind, threshold, tiling, each_box: Some(crops.kind), ..crops })
+    Ok(OutputSpec { kind, threshold, tiling, box_field, each_box: Some(crops.kind), ..crops })
 }
 
 /// Like [`resolve`], for the second model of a chain.
@@ -258,7 +272,10 @@ fn resolve_single(
             spec.top = request.top.map(|top| top.min(classes.max(USUAL_TOP)));
         }
         OutputKind::Embedding => {}
-        OutputKind::Detection => spec.threshold = request.threshold.or(Some(DEFAULT_THRESHOLD)),
+        OutputKind::Detection => {
+            spec.threshold = request.threshold.or(Some(DEFAULT_THRESHOLD));
+            spec.box_field = choose_box_field(request, manifest)?;
+        }
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
             if crops_edges(manifest) {
                 return Err(RequestError::Cropped(kind));
@@ -275,6 +292,16 @@ fn resolve_single(
     }
     spec.outputs = selected.into_iter().map(to_column).collect();
     Ok(spec)
+}
+
+fn choose_box_field(
+    request: &OutputRequest,
+    manifest: &Manifest,
+) -> Result<Option<BoxField>, RequestError> {
+    match manifest.detector.and_then(|detector| detector.head).map(YoloHead::field) {
+        Some(field) if request.tile.is_some() => Err(RequestError::TiledField(field)),
+        field => Ok(field),
+    }
 }
 
 /// `--task raw` means all outputs. But the embedding of a regression is not one of its answers.

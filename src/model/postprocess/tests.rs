@@ -238,7 +238,7 @@ fn a_box_in_a_region_is_clipped_to_it_and_has_the_pixels_of_the_image() {
     let tensors = vec![[("boxes".into(), anchor)].into()];
     let rows = postprocessor(&spec, &model, None).rows(tensors, &[region], &StopSignal::default());
     let found = detection::of_row(&rows[0]).unwrap();
-    assert_eq!(found.boxes[0].corners, [1_010.0, 300.0, 1_030.0, 320.0]);
+    assert_eq!(found.boxes[0].bounds, [1_010.0, 300.0, 1_030.0, 320.0]);
 }
 
 #[test]
@@ -444,7 +444,8 @@ fn merge(count: u32, corners: impl Fn(f32) -> [f32; 4]) -> Result<usize, OutputE
     let found = |number| detection::Detection {
         label: "x".into(),
         confidence: 0.9,
-        corners: corners(number as f32),
+        detail: None,
+        bounds: corners(number as f32),
         crop: None,
     };
     tiles.add((0..count).map(found).collect());

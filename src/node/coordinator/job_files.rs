@@ -57,7 +57,7 @@ impl Coordinator {
         if self.scheduler.has_lost_model(ctx.now, job) {
             return None;
         }
-        ctx.locate_file(job.spec.output.parameters.as_ref().unwrap_or(&job.model.manifest))
+        ctx.locate_file(job.label_file())
     }
 
     /// Chooses the id and the targets of the file `name`, which `uploader` will send.

@@ -11,7 +11,7 @@ use dlc_protocol::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_protocol::results::{LoggedPart, RowSpan};
 use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{BlobId, DiskState, Index, JobId, NodeId, Time};
+use dlc_protocol::types::{BlobId, Index, JobId, NodeId, Time};
 use dlc_scheduler::part_orders::PartRequest;
 
 use super::{CommitOwner, Coordinator, send_to_worker};
@@ -91,10 +91,7 @@ impl Coordinator {
             inputs,
             errors,
             format: job.part_format(),
-            // The worker would look on its own disk first. The labels only refine a statistic.
-            labels: self
-                .locate_labels(ctx, job)
-                .filter(|_| worker.health.disk != DiskState::Hanging),
+            labels: self.locate_labels(ctx, job),
             target,
             is_cancelled: job.cancelled,
         })

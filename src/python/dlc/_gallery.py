@@ -9,6 +9,7 @@ from typing import Any
 
 from ._addresses import redact, redact_words
 from ._batches import to_batch
+from ._boxes import ClassColors, draw_boxes, group_by_class
 from ._errors import InvalidInputError
 from ._maps import COLORS, draw_map
 from ._originals import ImageFinder, open_images
@@ -44,7 +45,7 @@ class Gallery:
 
 
 def show(table: Any, images: Any = None, *, column: str | None = None, limit: int = 24) -> Gallery:
-    """Returns a gallery of the first `limit` rows, with their labels, boxes or maps.
+    """Returns a gallery of the first `limit` rows, with their labels, boxes, masks or keypoints.
 
     It needs Pillow.
 
@@ -67,7 +68,9 @@ def show(table: Any, images: Any = None, *, column: str | None = None, limit: in
         raise InvalidInputError("`table` must have the rows of `infer` or of a `Predictor`")
     import_pillow()
     find = open_images(rows, images, column)
-    tiles = [_tile(row, at, find) for at, row in enumerate(rows.slice(0, limit).to_pylist())]
+    colors = ClassColors()
+    shown = rows.slice(0, limit).to_pylist()
+    tiles = [_tile(row, position, find, colors) for position, row in enumerate(shown)]
     summary = f"{len(tiles)} of {rows.num_rows:,} {'row' if rows.num_rows == 1 else 'rows'}"
     grid = f"display:grid;grid-template-columns:repeat(auto-fill,{_TILE_SIDE}px);gap:14px"
     html = (
@@ -77,7 +80,7 @@ def show(table: Any, images: Any = None, *, column: str | None = None, limit: in
     return Gallery(html, summary)
 
 
-def _tile(row: dict[str, Any], position: int, find: ImageFinder) -> str:
+def _tile(row: dict[str, Any], position: int, find: ImageFinder, colors: ClassColors) -> str:
     row = {column: value for column, value in row.items() if not _is_extra_column(value)}
     name = str(row.get("file", f"row {position}"))
     if row["error"]:
@@ -85,8 +88,8 @@ def _tile(row: dict[str, Any], position: int, find: ImageFinder) -> str:
         picture = _line(error, f"{_BAD};padding:10px")
         lines = []
     else:
-        picture = _picture(row, position, find)
-        lines = _describe_labels(row) + _describe_boxes(row) + _describe_areas(row)
+        picture = _picture(row, position, find, colors)
+        lines = _describe_labels(row) + _describe_boxes(row, colors) + _describe_areas(row)
         lines += _describe_others(row)
     caption = "".join([*lines, _line(redact(name), _DIM)])
     return (
@@ -106,10 +109,10 @@ def _line(text: str, style: str = "") -> str:
     return f'<div style="{style}">{text}</div>'
 
 
-def _picture(row: dict[str, Any], position: int, find: ImageFinder) -> str:
+def _picture(row: dict[str, Any], position: int, find: ImageFinder, colors: ClassColors) -> str:
     try:
         image = draw_map(_thumbnail(row, position, find), row)
-        _draw_boxes(image, row)
+        draw_boxes(image, row, colors)
     except Exception as error:
         # Damaged files and rows make Pillow and Arrow raise exceptions of many types.
         return _line(f"no preview: {redact_words(str(error))}", f"{_DIM};padding:10px")
@@ -134,35 +137,11 @@ def _thumbnail(row: dict[str, Any], position: int, find: ImageFinder) -> Any:
     return image.convert("RGB").resize([max(1, round(length * scale)) for length in image.size])
 
 
-def _classes(row: dict[str, Any]) -> list[tuple[str, list[dict[str, Any]]]]:
-    """Returns a color and the boxes of each class, the most confident one first."""
-    groups: dict[str, list[dict[str, Any]]] = {}
-    for box in row.get("boxes") or []:
-        crop = box.get("crop") or {}
-        if crop.get("label") is not None:
-            box = {**box, **crop, "label": f"{box['label']}: {crop['label']}"}
-        groups.setdefault(box["label"], []).append(box)
-    return [(COLORS[at % len(COLORS)], boxes) for at, boxes in enumerate(groups.values())]
-
-
-def _draw_boxes(image: Any, row: dict[str, Any]) -> None:
-    """The lines lie around the boxes and have no captions, so that they hide no small object."""
-    draw = import_pillow().ImageDraw.Draw(image)
-    for color, boxes in reversed(_classes(row)):
-        scale = max(image.size) / max(row["width"], row["height"])
-        for box in boxes:
-            left, top, right, bottom = (value * scale for value in box["box"])
-            for margin, outline, width in [(4, "black", 1), (3, color, 3)]:
-                start = (max(0, left - margin), max(0, top - margin))
-                end = (min(image.width - 1, right + margin), min(image.height - 1, bottom + margin))
-                draw.rectangle([start, end], outline=outline, width=width)
-
-
-def _describe_boxes(row: dict[str, Any]) -> list[str]:
+def _describe_boxes(row: dict[str, Any], colors: ClassColors) -> list[str]:
     lines = []
-    for color, boxes in _classes(row):
+    for label, boxes in group_by_class(row).items():
         amount = f"×{len(boxes)}" if len(boxes) > 1 else _percent(boxes[0])
-        lines.append(_legend_line(f"{boxes[0]['label']} {amount}", color))
+        lines.append(_legend_line(f"{label} {amount}", colors[label]))
     return lines or ([_line("no boxes")] if "boxes" in row else [])
 
 

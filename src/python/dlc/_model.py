@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import subprocess
 import tempfile
 import weakref
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Callable, Iterator, Mapping, Sequence, TypedDict, get_args
 
+from . import _programs
 from ._errors import InvalidInputError, UnsupportedModelError
 from ._options import Task
 from ._replacement import replace_directory
@@ -27,6 +30,19 @@ class Suppression(TypedDict, total=False):
     across_classes: bool
     # The maximum number of boxes per image.
     boxes_max: int
+
+
+class DetectorOutputs(TypedDict, total=False):
+    """What the outputs of a detector mean. A refusal says when dlc needs to be told."""
+
+    # A layout such as "rt-detr" or "yolov8".
+    layout: str
+    # What follows each box of a YOLO model: "segment", "obb", or for example {"pose": [17, 3]}.
+    head: str | dict[str, list[int]]
+    # The names of the outputs that have these roles.
+    boxes: str
+    scores: str
+    classes: str
 
 
 class Model:
@@ -55,6 +71,7 @@ class Model:
         task: Task | None = None,
         output: str | None = None,
         nms: Suppression | None = None,
+        detector: DetectorOutputs | None = None,
     ) -> Model:
         """Exports a `torch.nn.Module` to ONNX. It needs the extra `export`.
 
@@ -66,13 +83,15 @@ class Model:
                 is measured by calling it about a hundred times, and does not run in a job.
             labels: The names of the classes. A classifier without them has ImageNet's for 1,000
                 classes, and otherwise their indices.
-            task: By default, classification if there are `labels`, and otherwise `raw`. Scores get
-                a softmax, or a sigmoid for `multi-label`, unless they are probabilities already.
+            task: With `labels`, the default is `detection` for a detector, and otherwise
+                `classification`. Without labels, the default is `raw`. Scores get a softmax, or a
+                sigmoid for `multi-label`, unless they are probabilities already.
                 `segmentation` takes scores in [classes, height, width] at any resolution, and
                 `matting` and `depth` take one plane.
             output: The name of the output that the task needs, if several could be.
                 The items of a tuple are named `output_0`, `output_1` and so on.
             nms: Replaces the non-maximum suppression of a detector.
+            detector: Names the layout or the outputs of a detector, if they are ambiguous.
 
         Raises:
             UnsupportedModelError: The preprocessing is random or cannot be reproduced, the outputs
@@ -85,7 +104,7 @@ class Model:
             check_packages([], "run `pip install 'dlc-cluster[export]'` with the wheel's path")
             from dlc_export import from_torch
 
-            pipeline = _declare(preprocess, labels, task, output, nms)
+            pipeline = _declare(preprocess, labels, task, output, nms, detector)
             from_torch.write(module, pipeline, model._directory / _EXPORT)
         return model
 
@@ -99,6 +118,7 @@ class Model:
         task: Task | None = None,
         output: str | None = None,
         nms: Suppression | None = None,
+        detector: DetectorOutputs | None = None,
     ) -> Model:
         """Pairs an ONNX file with its preprocessing. It needs the extra `onnx`, but not torch.
 
@@ -115,7 +135,7 @@ class Model:
 
             from ._onnx_session import open_session
 
-            pipeline = _declare(preprocess, labels, task, output, nms)
+            pipeline = _declare(preprocess, labels, task, output, nms, detector)
             out = model._directory / _EXPORT
             with open_session(file, out / "model.onnx") as session:
                 from_onnx.write(session, pipeline, out)
@@ -150,7 +170,7 @@ def _refusals() -> Iterator[None]:
         raise UnsupportedModelError(str(refusal)) from refusal.__cause__
 
 
-def _declare(preprocess: Any, labels: Any, task: Any, output: Any, nms: Any) -> Any:
+def _declare(preprocess: Any, labels: Any, task: Any, output: Any, nms: Any, detector: Any) -> Any:
     """Checks the arguments, and returns them as a `Pipeline` that lacks only its model."""
     from dlc_export.outputs import to_labels
     from dlc_export.pipeline import Pipeline
@@ -162,7 +182,28 @@ def _declare(preprocess: Any, labels: Any, task: Any, output: Any, nms: Any) -> 
         raise InvalidInputError("`nms` takes `iou` from 0 to 1, `across_classes` and `boxes_max`")
     if task not in (None, *get_args(Task)):
         raise InvalidInputError(f"the task is {task!r}, but must be one of {get_args(Task)}")
-    task = task or ("detection" if nms else None)
-    if nms and task != "detection":
-        raise InvalidInputError(f"`nms` does not apply to the task {task}: remove it")
-    return Pipeline(None, preprocess, task, to_labels(labels), output, detector=nms)
+    detector = dict(detector or {})
+    if not set(detector) <= set(DetectorOutputs.__annotations__):
+        raise InvalidInputError(f"`detector` takes {', '.join(DetectorOutputs.__annotations__)}")
+    settings = {**nms, **detector}
+    task = task or ("detection" if settings else None)
+    if settings and task != "detection":
+        name = "nms" if nms else "detector"
+        raise InvalidInputError(f"`{name}` does not apply to the task {task}: remove it")
+    labels = to_labels(labels)
+    return Pipeline(
+        None, preprocess, task, labels, output, detector=settings, check_outputs=_check_outputs
+    )
+
+
+def _check_outputs(directory: Path) -> None:
+    """Asks the program whether the outputs suit the task, by the rules that it has for any file."""
+    command = [_programs.DLC, "check-outputs", "--", str(directory)]
+    refusal = subprocess.check_output(command, stdin=subprocess.DEVNULL, encoding="utf-8")
+    if not refusal:
+        return
+    # The program names its own options, which are arguments here.
+    refusal = refusal.replace("--output NAME", "`output=NAME`").replace(
+        "--task raw", '`task="raw"`'
+    )
+    raise UnsupportedModelError(re.sub(r"--(task|output)\b", r"`\1`", refusal))

@@ -6,9 +6,13 @@ import os
 import sys
 from pathlib import Path
 
-# Has `bin`, `lib` and `models`, like the release archive. A clone does not have it.
-BUNDLE = Path(__file__).resolve().parent / "_bundle"
+_PACKAGE = Path(__file__).resolve().parent
+# Has `bin`, `lib` and `models`, like the release archive.
+BUNDLE = _PACKAGE / "_bundle"
 DLC = str(BUNDLE / "bin" / "dlc")
+if not BUNDLE.exists() and _PACKAGE.match("src/python/dlc"):
+    # A clone has no bundle, so its package uses the program that `make build` has written.
+    DLC = str(_PACKAGE.parents[2] / os.environ.get("CARGO_TARGET_DIR", "target") / "release/dlc")
 
 
 def environment() -> dict[str, str]:

@@ -9,7 +9,7 @@ user's own interpreter.
 | `from_transformers`, `from_timm`, `from_open_clip` | load a directory as a `Pipeline` |
 | `adapters` | applies a PEFT adapter |
 | `from_torch`, `from_onnx` | make a `Pipeline` of a module or a file, for `dlc.Model` |
-| `outputs` | names a model's outputs, and finds those that its task needs |
+| `outputs` | names a model's outputs and classes |
 | `packages` | checks that the libraries are installed |
 | `installation` | finds the files of this Python, which the sandbox must allow |
 | `preprocessing` | measures the function from an image to a tensor |

@@ -69,6 +69,10 @@ def write(graph, pipeline, out, report, exporters=None):
         )
     with torch.no_grad():
         reference = Reference(pipeline, out, report)
+    if pipeline.check_outputs:
+        # A wrong argument should not cost the minutes of a conversion.
+        reference.write(1, reference.form())
+        pipeline.check_outputs(out)
     report("converting the model to ONNX, which can take a few minutes")
     attempts = [(exporter, 1) for exporter in exporters or (with_dynamo, with_torchscript)]
     if reference.preprocessing.has_fixed_size and not exporters and reference.takes_batches():

@@ -9,7 +9,6 @@ import math
 import numpy as np
 
 from . import Refusal
-from .outputs import choose_task
 from .reference import Reference
 
 MASK_INPUT = "pixel_mask"
@@ -24,6 +23,11 @@ class Session:
         self.runner = runner
         inputs = {entry.name: entry for entry in runner.inputs}
         self.mask = inputs.pop(MASK_INPUT, None)
+        pairs = [entry for entry in inputs.values() if (2,) in (entry.shape, entry.shape[1:])]
+        # The program checks later that this input is the size by which boxes are multiplied.
+        self.image_size = None
+        if len(inputs) == 2 and len(pairs) == 1:
+            self.image_size = inputs.pop(pairs[0].name)
         if len(inputs) != 1:
             raise Refusal(
                 f"the model has the inputs {', '.join(inputs)}, but must take only images"
@@ -59,6 +63,11 @@ class Session:
                 shape = [own if side is None else side for side, own in sides]
                 masks = np.broadcast_to(np.uint8(1), (count, *shape))
             feed[self.mask] = fill_batch(masks, size)
+        if self.image_size:
+            # As in src/model/onnx/adapt.rs, a size of 1 x 1 makes the boxes fractions.
+            shape = [length or size for length in self.image_size.shape]
+            ones = fill_batch(np.ones((1, 2), np.uint8), math.prod(shape[:-1]))
+            feed[self.image_size] = ones.reshape(shape)
         results = self.runner.run({entry.name: cast(feed[entry], entry) for entry in feed})
         return {
             name: values[:count] if size > 1 and values.shape[:1] == (size,) else values
@@ -94,7 +103,7 @@ def write(runner, pipeline, out):
     `pipeline` has all that the user has declared, and no `run` yet.
     """
     session = Session(runner)
-    pipeline = dataclasses.replace(pipeline, run=session, task=choose_task(pipeline))
+    pipeline = dataclasses.replace(pipeline, run=session)
     reference = Reference(pipeline, out, lambda _step: None)
     form = reference.form()
     axes = len(session.fed_shape) + session.lacks_batch_axis
@@ -110,3 +119,4 @@ def write(runner, pipeline, out):
             )
         batch_size = 1
     reference.write(batch_size, form)
+    pipeline.check_outputs(out)

@@ -8,7 +8,6 @@ import torch
 
 from . import Refusal, convert, summarize
 from .convert import Graph
-from .outputs import choose_task
 from .pipeline import box_predictions
 from .preprocessing.values import call
 
@@ -31,13 +30,22 @@ def write(module, pipeline, out):
     else:
         graph = Graph(model, caller(model, method), is_users_code=True)
         exporters = None
-    task = choose_task(pipeline)
+    task = pipeline.task
     # A model of transformers declares this itself.
     problem = getattr(getattr(model, "config", None), "problem_type", None)
     if problem == "multi_label_classification" and pipeline.labels and not pipeline.task:
         task = "multi-label"
-    pipeline = dataclasses.replace(pipeline, run=graph.run, task=task)
+    model_type = find_model_type(model) if task == "embedding" else None
+    pipeline = dataclasses.replace(pipeline, run=graph.run, task=task, model_type=model_type)
     convert.write(graph, pipeline, out, lambda _step: None, exporters)
+
+
+def find_model_type(model):
+    """Returns the `model_type` of the outermost layer that comes from transformers, or None."""
+    for layer in model.modules():
+        if model_type := getattr(getattr(layer, "config", None), "model_type", None):
+            return str(model_type)
+    return None
 
 
 def copy_module(module):

@@ -18,13 +18,13 @@ class Pipeline:
     run: Callable
     # Converts a Pillow image to a tensor, an array, or the result of a processor.
     preprocess: Callable
-    # A value of `--task`. Until `outputs.choose_task` has run, None if the user has named none.
+    # A value of `--task`. It is None if the user has named none.
     task: str | None
     labels: list = field(default_factory=list)
     # The name of the output that the task needs, if several could be that.
     output: str | None = None
-    # The name of a classifier's embedding, if its model may have that output.
-    embedding: str | None = None
+    # The `model_type` of an embedder of transformers, which shows whether it has a class token.
+    model_type: str | None = None
     # How the scores become confidences, if the library says so.
     activation: str | None = None
     # Takes a Pillow image, and returns each label with its `confidence` as the model's library
@@ -32,10 +32,13 @@ class Pipeline:
     predict: Callable | None = None
     # The same for a segmentation or a depth: it returns a tensor with the value of each pixel.
     predict_map: Callable | None = None
-    # The settings of the manifest's table `detector` that differ from the defaults of its layout.
+    # What is declared about a detector: see src/import/detectors/evidence.rs.
     detector: dict = field(default_factory=dict)
     # How zero-shot labels are scored, if the model has a text tower.
     text_activation: str | None = None
+    # Takes the directory with the model's description, and refuses outputs that do not suit the
+    # task. It is None in the sandbox, where the program checks the finished export.
+    check_outputs: Callable | None = None
 
 
 def classifier_settings(labels, problem_type, compute_logits):
@@ -43,7 +46,7 @@ def classifier_settings(labels, problem_type, compute_logits):
 
     `compute_logits` takes a Pillow image. By default, a single output is a regression.
     """
-    settings = {"labels": labels, "output": "logits", "embedding": "image_embeds"}
+    settings = {"labels": labels, "output": "logits"}
     if problem_type == "regression" or (problem_type is None and len(labels) == 1):
         return {**settings, "task": "raw"}
     is_multi_label = problem_type == "multi_label_classification" or len(labels) == 1

@@ -18,7 +18,6 @@ import numpy as np
 from PIL import Image
 
 from . import Refusal, summarize, test_images
-from .outputs import choose_roles
 from .preprocessing import Preprocessing
 
 # Outputs in a batch and alone may differ by this share of their length, for rounding.
@@ -84,7 +83,6 @@ class Reference:
         if not self.samples[0].outputs:
             raise Refusal("the model returns no tensor")
         self.shapes = {name: self.observe_shape(name) for name in self.samples[0].outputs}
-        self.roles = choose_roles(self.shapes, pipeline)
 
     def run(self, path):
         with Image.open(path) as image:
@@ -155,6 +153,8 @@ class Reference:
             "form": form,
             "batch_size": batch_size,
             "task": pipeline.task,
+            "output": pipeline.output,
+            "model_type": pipeline.model_type,
             "labels": pipeline.labels,
             "outputs": [self.describe_output(name) for name in self.shapes],
             "detector": pipeline.detector,
@@ -164,11 +164,9 @@ class Reference:
         (self.out / "description.json").write_text(json.dumps(description), "utf-8")
 
     def describe_output(self, name):
-        role = self.roles.get(name)
         return {
             "name": name,
-            "role": role,
-            "activation": self.pipeline.activation if role == "scores" else None,
+            "activation": self.pipeline.activation if name == self.pipeline.output else None,
             "shape": self.shapes[name],
             "integer": self.samples[0].outputs[name].values.dtype.kind != "f",
         }

@@ -8,7 +8,7 @@ use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::held::{PartFormat, TableFormat};
 use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::JobSpec;
-use dlc_protocol::model::Model;
+use dlc_protocol::model::{FileRef, Model};
 use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::LoggedPart;
@@ -154,6 +154,11 @@ impl Job {
             embedding_length: parts.embedding_length,
         });
         PartFormat { model: self.spec.model.clone(), output: self.spec.output.clone(), table }
+    }
+
+    /// Returns the SDFS file that names the classes of the job's first model.
+    pub fn label_file(&self) -> &FileRef {
+        self.spec.output.own_label_set().unwrap_or(&self.model.manifest)
     }
 
     /// Returns the job's status.

@@ -32,6 +32,25 @@ FORMULAS = {
     "aspect * target": lambda side, target, reference: side / reference * target,
 }
 COLORS = [(0, 0, 0), (255, 255, 255), (114, 114, 114), (128, 128, 128), (122, 116, 104)]
+# Each gives the first pixel of a center crop of `s` pixels, on a side of `w` pixels.
+CROP_STARTS = {
+    "(w - s) // 2": lambda w, s: (w - s) // 2,
+    "round((w - s) / 2)": lambda w, s: round((w - s) / 2),
+    "(w - s + 1) // 2": lambda w, s: (w - s + 1) // 2,
+    "int(w / 2 - s / 2)": lambda w, s: int(w / 2 - s / 2),
+    "w // 2 - s // 2": lambda w, s: w // 2 - s // 2,
+    "round(w / 2) - s // 2": lambda w, s: round(w / 2) - s // 2,
+    "round(w / 2) - round(s / 2)": lambda w, s: round(w / 2) - round(s / 2),
+    "(w + 1) // 2 - s // 2": lambda w, s: (w + 1) // 2 - s // 2,
+    "(w - 1) // 2 - s // 2": lambda w, s: (w - 1) // 2 - s // 2,
+    "(w - 1) // 2 - (s - 1) // 2": lambda w, s: (w - 1) // 2 - (s - 1) // 2,
+}
+# Each gives both edges of such a crop, which need not be `s` pixels apart.
+CROP_EDGES = {
+    "center - half : center + half": lambda w, s: (w // 2 - s // 2, w // 2 + s // 2),
+    "(w - s) // 2 : (w + s) // 2": lambda w, s: ((w - s) // 2, (w + s) // 2),
+    "(w - s) / 2 : (w + s) / 2": lambda w, s: ((w - s) / 2, (w + s) / 2),
+}
 
 
 class Operation(NamedTuple):
@@ -133,6 +152,20 @@ def scalings(draw, choose_side, target, may_skip=False):
     return resizer(draw, library, compute_size, title)
 
 
+def crop_edges(formula, side, length):
+    if formula in CROP_EDGES:
+        return CROP_EDGES[formula](side, length)
+    start = CROP_STARTS[formula](side, length)
+    return start, start + length
+
+
+def crop_center(image, formula, width, height):
+    """`formula` is a key of `CROP_STARTS` or of `CROP_EDGES`."""
+    left, right = crop_edges(formula, image.width, width)
+    top, bottom = crop_edges(formula, image.height, height)
+    return image.crop((left, top, right, bottom))
+
+
 @st.composite
 def crops(draw, height, width):
     """A fixed crop. Only torchvision's and Pillow's pad a smaller image."""
@@ -142,6 +175,10 @@ def crops(draw, height, width):
     if library == "albumentations":
         return from_albumentations("CenterCrop", height=height, width=width, pad_if_needed=True)
     share = pick(draw, [0.5, 0.5, 0.5, 0.0, 1.0])
+    if share == 0.5:
+        formula = pick(draw, CROP_STARTS)
+        title = f"crop {width}x{height} at {formula}"
+        return Operation(title, "image", lambda image: crop_center(image, formula, width, height))
 
     def crop(image):
         left = math.floor((image.width - width) * share)
@@ -155,20 +192,19 @@ def crops(draw, height, width):
 def relative_crops(draw):
     kind = pick(draw, ["shorter", "shorter", "each"])
     fraction = pick(draw, [0.875, 0.8, 0.9] + [1, 1, 1] * (kind == "shorter"))
-    has_float_box = draw(st.booleans())
+    has_float_box = pick(draw, [False, False, True])
+    formula = "floats" if has_float_box else pick(draw, [*CROP_STARTS, *CROP_EDGES])
 
     def crop(image):
         width, height = (
             fraction * (min(image.size) if kind == "shorter" else side) for side in image.size
         )
-        if has_float_box:
-            left, top = (image.width - width) / 2, (image.height - height) / 2
-        else:
-            width, height = int(width), int(height)
-            left, top = (image.width - width) // 2, (image.height - height) // 2
+        if not has_float_box:
+            return crop_center(image, formula, int(width), int(height))
+        left, top = (image.width - width) / 2, (image.height - height) / 2
         return image.crop((left, top, left + width, top + height))
 
-    return Operation(f"crop {fraction} of {kind} side, {has_float_box=}", "image", crop)
+    return Operation(f"crop {fraction} of {kind} side at {formula}", "image", crop)
 
 
 @st.composite

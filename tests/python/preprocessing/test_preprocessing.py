@@ -122,11 +122,11 @@ def with_twelve_bits(image):
 @pytest.mark.parametrize(
     "function, cause",
     [
-        (lambda image: shrink(image) + np.random.random() / 20, "is random.*resized to 8x8"),
-        (lambda image: shrink(ImageOps.autocontrast(image)), r"nearest settings.*differs by \d"),
+        (lambda image: shrink(image) + np.random.random() / 20, "is random"),
+        (lambda image: shrink(ImageOps.autocontrast(image)), "minimum and maximum"),
         (lambda image: shrink(image.filter(ImageFilter.BoxBlur(2))), "nearest settings"),
-        (lambda image: shrink(image) / max(shrink(image).max(), 1e-6), "nearest settings"),
-        (lambda image: shrink(image.crop(image.getbbox())), "nearest settings"),
+        (lambda image: shrink(image) / max(shrink(image).max(), 1e-6), "brightest"),
+        (lambda image: shrink(image.crop(image.getbbox())), "trims"),
         (
             lambda image: shrink(image.rotate(180) if image.mode == "RGBA" else image),
             "transparency",

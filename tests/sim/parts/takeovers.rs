@@ -53,6 +53,7 @@ impl Coordinator {
     fn new(night: Night) -> Coordinator {
         let spec = JobSpec { source: SourceSpec::Share, ..job_spec(night) };
         let orders = WriterOrders {
+            labels: None,
             job: JobId(0),
             generation: 1,
             parts: spec.parts().expect("it writes parts").clone(),

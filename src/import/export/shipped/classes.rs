@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use dlc_model::manifest::{Activation, Role};
+use dlc_model::manifest::Activation;
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 use serde_json::Value;
@@ -43,7 +43,7 @@ pub(super) fn adopt(
     config: &Value,
     scores: u64,
 ) -> Option<()> {
-    let is_detector = description.task == OutputKind::Detection;
+    let is_detector = description.task == Some(OutputKind::Detection);
     // The last score of DETR stands for "no object".
     let classes = if is_detector { scores - 1 } else { scores };
     description.labels = match library {
@@ -55,13 +55,9 @@ pub(super) fn adopt(
     if is_detector {
         return Some(());
     }
-    assert_eq!(
-        output.role,
-        Some(Role::Scores),
-        "a graph with a head is a classifier or a detector"
-    );
-    description.task = choose_task(&config["problem_type"], classes)?;
-    output.activation = match description.task {
+    let task = choose_task(&config["problem_type"], classes)?;
+    description.task = Some(task);
+    output.activation = match task {
         OutputKind::Classification => Some(Activation::Softmax),
         OutputKind::MultiLabel => Some(Activation::Sigmoid),
         _ => None,

@@ -82,7 +82,7 @@ fn a_checkpoint_has_its_own_classes_and_task() {
         (Value::Null, OutputKind::Classification),
     ] {
         assert_eq!(candidate.fit_with("problem_type", problem_type), Ok(()));
-        assert_eq!(candidate.graph.description.task, task);
+        assert_eq!(candidate.graph.description.task, Some(task));
         assert_eq!(candidate.graph.description.labels, ["a", "b", "c"]);
     }
     for labels in [Value::Null, json!({"0": "a", "1": "b"}), json!({"1": "a", "2": "b", "3": "c"})]

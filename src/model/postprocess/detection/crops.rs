@@ -4,7 +4,8 @@ use dlc_image::Geometry;
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{ColumnType, Record, Schema, Value};
 
-use super::{Detection, clip};
+use super::Detection;
+use super::bounds::clip;
 
 /// Returns a struct of the second model's columns and `error`.
 pub(super) fn field_type(schema: Schema) -> ColumnType {
@@ -19,7 +20,7 @@ impl Detection {
     /// as by Pillow's `Image.crop`.
     pub fn region(&self, image: Geometry) -> Geometry {
         let [left, top, right, bottom] =
-            clip(self.corners, image).map(|corner| corner.round_ties_even() as u32);
+            clip(self.bounds, image).map(|corner| corner.round_ties_even() as u32);
         let width = right.saturating_sub(left);
         let height = bottom.saturating_sub(top);
         Geometry { left, top, width, height }

@@ -1,92 +1,149 @@
 //! Reads the candidates for boxes from the outputs of each [`Layout`].
 
-use ndarray::{Array2, ArrayView1, ArrayView2, s};
+use ndarray::{Array2, Array3, ArrayView1, ArrayView2, s};
 
-use crate::manifest::{Layout, Manifest, Role};
+use super::bounds::from_center;
+use crate::manifest::{Detector, Layout, Manifest, Role, YoloHead};
 use crate::postprocess::budget::Budget;
 use crate::postprocess::{OutputError, finite_values};
 use crate::tensor::NamedTensors;
 use crate::vector::{sigmoid, softmax};
 
+/// No coordinate of boxes that are fractions of the image reaches this. Boxes in pixels always do.
+const NORMALIZED_EXTENT_MAX: f32 = 2.0;
+
 /// A box above the threshold.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate {
+    /// The query or the anchor that has proposed the box.
+    row: usize,
     pub(super) class: usize,
     pub(super) confidence: f32,
-    /// `[x0, y0, x1, y1]`, in pixels of the input tensor.
-    pub(super) corners: [f32; 4],
+    /// `[x0, y0, x1, y1]`, in pixels of the input tensor. A rotated box is not turned yet.
+    pub(super) bounds: [f32; 4],
 }
 
-/// The candidates of one image.
-pub(super) struct Decoded {
+/// What a detector proposes for one image.
+pub(super) struct Proposals {
+    /// The most confident candidate comes first.
     pub(super) candidates: Vec<Candidate>,
-    /// The number of queries or anchors from which they come.
-    pub(super) queries: usize,
+    /// The values of the [`YoloHead`], `[rows, values]`. Without a head, there are no columns.
+    appended: Array2<f32>,
+    /// `[count, height, width]`. The array is empty unless the head is [`YoloHead::Segment`].
+    pub(super) prototypes: Array3<f32>,
+}
+
+impl Proposals {
+    /// Returns the number of queries or anchors.
+    pub(super) fn row_count(&self) -> usize {
+        self.appended.nrows()
+    }
+
+    /// Returns the mask coefficients, the keypoints or the angle of `candidate`.
+    pub(super) fn appended_values(&self, candidate: &Candidate) -> ArrayView1<'_, f32> {
+        self.appended.row(candidate.row)
+    }
 }
 
 /// The tensors of one image.
 pub(super) struct Outputs<'a> {
     pub(super) tensors: NamedTensors,
     pub(super) manifest: &'a Manifest,
+    pub(super) detector: Detector,
+    /// The box, in pixels of the input tensor, that the relative box `[0, 0, 1, 1]` stands for.
+    pub(super) unit_square: [f32; 4],
 }
 
 impl Outputs<'_> {
-    /// Returns the boxes above `threshold`. Relative boxes are fractions of `unit_square`.
+    /// Returns the boxes whose confidence exceeds `threshold`.
     pub(super) fn decode(
         mut self,
-        layout: Layout,
-        unit_square: [f32; 4],
         threshold: f32,
         budget: &mut Budget,
-    ) -> Result<Decoded, OutputError> {
-        let boxes = match layout {
-            Layout::Torchvision => self.join_lists()?,
+    ) -> Result<Proposals, OutputError> {
+        let rows = match self.detector.layout {
+            Layout::Torchvision | Layout::DFine => self.join_lists()?,
+            Layout::Yolov8 => self.matrix(Role::Boxes)?.reversed_axes(),
             _ => self.matrix(Role::Boxes)?,
         };
-        let boxes = if layout == Layout::Yolov8 { boxes.t() } else { boxes.view() };
+        let prototypes = self.prototypes()?;
+        let appended = self.detector.head.map_or(0, |head| head.value_count(prototypes.dim().0));
+        let Some(box_columns) = rows.ncols().checked_sub(appended) else {
+            let expected = format!("boxes that end with the {appended} values of their head");
+            return Err(self.shape_error(rows.view(), &expected)?);
+        };
+        let mut candidates =
+            self.find_candidates(rows.slice(s![.., ..box_columns]), threshold, budget)?;
+        self.check_ranges(&candidates)?;
+        candidates.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
+        Ok(Proposals { candidates, appended: rows.slice_move(s![.., box_columns..]), prototypes })
+    }
+
+    /// Reads `boxes`, which have one row per query or anchor, without the values of a head.
+    fn find_candidates(
+        &mut self,
+        boxes: ArrayView2<f32>,
+        threshold: f32,
+        budget: &mut Budget,
+    ) -> Result<Vec<Candidate>, OutputError> {
+        let Outputs { detector, unit_square, .. } = *self;
         let mut candidates = Vec::new();
-        let mut add = |(class, confidence): (usize, f32), corners| {
+        let mut add = |row: usize, class: usize, confidence: f32| {
             if confidence > threshold {
                 // The vector grows by doubling, and sorting it takes a copy.
                 budget.reserve(1, 3 * size_of::<Candidate>())?;
-                candidates.push(Candidate { class, confidence, corners });
+                let bounds = read_bounds(boxes.row(row), &detector, unit_square);
+                candidates.push(Candidate { row, class, confidence, bounds });
             }
             Ok::<(), OutputError>(())
         };
-        match layout {
-            Layout::Detr | Layout::RtDetr => {
-                let logits = self.logits(layout, boxes)?;
-                for (query, logits) in boxes.outer_iter().zip(logits.outer_iter()) {
-                    let corners = scale(from_center(query), unit_square);
-                    if layout == Layout::Detr {
-                        add(best_object_class(logits), corners)?;
-                        continue;
-                    }
-                    // RT-DETR judges each class on its own, so one query can propose several.
-                    for (class, logit) in logits.iter().enumerate() {
-                        add((class, sigmoid(*logit)), corners)?;
-                    }
+        match detector.layout {
+            Layout::Detr => {
+                for (row, logits) in self.logits(boxes)?.outer_iter().enumerate() {
+                    let (class, confidence) = best_object_class(logits);
+                    add(row, class, confidence)?;
+                }
+            }
+            // These models judge each class on its own, so one query can propose several classes.
+            Layout::RtDetr | Layout::RfDetr => {
+                for ((row, class), logit) in self.logits(boxes)?.indexed_iter() {
+                    add(row, class, sigmoid(*logit))?;
                 }
             }
             Layout::Yolov5 | Layout::Yolov8 => {
-                let first_class = if layout == Layout::Yolov5 { 5 } else { 4 };
+                let has_objectness = detector.layout == Layout::Yolov5;
+                let first_class = if has_objectness { 5 } else { 4 };
                 self.check_classes(boxes.ncols().saturating_sub(first_class))?;
-                for anchor in boxes.outer_iter() {
+                for (row, anchor) in boxes.outer_iter().enumerate() {
                     let (class, probability) = best(anchor.slice(s![first_class..]));
-                    let objectness = if layout == Layout::Yolov5 { anchor[4] } else { 1.0 };
-                    add((class, objectness * probability), from_center(anchor))?;
+                    let objectness = if has_objectness { anchor[4] } else { 1.0 };
+                    add(row, class, objectness * probability)?;
                 }
             }
-            Layout::EndToEnd | Layout::Torchvision => {
+            Layout::EndToEnd | Layout::UltralyticsDetr | Layout::Torchvision | Layout::DFine => {
                 self.check_columns(boxes, 6)?;
-                // Exporters fill the unused rows with zeros or with -1.
-                for found in boxes.outer_iter().filter(|found| found[4] > threshold) {
-                    add((to_class(found[5])?, found[4]), [found[0], found[1], found[2], found[3]])?;
+                for (row, found) in boxes.outer_iter().enumerate() {
+                    // Exporters fill the unused rows with zeros, or with the invalid class -1.
+                    if found[4] > threshold {
+                        add(row, to_class(found[5])?, found[4])?;
+                    }
                 }
             }
         }
-        self.check_confidences(&candidates)?;
-        Ok(Decoded { candidates, queries: boxes.nrows() })
+        Ok(candidates)
+    }
+
+    fn prototypes(&mut self) -> Result<Array3<f32>, OutputError> {
+        if self.detector.head != Some(YoloHead::Segment) {
+            return Ok(Array3::zeros((0, 0, 0)));
+        }
+        let name = self.name(Role::Prototypes)?.to_string();
+        let tensor = self.tensors.remove(&name).ok_or(OutputError::Missing)?;
+        let [count @ (1..), height @ (1..), width @ (1..)] = tensor.shape[..] else {
+            return Err(OutputError::shape(&name, &tensor, "[prototypes, height, width]"));
+        };
+        let planes = Array3::from_shape_vec((count, height, width), finite_values(&name, tensor)?);
+        Ok(planes.expect("a tensor has as many values as its shape says"))
     }
 
     fn name(&self, role: Role) -> Result<&str, OutputError> {
@@ -127,15 +184,17 @@ impl Outputs<'_> {
     }
 
     /// Returns the logits that belong to the `boxes` of a DETR-like model.
-    fn logits(
-        &mut self,
-        layout: Layout,
-        boxes: ArrayView2<f32>,
-    ) -> Result<Array2<f32>, OutputError> {
+    fn logits(&mut self, boxes: ArrayView2<f32>) -> Result<Array2<f32>, OutputError> {
         self.check_columns(boxes, 4)?;
         let logits = self.matrix(Role::Scores)?;
         if logits.nrows() != boxes.nrows() {
             return Err(self.shape_error(boxes, "one box per query")?);
+        }
+        let layout = self.detector.layout;
+        let labels = self.manifest.labels.len();
+        // RF-DETR gives a fine-tuned model one more logit than it has classes, and never trains it.
+        if layout == Layout::RfDetr && labels > 0 && logits.ncols() == labels + 1 {
+            return Ok(logits.slice_move(s![.., ..labels]));
         }
         self.check_classes(logits.ncols().saturating_sub((layout == Layout::Detr).into()))?;
         Ok(logits)
@@ -156,11 +215,16 @@ impl Outputs<'_> {
         Ok(())
     }
 
-    /// A confidence above 1 shows that the output has another layout than the manifest says.
-    fn check_confidences(&self, candidates: &[Candidate]) -> Result<(), OutputError> {
+    /// Refuses values which show that the output has another layout than the manifest says.
+    fn check_ranges(&self, candidates: &[Candidate]) -> Result<(), OutputError> {
         // The margin is for quantized models.
         if candidates.iter().any(|candidate| candidate.confidence > 1.01) {
             return Err(OutputError::NotProbabilities(self.name(Role::Boxes)?.into()));
+        }
+        let extent = candidates.iter().flat_map(|candidate| candidate.bounds).fold(0.0, f32::max);
+        let needs_pixels = !self.detector.layout.has_relative_boxes();
+        if needs_pixels && 0.0 < extent && extent < NORMALIZED_EXTENT_MAX {
+            return Err(OutputError::NormalizedBoxes);
         }
         Ok(())
     }
@@ -190,10 +254,14 @@ fn best(scores: ArrayView1<f32>) -> (usize, f32) {
     scores.iter().copied().enumerate().fold((0, f32::MIN), better)
 }
 
-/// Converts the first four values, a center and a size, to corners.
-fn from_center(values: ArrayView1<f32>) -> [f32; 4] {
-    let [x, y, width, height] = [values[0], values[1], values[2], values[3]];
-    [x - width / 2.0, y - height / 2.0, x + width / 2.0, y + height / 2.0]
+/// Converts the first four values of `row` to `[x0, y0, x1, y1]` in pixels of the input tensor.
+fn read_bounds(row: ArrayView1<f32>, detector: &Detector, unit_square: [f32; 4]) -> [f32; 4] {
+    let values = [row[0], row[1], row[2], row[3]];
+    let has_corners =
+        matches!(detector.layout, Layout::EndToEnd | Layout::Torchvision | Layout::DFine)
+            && detector.head != Some(YoloHead::Obb);
+    let bounds = if has_corners { values } else { from_center(values) };
+    if detector.layout.has_relative_boxes() { scale(bounds, unit_square) } else { bounds }
 }
 
 fn scale([x0, y0, x1, y1]: [f32; 4], [left, top, right, bottom]: [f32; 4]) -> [f32; 4] {

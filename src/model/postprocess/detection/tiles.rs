@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use dlc_image::Geometry;
 use dlc_protocol::job::Tiling;
 
-use super::{Detection, Detections, area, clip, intersection, iou};
+use super::bounds::{area, clip, enclose, intersection, iou};
+use super::{Detection, Detections};
 use crate::postprocess::budget::Budget;
 use crate::postprocess::{OutputError, StopSignal};
 
@@ -67,9 +68,9 @@ impl Tiles {
     pub fn add(&mut self, boxes: Vec<Detection>) {
         let region = self.remaining().next().unwrap_or(self.image);
         for found in boxes {
-            let corners = clip(found.corners, region);
-            if area(corners) > 0.0 {
-                self.boxes.push(Detection { corners, ..found });
+            let bounds = clip(found.bounds, region);
+            if area(bounds) > 0.0 {
+                self.boxes.push(Detection { bounds, ..found });
             }
         }
         self.done += 1;
@@ -89,8 +90,8 @@ impl Tiles {
     pub fn merge(&mut self, threshold: f32, stop: &StopSignal) -> Result<Detections, OutputError> {
         let budget = &mut Budget::new(stop);
         let mut boxes = std::mem::take(&mut self.boxes);
-        // Corners are not negative, so their bits have their order.
-        boxes.sort_by_key(|found| found.corners.map(f32::to_bits));
+        // Coordinates are not negative, so their bits have their order.
+        boxes.sort_by_key(|found| found.bounds.map(f32::to_bits));
         boxes.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
         let is_merging = threshold >= MERGING_THRESHOLD_MIN;
         let overlap = if is_merging { intersection_over_smaller } else { iou };
@@ -101,16 +102,16 @@ impl Tiles {
             if !remaining.take(rank) {
                 continue;
             }
-            let mut corners = best.corners;
+            let mut bounds = best.bounds;
             budget.grant(STEPS_PER_BOX);
-            let matches = |other| overlap(best.corners, other) >= MATCH_MIN;
+            let matches = |other| overlap(best.bounds, other) >= MATCH_MIN;
             for other in remaining.take_near(best, matches, budget)? {
                 // A box that no longer matches the grown box is dropped all the same.
-                if is_merging && overlap(corners, other) >= MATCH_MIN {
-                    corners = enclose(corners, other);
+                if is_merging && overlap(bounds, other) >= MATCH_MIN {
+                    bounds = enclose(bounds, other);
                 }
             }
-            merged.push(Detection { corners, ..best.clone() });
+            merged.push(Detection { bounds, ..best.clone() });
         }
         Ok(Detections { width: self.image.width, height: self.image.height, boxes: merged })
     }
@@ -124,10 +125,6 @@ fn touch(a: [f32; 4], b: [f32; 4]) -> bool {
     a[0] <= b[2] && b[0] <= a[2] && a[1] <= b[3] && b[1] <= a[3]
 }
 
-fn enclose(a: [f32; 4], b: [f32; 4]) -> [f32; 4] {
-    [a[0].min(b[0]), a[1].min(b[1]), a[2].max(b[2]), a[3].max(b[3])]
-}
-
 /// A label, and a column and a row of a uniform grid.
 type Cell<'a> = (&'a str, u32, u32);
 
@@ -139,7 +136,7 @@ struct BoxIndex<'a> {
     cells: BTreeMap<Cell<'a>, Vec<IndexedBox>>,
 }
 
-/// The rank and the corners of a box that touches a cell. The copy keeps a search within the cache.
+/// The rank and the bounds of a box that touches a cell. The copy keeps a search within the cache.
 type IndexedBox = (usize, [f32; 4]);
 
 impl<'a> BoxIndex<'a> {
@@ -156,7 +153,7 @@ impl<'a> BoxIndex<'a> {
                 let bytes =
                     if neighbors.is_empty() { CELL_BYTES } else { 2 * size_of::<IndexedBox>() };
                 budget.reserve(1, bytes)?;
-                neighbors.push((rank, found.corners));
+                neighbors.push((rank, found.bounds));
             }
         }
         Ok(BoxIndex { boxes, is_taken: vec![false; boxes.len()], cell_side, cells })
@@ -167,7 +164,7 @@ impl<'a> BoxIndex<'a> {
         !std::mem::replace(&mut self.is_taken[rank], true)
     }
 
-    /// Removes the neighbors of `found` that match, and returns their corners, best first.
+    /// Removes the neighbors of `found` that match, and returns their bounds, best first.
     fn take_near(
         &mut self,
         found: &'a Detection,
@@ -178,24 +175,24 @@ impl<'a> BoxIndex<'a> {
         for cell in cells_of(found, self.cell_side) {
             let neighbors = &self.cells[&cell];
             budget.spend(neighbors.len())?;
-            for &(rank, corners) in neighbors {
-                if !touch(found.corners, corners) || self.is_taken[rank] {
+            for &(rank, bounds) in neighbors {
+                if !touch(found.bounds, bounds) || self.is_taken[rank] {
                     continue;
                 }
                 budget.spend(STEPS_PER_OVERLAP)?;
-                if matches(corners) {
+                if matches(bounds) {
                     self.is_taken[rank] = true;
                     ranks.push(rank);
                 }
             }
         }
         ranks.sort_unstable();
-        Ok(ranks.into_iter().map(|rank| self.boxes[rank].corners).collect())
+        Ok(ranks.into_iter().map(|rank| self.boxes[rank].bounds).collect())
     }
 }
 
 fn cells_of(found: &Detection, side: u32) -> impl Iterator<Item = Cell<'_>> {
-    let [left, top, right, bottom] = found.corners.map(|corner| corner as u32 / side.max(1));
+    let [left, top, right, bottom] = found.bounds.map(|edge| edge as u32 / side.max(1));
     let label = found.label.as_str();
     (top..=bottom).flat_map(move |row| (left..=right).map(move |column| (label, column, row)))
 }

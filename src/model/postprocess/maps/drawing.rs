@@ -20,6 +20,22 @@ const DEPTH_COLORS: [u32; 3] = [0x140b34, 0xcc4248, 0xfcfdbf];
 const CHECKER_COLORS: [u32; 2] = [0xffffff, 0xcccccc];
 const CHECKER_SIDE: u32 = 12;
 
+/// Steps of this many degrees around the color wheel never return near a recent hue.
+const GOLDEN_ANGLE: f64 = 137.508;
+
+/// Returns the CSS color of the class that a page shows after `index` other classes. The first colors
+/// are light, and the later ones are saturated. `gallery.js` and `dlc.show` have the same sequence.
+pub fn class_color(index: usize) -> String {
+    match CLASS_COLORS.get(index) {
+        Some(color) => format!("#{color:06x}"),
+        None => format!(
+            "hsl({:.1}, 100%, {}%)",
+            index as f64 * GOLDEN_ANGLE % 360.0,
+            42 + index % 2 * 16
+        ),
+    }
+}
+
 /// A class that [`draw`] colors.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Area {

@@ -7,6 +7,7 @@
 | `guesses` | its members that explain the slopes of ramps |
 | `probes`, `search` | their exact roundings and filters, from noise of many sizes |
 | `modes` | the treatment of transparency and palettes |
+| `obstacles` | the reason why a function is outside of the family |
 | `summary` | the result in words |
 
 It needs only NumPy and Pillow.
@@ -18,7 +19,7 @@ import numpy as np
 from PIL import Image
 
 from .. import Refusal
-from . import summary
+from . import obstacles, summary
 from .guesses import SIDE_MAX
 from .modes import Modes
 from .search import Search
@@ -31,7 +32,12 @@ PIXELS_MAX = 2 << 20
 UNLIMITED_ASPECT = 8
 # If it does not resize at all, images with up to as many pixels as this do.
 UNLIMITED_SIZE = (1024, 2048)
-RANDOMNESS_CALLS = 16
+# A refusal prints the nearest settings only if the mean difference, in 8-bit levels, is within
+# these limits for the median probe and for the worst probe. Unrelated probes differ by about 20.
+NEAR_MEDIAN = 5
+NEAR_WORST = 15
+# The size of a tensor is near if no side differs by more pixels than this.
+NEAR_PIXELS = 2
 
 
 class Preprocessing:
@@ -44,9 +50,12 @@ class Preprocessing:
     def __init__(self, function):
         try:
             self.values = Values(function)
-        except Refusal:
-            raise
         except Exception as error:
+            # A function that adapts to the content often fails on solid colors.
+            if obstacle := obstacles.find(function):
+                raise Refusal(obstacle) from error
+            if isinstance(error, Refusal):
+                raise
             reason = f"{type(error).__name__}: {error}"
             raise Refusal(
                 f"the preprocessing fails on an RGB image of Pillow ({reason}): if it takes "
@@ -60,12 +69,13 @@ class Preprocessing:
         plans = [plan(self.steps, size) for size in search.tried]
         self.pads = any(
             placement.length > placement.resized
+            or placement.content() != slice(0, placement.length)
             for rows, columns in plans
             for placement in rows + columns
         )
         self.fill = [float(level) for level in self.values.to_rgb(search.fill)]
         self.summary = summary.describe(self.steps, self.fill if self.pads else None, self.values)
-        self.check(difference, probe)
+        self.check(search, difference, probe)
         self.has_fixed_size = has_fixed_size(self.steps)
         self.size = self.largest_size(search.sizes)
         self.modes = Modes(self.values, self.steps, search.fill, side)
@@ -78,28 +88,45 @@ class Preprocessing:
         if not overshoots and not self.modes.unmatched:
             self.brief = summary.describe_briefly(self.steps, self.fill if self.pads else None)
 
-    def check(self, difference, probe):
-        repeats = (self.values.levels(probe.image()) for _ in range(RANDOMNESS_CALLS))
-        is_random = any(not np.array_equal(levels, probe.observed) for levels in repeats)
-        if difference.is_rounding and not is_random:
+    def check(self, search, difference, probe):
+        for _ in range(obstacles.RANDOMNESS_CALLS):
+            if not np.array_equal(self.values.levels(probe.image()), probe.observed):
+                raise Refusal(obstacles.RANDOM)
+        if difference.is_rounding:
             return
+        if obstacle := obstacles.find(self.values.function, self.values):
+            raise Refusal(obstacle)
+        advice = (
+            "or move it into the model if it follows the resize. A resize needs a size in pixels "
+            "instead of a factor such as `fx`, and no `align_corners`"
+        )
+        if not self.is_near(search):
+            raise Refusal(
+                "dlc cannot reproduce the preprocessing with a resize, a crop, constant padding "
+                f"and a fixed normalization. Remove any other step, {advice}"
+            )
         ours = summary.pixels(tensor_size(self.steps, probe.size))
         theirs = summary.pixels(probe.observed.shape)
         mean, largest = difference
         amount = f"differs by {mean:.2f} of 255 levels, and by up to {largest:.0f},"
         if ours != theirs:
             amount = f"gives {ours} pixels instead of {theirs}"
-        nearest = (
-            f"The nearest settings are: {self.summary}. That {amount} for an image of "
-            f"{summary.pixels(probe.size)}"
-        )
-        if is_random:
-            raise Refusal(f"the preprocessing is random: use the one for evaluation. {nearest}")
         raise Refusal(
-            f"dlc cannot reproduce the preprocessing. {nearest}. Remove the step that these "
-            "settings lack, or move it into the model if it follows the resize. A resize needs a "
-            "size in pixels instead of a factor such as `fx`, and no `align_corners`"
+            f"dlc cannot reproduce the preprocessing. The nearest settings are: {self.summary}. "
+            f"That {amount} for an image of {summary.pixels(probe.size)}. Remove the step that "
+            f"these settings lack, {advice}"
         )
+
+    def is_near(self, search):
+        """Returns whether the steps resemble the function enough to help the user."""
+        means = []
+        for probe in search.probes:
+            excess = np.subtract(tensor_size(self.steps, probe.size), probe.observed.shape[:2])
+            if abs(excess).max() > NEAR_PIXELS:
+                return False
+            if not excess.any():
+                means.append(probe.compare(self.steps, search.fill).mean)
+        return bool(means) and np.median(means) <= NEAR_MEDIAN and max(means) <= NEAR_WORST
 
     def overshoots(self, side):
         """A cubic filter on floats leaves the range of 8 bits, in which nodes resize."""

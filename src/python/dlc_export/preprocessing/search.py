@@ -23,6 +23,8 @@ from .steps import plan
 COUNTEREXAMPLES = 3
 # If no guess fits, this many of the nearest ones get the slower search over coupled settings.
 FINALISTS = 5
+# The search descends from this many of the nearest roundings of a window's center.
+CENTER_FINALISTS = 3
 # A smaller gain in 8-bit levels is the luck of rounding.
 GAIN_MIN = 0.02
 # The sizes of the first probes, and of those that check the result, in sides of the tensor.
@@ -134,6 +136,17 @@ def window_changes(window):
         yield "size", [{"value": size} for size in nearby_sizes(window.value, 4)]
 
 
+def center_changes(window):
+    """Returns the roundings of a centered window that a rounding of its margin cannot express."""
+    if window.crop == "none" or window.kind == "multiple_of":
+        return []
+    rules = [*product(["down", "even", "up", "below"], ["down", "up", "even"], ["length"])]
+    if window.kind != "pixels":
+        rules += product(["down", "even", "up"], ["down"], ["symmetric", "clipped"])
+        rules.append((None, "even", "rounded"))
+    return [dict(zip(["center", "crop", "end"], rule)) for rule in rules]
+
+
 class Group(NamedTuple):
     """Alternative settings for the `part` of the step at `index`."""
 
@@ -157,6 +170,14 @@ def groups(steps):
             found += [Group(index, "window", *group) for group in window_changes(step.window)]
         if step.resize:
             found += [Group(index, "resize", *group) for group in scaling_changes(step.resize)]
+    return found
+
+
+def center_groups(steps):
+    found = []
+    for index, step in enumerate(steps):
+        if step.window and 0.5 in step.window.position:
+            found.append(Group(index, "window", "center", center_changes(step.window)))
     return found
 
 
@@ -196,6 +217,7 @@ class Search:
         self.sizes = candidate_sizes(side)
         self.tried = set()
         self.probes = []
+        self.guesses = []
         for size in [*self.in_pixels(FIRST_SIZES), *self.sizes[:4]]:
             self.add(size)
         # The search is as slow as these are many. The other probes only check its results.
@@ -272,12 +294,27 @@ class Search:
                 candidates[index] = method(candidates[index])
                 if self.fits(candidates[index]):
                     return [candidates.pop(index), *candidates]
-        return sorted(candidates, key=self.loss)
+        candidates = sorted(candidates, key=self.loss)
+        # These roundings come last, so that a function gets them only if it needs them.
+        for steps in [candidates[0], *sorted(self.guesses, key=self.loss)[:FINALISTS]]:
+            if centered := self.fit_center(steps):
+                return [centered, *candidates]
+        return candidates
+
+    def fit_center(self, steps):
+        """Returns steps that fit with one of the `center_changes`, or None."""
+        for group in center_groups(steps):
+            for other in sorted(group.apply(steps), key=self.loss)[:CENTER_FINALISTS]:
+                other = self.descend(other)
+                other = self.improve(other, group.apply(other))
+                if self.fits(other):
+                    return other
+        return None
 
     def challenge(self, steps):
         """Adds a probe for each neighbor that no probe tells from `steps`, if some size does."""
         expected = cache(partial(signature, steps))
-        for group in groups(steps):
+        for group in groups(steps) + center_groups(steps):
             for other in group.apply(steps):
                 if other == steps:
                     continue
@@ -301,9 +338,8 @@ class Search:
     def run(self):
         """Returns the nearest steps, and the probe on which they differ most."""
         tensor_sizes = [probe.observed.shape[:2] for probe in self.probes]
-        candidates = self.refine(
-            list(map(self.place, guesses(self.values, self.side, tensor_sizes)))
-        )
+        self.guesses = list(map(self.place, guesses(self.values, self.side, tensor_sizes)))
+        candidates = self.refine(self.guesses)
         if self.fits(candidates[0]):
             self.add_checks()
         # Each round adds a probe or an example, of which there are finitely many.

@@ -16,6 +16,7 @@ ROUNDINGS = {
     "even": round,
     "half-up": lambda pixels: math.floor(pixels + 0.5),
     "up": math.ceil,
+    "below": lambda pixels: math.ceil(pixels) - 1,
     "none": float,
 }
 
@@ -102,6 +103,8 @@ class Window:
     position: tuple = (0.5, 0.5)
     crop: str = "down"
     pad: str = "down"
+    center: str | None = None
+    end: str = "length"
 
     def exact_length(self, size, axis):
         if self.kind == "pixels":
@@ -114,13 +117,25 @@ class Window:
     def apply(self, size, axis):
         """Returns where it begins on the image, which is below 0 if it pads, and its length."""
         length = max(ROUNDINGS[self.rounding](self.exact_length(size, axis)), 1)
+        if self.center:
+            return self.around_center(size[axis], math.floor(length), axis)
         margin = abs(size[axis] - length) * self.position[axis]
         if length > size[axis]:
             return -math.floor(ROUNDINGS[self.pad](margin)), math.floor(length)
         start = ROUNDINGS[self.crop](margin)
-        if self.rounding == "none":
+        if self.rounding == "none" or self.end == "rounded":
             return start, max(round(ROUNDINGS[self.crop](margin + length) - start), 1)
         return start, length
+
+    def around_center(self, side, length, axis):
+        center = ROUNDINGS[self.center](side * self.position[axis])
+        half = ROUNDINGS[self.crop](length * self.position[axis])
+        start = min(math.floor(center - half), math.floor(side) - 1)
+        if self.end == "symmetric":
+            length = 2 * half
+        elif self.end == "clipped":
+            length = min(length, side - start)
+        return start, max(math.floor(length), 1)
 
 
 class Step(NamedTuple):
@@ -187,5 +202,9 @@ def to_manifest(steps, fill):
         if window:
             size = {table["window"].pop("kind"): table["window"].pop("value")}
             table["window"].update(size=size, fill=fill)
+            if not window.center:
+                del table["window"]["center"]
+            if window.end == "length":
+                del table["window"]["end"]
         tables.append(table)
     return tables

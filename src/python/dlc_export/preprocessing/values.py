@@ -122,7 +122,7 @@ class Values:
         self.set_mixing(mixing)
 
     def assume_colors(self):
-        """Gives a function outside of the family some nearest settings."""
+        """Lets the search run on a function whose solid colors show no scale."""
         ramp = Image.linear_gradient("L").convert("RGB")
         planes = np.nan_to_num(self.to_planes(call(self.function, ramp)[0]))
         self.black = planes.min((0, 1))

@@ -1,0 +1,150 @@
+"""Writes the boxes of a table as a COCO dataset and a YOLO dataset, to correct or to train on.
+
+dlc infer yolo11n-seg.onnx photos/ -o rows/
+python training_labels.py rows/ photos/ dataset/
+
+The new directory gets coco.json, and data.yaml for Ultralytics. Both datasets have the model's own
+class numbers. Only COCO has a place for the scores. Masks need pycocotools and OpenCV.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+import numpy as np
+import pyarrow.dataset as ds
+
+# COCO and YOLO mark a keypoint with 2 if it is visible, and with 0 if it has no label.
+VISIBLE = 2
+KEYPOINT_CONFIDENCE_MIN = 0.5
+
+
+def read_classes(table):
+    """Returns the model's classes, which each Parquet file of the table records."""
+    metadata = [part.metadata.metadata or {} for part in table.get_fragments()]
+    lists = {entries[b"dlc.labels"] for entries in metadata if b"dlc.labels" in entries}
+    if len(lists) != 1 or lists == {b"[]"}:
+        sys.exit("the table has no single list of classes: write a new table with a labeled model")
+    return json.loads(lists.pop())
+
+
+def class_number(box, classes):
+    if classes.count(box["label"]) != 1:
+        sys.exit(f"{box['label']!r} is not the name of exactly one class: rename the classes")
+    return classes.index(box["label"])
+
+
+def mask_of(box, row):
+    return {"size": [row["height"], row["width"]], "counts": box["mask"]}
+
+
+def keypoints_of(box):
+    """Returns [keypoints, 3]: x, y and the visibility."""
+    points = np.zeros((len(box["keypoints"]), 3))
+    for number, point in enumerate(box["keypoints"]):
+        if point["confidence"] >= KEYPOINT_CONFIDENCE_MIN:
+            points[number] = point["x"], point["y"], VISIBLE
+    return points
+
+
+def position_and_size(box, row):
+    """The boxes of DETR can reach beyond the image, which a label must not."""
+    start, end = np.reshape(box["box"], (2, 2)).clip(0, [row["width"], row["height"]])
+    return start, end - start
+
+
+def coco_annotation(box, row):
+    start, size = position_and_size(box, row)
+    annotation = {"bbox": [*start, *size], "area": size.prod(), "score": box["confidence"]}
+    if "mask" in box:
+        from pycocotools.mask import area
+
+        annotation.update(segmentation=mask_of(box, row), area=int(area(mask_of(box, row))))
+    if "keypoints" in box:
+        points = keypoints_of(box)
+        visible = int(np.count_nonzero(points[:, 2]))
+        annotation.update(keypoints=points.ravel().tolist(), num_keypoints=visible)
+    if "corners" in box:
+        annotation["segmentation"] = [box["corners"]]
+    return annotation
+
+
+def outline_of(box, row):
+    """YOLO has one polygon per object, so bridges without an area join the parts of a mask."""
+    import cv2
+    from pycocotools.mask import decode
+
+    pixels = np.ascontiguousarray(decode(mask_of(box, row)))
+    contours, _ = cv2.findContours(pixels, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)
+    parts = [contour[:, 0] for contour in contours if len(contour) >= 3]
+    outline = []
+    for part in parts:
+        outline += [*part, part[0], parts[0][0]]
+    return np.reshape(outline, (-1, 2))
+
+
+def yolo_values(box, row):
+    """Returns what follows the class in a line of a label file. An empty mask has no values."""
+    image_size = np.array([row["width"], row["height"]])
+    if "mask" in box:
+        return [*(outline_of(box, row) / image_size).ravel()]
+    if "corners" in box:
+        return [*(np.reshape(box["corners"], (4, 2)) / image_size).clip(0, 1).ravel()]
+    start, size = position_and_size(box, row)
+    values = [*(start + size / 2) / image_size, *size / image_size]
+    if "keypoints" in box:
+        values += [*(keypoints_of(box) / [*image_size, 1]).ravel()]
+    return values
+
+
+def write_yolo_labels(path, row, classes):
+    with path.open("w") as file:
+        for box in row["boxes"]:
+            if values := yolo_values(box, row):
+                print(class_number(box, classes), *(f"{value:.6f}" for value in values), file=file)
+
+
+def rows_with_boxes(table):
+    for batch in table.to_batches(batch_size=100):
+        for row in batch.to_pylist():
+            if row["error"]:
+                print(f"skipped {row['file']}: {row['error']}")
+            else:
+                yield row
+
+
+def main(table_path, photos, output):
+    table = ds.dataset(table_path)
+    classes = read_classes(table)
+    categories = [{"id": number, "name": name} for number, name in enumerate(classes)]
+    coco = {"info": {}, "images": [], "annotations": [], "categories": categories}
+    settings = {"train": "images", "val": "images", "names": classes}
+    (output / "images").mkdir(parents=True)
+    (output / "labels").mkdir()
+
+    for image_id, row in enumerate(rows_with_boxes(table), 1):
+        # The number keeps a/1.jpg, b/1.jpg and a/1.png apart.
+        name = Path(f"{image_id}-{Path(row['file']).name}")
+        (output / "images" / name).symlink_to((photos / row["file"]).resolve(strict=True))
+        write_yolo_labels(output / "labels" / name.with_suffix(".txt"), row, classes)
+        size = {"width": row["width"], "height": row["height"]}
+        coco["images"].append({"id": image_id, "file_name": row["file"], **size})
+        for box in row["boxes"]:
+            annotation = coco_annotation(box, row)
+            annotation.update(id=len(coco["annotations"]) + 1, image_id=image_id, iscrowd=0)
+            coco["annotations"].append({**annotation, "category_id": class_number(box, classes)})
+            if "keypoints" in box:
+                settings["kpt_shape"] = [len(box["keypoints"]), 3]
+
+    if "kpt_shape" in settings:
+        for category in categories:
+            category.update(keypoints=list(map(str, range(settings["kpt_shape"][0]))), skeleton=[])
+    (output / "coco.json").write_text(json.dumps(coco))
+    # Any JSON document is YAML too.
+    (output / "data.yaml").write_text(json.dumps(settings, indent=2, ensure_ascii=False), "utf-8")
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 4:
+        sys.exit(__doc__)
+    main(*map(Path, sys.argv[1:]))

@@ -1,0 +1,46 @@
+//! Reads the classes of a job's model, which tables record, and against which accuracy is counted.
+//!
+//! A model can have 100,000 classes, which would be too many for the log. So each node reads the
+//! model's manifest, or the job's zero-shot labels, from SDFS once.
+
+use std::sync::Arc;
+
+use dlc_model::manifest::Manifest;
+use dlc_model::postprocess::classification::LabelSet;
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::sdfs::LocatedBlob;
+
+use crate::storage::reader::{ReadError, ReplicaReader, read_local};
+
+/// Size limit of a manifest or of zero-shot labels, in bytes.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+/// Returns the classes that `file` names, in the model's order. `output` describes the job's rows.
+/// This function may block.
+///
+/// # Errors
+/// No replica of the file can be read.
+pub(super) fn read_labels(
+    reader: &mut ReplicaReader,
+    output: &OutputSpec,
+    file: &LocatedBlob,
+) -> Result<Arc<[String]>, ReadError> {
+    let cached = reader.scrubber.shared.labels.get_or_insert_with(file.blob.digest, |_| None);
+    if let Some(labels) = cached.lock().clone() {
+        return Ok(labels);
+    }
+    // Other nodes come first, because a worker whose disk hangs must still write its rows.
+    let mut remote = reader.read_remote(std::slice::from_ref(file), vec![ReadError::NoReplica]);
+    let content = match remote.pop().expect("one result per file") {
+        Ok(content) => content,
+        Err(_) => read_local(&reader.scrubber, file, FILE_BYTES_MAX)?,
+    };
+    let parsed = match output.own_label_set() {
+        Some(_) => LabelSet::parse(&content).map(|set| set.labels),
+        None => Manifest::parse(&content, "").ok().map(|manifest| manifest.class_names()),
+    };
+    // No node has computed a row with a file that cannot be parsed.
+    let labels: Arc<[String]> = parsed.unwrap_or_default().into();
+    *cached.lock() = Some(labels.clone());
+    Ok(labels)
+}

@@ -1,0 +1,61 @@
+//! Why a detector is refused, and how its user can settle the question.
+
+/// Why the outputs of a detector cannot be decoded. The message follows a list of the outputs.
+#[derive(Debug, thiserror::Error)]
+pub enum DetectorError {
+    /// The outputs fit no layout.
+    #[error(
+        "They are not clearly the outputs of DETR, RT-DETR, RF-DETR, D-FINE, YOLO or torchvision. \
+         Check that the labels belong to this model. If the model has one of the layouts detr, \
+         rt-detr, rf-detr, ultralytics-detr, d-fine, torchvision, yolov5, yolov8 or end-to-end, \
+         {}. Otherwise, --task raw returns the outputs unchanged",
+        how_to_declare(&[("layout", "end-to-end")])
+    )]
+    UnknownLayout,
+    /// Several outputs could have the same role. The pairs of a role and a name are one possibility.
+    #[error("Several of them could have the same role in a detector, so name each role: {}", how_to_declare(.0))]
+    Roles(Vec<(&'static str, String)>),
+    /// Nothing shows how the logits in the output of this name become confidences.
+    #[error(
+        "They are a detector's, but the labels and a test image do not clearly show what the last \
+         class in {0:?} means. The layout is \"detr\" if that class is \"no object\" in a softmax, \
+         \"rt-detr\" if it is an ordinary class, and \"rf-detr\" if it is unused. To choose, {how}",
+        how = how_to_declare(&[("layout", "rt-detr")])
+    )]
+    LastClass(String),
+    /// The boxes may come from TensorFlow, which has another order of the coordinates.
+    #[error(
+        "Nothing shows whether the boxes in {boxes:?} begin with x, or with y as in TensorFlow. If \
+         each box is [x0, y0, x1, y1], {how}. Otherwise, use --task raw",
+        how = how_to_declare(&[("layout", layout)])
+    )]
+    AxisOrder {
+        /// The name of the output.
+        boxes: String,
+        /// The layout that the model has if x comes first.
+        layout: &'static str,
+    },
+    /// A pose model does not record the shape of its keypoints.
+    #[error(
+        "The file does not record the shape of its keypoints. For 17 keypoints with 3 values each, \
+         write `detector = {{ head = {{ pose = [17, 3] }} }}` into a manifest NAME.toml beside \
+         NAME.onnx, or pass `detector={{\"head\": {{\"pose\": [17, 3]}}}}` to `dlc.Model.from_onnx`"
+    )]
+    KeypointShape,
+}
+
+/// Shows `settings` as a line of a manifest, and as an argument in Python.
+fn how_to_declare(settings: &[(&str, impl AsRef<str>)]) -> String {
+    let mut toml = Vec::new();
+    let mut python = Vec::new();
+    for (key, value) in settings {
+        toml.push(format!("{key} = {:?}", value.as_ref()));
+        python.push(format!("{key:?}: {:?}", value.as_ref()));
+    }
+    format!(
+        "write a line such as `detector = {{ {} }}` into a manifest NAME.toml beside NAME.onnx, or \
+         pass `detector={{{}}}` to `dlc.Model.from_onnx`",
+        toml.join(", "),
+        python.join(", ")
+    )
+}

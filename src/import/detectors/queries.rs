@@ -1,0 +1,199 @@
+//! Recognizes the detectors that give each *query* a box and a vector of logits, as DETR does.
+//!
+//! These detectors have the same shapes, but two meanings. Most queries find nothing in a test image,
+//! and the logits show how the model says so. DETR has a last class "no object", which then wins the
+//! softmax. Its successors judge each class with a sigmoid, so all their logits are then negative.
+
+use dlc_model::manifest::{Detector, Layout, Role};
+
+use super::error::DetectorError;
+use super::evidence::{Evidence, Found, ObservedOutput};
+use crate::exporters::ExportMetadata;
+use crate::roles::prefer;
+
+/// Each `model_type` that is decoded like RT-DETR, but keeps fewer pairs of query and class.
+const FEWER_PAIRS: [&str; 3] = ["conditional_detr", "deformable_detr", "dab-detr"];
+const FEWER_PAIRS_MAX: u32 = 100;
+/// The values of fewer queries are no evidence.
+const QUERIES_MIN: usize = 5;
+/// A logit counts as evidence if it is at least this far above the other logits, or below zero.
+const LOGIT_MARGIN: f32 = 1.0;
+/// Beyond this fraction of the image, the size of a box within the image is less than its center.
+const FAR_POSITION: f32 = 2.0 / 3.0;
+
+/// Two outputs that may be the boxes and the logits of the same queries.
+struct Pair<'a> {
+    boxes: &'a ObservedOutput,
+    logits: &'a ObservedOutput,
+}
+
+/// How the queries of a model say that they have found nothing.
+#[derive(Clone, Copy, PartialEq)]
+enum Behavior {
+    LastClassWins,
+    AllNegative,
+    /// The model has not run, or has random weights.
+    Unclear,
+}
+
+/// Returns whether the model is probably such a detector, although nobody has said so.
+pub(super) fn is_likely(evidence: &Evidence) -> bool {
+    find_pairs(evidence).iter().any(|pair| pair.boxes.shape.last() == Some(&4))
+        || declared_layout(evidence.metadata).is_some()
+            && evidence.outputs.iter().any(|output| output.is_named_like("box"))
+}
+
+/// Returns the detector, or `None` if no two outputs have its shapes and values.
+pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> {
+    let metadata = evidence.metadata;
+    let mut pairs = find_pairs(evidence);
+    prefer(&mut pairs, |pair| pair.has_labels(metadata, 0) || pair.has_labels(metadata, 1));
+    prefer(&mut pairs, |pair| pair.boxes.is_named_like("box"));
+    prefer(&mut pairs, |pair| pair.logits.is_named_like("logit"));
+    // transformers may also return the proposals of its encoder.
+    prefer(&mut pairs, Pair::has_names_of_transformers);
+    let Some(pair @ Pair { boxes, logits }) = pairs.first() else { return Ok(None) };
+    if pairs.len() > 1 {
+        return Err(DetectorError::Roles(vec![
+            ("boxes", boxes.name.clone()),
+            ("scores", logits.name.clone()),
+        ]));
+    }
+
+    let layout = evidence.settings.layout.or(declared_layout(metadata));
+    let Some(layout) = layout.or_else(|| pair.infer_layout(metadata)) else {
+        return Err(DetectorError::LastClass(logits.name.clone()));
+    };
+    let boxes_max = match metadata.rf_detr["num_select"].as_u64() {
+        Some(count) => count.try_into().ok(),
+        None => FEWER_PAIRS.contains(&metadata.model_type()).then_some(FEWER_PAIRS_MAX),
+    };
+    let detector = Detector { boxes_max, ..layout.into() };
+    Ok(Some(Found::new(detector, &[(logits, Role::Scores), (boxes, Role::Boxes)])))
+}
+
+/// Returns the layout that transformers or RF-DETR has recorded.
+pub(super) fn declared_layout(metadata: &ExportMetadata) -> Option<Layout> {
+    match metadata.model_type() {
+        _ if metadata.rf_detr.is_object() => Some(Layout::RfDetr),
+        "detr" | "yolos" | "table-transformer" => Some(Layout::Detr),
+        "rt_detr" | "rt_detr_v2" | "d_fine" => Some(Layout::RtDetr),
+        model_type => FEWER_PAIRS.contains(&model_type).then_some(Layout::RtDetr),
+    }
+}
+
+fn find_pairs<'a>(evidence: &'a Evidence) -> Vec<Pair<'a>> {
+    let settings = evidence.settings;
+    let all_logits = evidence.candidates(&settings.scores, may_be_logits);
+    let mut pairs = Vec::new();
+    for boxes in evidence.candidates(&settings.boxes, may_be_boxes) {
+        for &logits in &all_logits {
+            let has_same_queries = match (boxes.shape.first(), logits.shape.first()) {
+                (Some(a @ 0..), Some(b @ 0..)) => a == b,
+                _ => true,
+            };
+            if boxes.name != logits.name && has_same_queries {
+                pairs.push(Pair { boxes, logits });
+            }
+        }
+    }
+    pairs
+}
+
+/// Returns whether `output` may have centers and sizes, as fractions of the image.
+fn may_be_boxes(output: &ObservedOutput) -> bool {
+    if !matches!(output.shape[..], [_, 4 | -1]) || output.is_integer || !output.may_be_fractions() {
+        return false;
+    }
+    // The raw head of RetinaNet returns offsets from its anchors, of which about half are negative.
+    let negative = output.values.iter().filter(|value| **value < 0.0).count();
+    if negative > output.values.len() / 10 {
+        return false;
+    }
+    // A box that is centered far to the right cannot be wider than its x. So if the third value still
+    // exceeds the first value there, the values are corners.
+    let boxes = output.values.as_chunks().0.iter();
+    let far_boxes = boxes.filter(|[x, y, _, _]| x.max(*y) > FAR_POSITION).count();
+    far_boxes < QUERIES_MIN || !output.may_be_corners()
+}
+
+fn may_be_logits(output: &ObservedOutput) -> bool {
+    let has_probabilities = output.may_be_probabilities() && !output.may_be_whole_numbers();
+    output.shape.len() == 2 && !output.is_integer && !has_probabilities
+}
+
+impl Pair<'_> {
+    fn has_names_of_transformers(&self) -> bool {
+        self.boxes.name == "pred_boxes" && self.logits.name == "logits"
+    }
+
+    /// Returns the number of logits per query, if that number is known.
+    fn columns(&self) -> Option<usize> {
+        usize::try_from(*self.logits.shape.last()?).ok().filter(|columns| *columns > 0)
+    }
+
+    /// Returns whether the model has a label for each logit, apart from this many `unlabeled` logits.
+    fn has_labels(&self, metadata: &ExportMetadata, unlabeled: usize) -> bool {
+        self.columns().is_some_and(|columns| metadata.has_labels((columns - unlabeled) as u64))
+    }
+
+    /// Returns the logits of each query for the test image.
+    fn queries(&self) -> Vec<&[f32]> {
+        self.columns().map_or(Vec::new(), |columns| self.logits.values.chunks(columns).collect())
+    }
+
+    fn behavior(&self) -> Behavior {
+        let queries = self.queries();
+        let mut last_wins = 0;
+        let mut all_negative = 0;
+        for logits in &queries {
+            let (last, others) = logits.split_last().expect("a chunk is not empty");
+            if !others.is_empty() && others.iter().all(|logit| logit + LOGIT_MARGIN < *last) {
+                // A softmax ignores a common shift, so a negative winner fits both meanings.
+                last_wins += usize::from(*last > 0.0);
+            } else if logits.iter().all(|logit| *logit < -LOGIT_MARGIN) {
+                all_negative += 1;
+            }
+        }
+        if queries.len() < QUERIES_MIN {
+            Behavior::Unclear
+        } else if 2 * last_wins > queries.len() {
+            Behavior::LastClassWins
+        } else if 2 * all_negative > queries.len() {
+            Behavior::AllNegative
+        } else {
+            Behavior::Unclear
+        }
+    }
+
+    /// Returns whether the last class has clearly lower logits than the first class. Some datasets
+    /// number their classes from 1, so a wrong guess would shift every label.
+    fn has_unused_last_class(&self) -> bool {
+        let queries = self.queries();
+        let mut lead_of_first = 0.0;
+        for logits in &queries {
+            lead_of_first += (logits[0] - logits[logits.len() - 1]) / queries.len() as f32;
+        }
+        lead_of_first > LOGIT_MARGIN
+    }
+
+    /// Returns the layout on which the labels and the logits agree.
+    fn infer_layout(&self, metadata: &ExportMetadata) -> Option<Layout> {
+        let lacks_labels = metadata.labels(None).is_none();
+        let labels_each_logit = self.has_labels(metadata, 0);
+        let labels_all_but_one = self.has_labels(metadata, 1);
+        match self.behavior() {
+            Behavior::LastClassWins if lacks_labels || labels_all_but_one => Some(Layout::Detr),
+            Behavior::AllNegative if lacks_labels || labels_each_logit => Some(Layout::RtDetr),
+            Behavior::AllNegative if labels_all_but_one && self.has_unused_last_class() => {
+                Some(Layout::RfDetr)
+            }
+            // In transformers, only a softmax has an unlabeled logit. Elsewhere, RF-DETR has one too.
+            Behavior::Unclear if labels_all_but_one && self.has_names_of_transformers() => {
+                Some(Layout::Detr)
+            }
+            Behavior::Unclear if labels_each_logit => Some(Layout::RtDetr),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Runs an ONNX file once, in a sandbox, to see how the outputs of a possible detector behave.
+
+use std::error::Error;
+
+use dlc_inference::RawRunner;
+use dlc_model::onnx;
+use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_util::terminal::detail;
+use serde::Deserialize;
+
+use super::evidence::{Evidence, ObservedOutput};
+use super::{queries, yolo};
+use crate::exporters::is_ultralytics_detr;
+use crate::preprocessor::Preprocessing;
+
+/// The side of the test image, in pixels, if neither the graph nor its files give a size.
+const DEFAULT_SIDE: u64 = 640;
+/// An untrusted file chooses the shape of its input, which this process must hold.
+const INPUT_VALUES_MAX: u64 = 100_000_000;
+
+/// The part of a [`RawRunner`]'s signature that is needed here.
+#[derive(Deserialize)]
+struct Signature {
+    outputs: Vec<String>,
+}
+
+/// Adds the shapes and the values of the outputs for a test image to `evidence`, if they can matter.
+/// The calling program must start with [`dlc_inference::run_if_sandboxed`].
+pub(crate) fn observe(evidence: &mut Evidence, file: &[u8]) {
+    if !is_needed(evidence) {
+        return;
+    }
+    let shape = input_shape(evidence);
+    let mut tensors = match run(evidence, file, shape) {
+        Ok(tensors) => tensors,
+        // The model may only need another size. Without values, its shapes and labels must suffice.
+        Err(error) => return detail(&format!("the model fails on a test image: {error}")),
+    };
+    for output in &mut evidence.outputs {
+        let Some(mut tensor) = tensors.remove(&output.name) else { continue };
+        if tensor.shape.first() == Some(&(shape[0] as usize)) {
+            tensor = tensor.slice(0);
+        }
+        output.shape = tensor.shape.iter().map(|size| *size as i64).collect();
+        output.values = tensor.into_floats();
+    }
+}
+
+/// Loading a model takes seconds, so only a model that may be an undeclared detector runs.
+fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
+    if yolo::is_ultralytics(graph) {
+        return is_ultralytics_detr(graph);
+    }
+    let has_names = ["pred_boxes", "logits"]
+        .iter()
+        .all(|name| outputs.iter().any(|output| output.name == *name && output.shape.len() == 2));
+    if has_names && queries::declared_layout(metadata).is_some() {
+        return false;
+    }
+    let may_be_boxes = |output: &ObservedOutput| matches!(output.shape[..], [] | [4] | [_, 4 | -1]);
+    let matrices = outputs.iter().filter(|output| matches!(output.shape[..], [] | [_, _]));
+    outputs.iter().any(may_be_boxes) && (outputs.len() >= 3 || matrices.count() == 2)
+}
+
+/// Returns `[images, channels, height, width]`.
+fn input_shape(Evidence { graph, metadata, .. }: &Evidence) -> [u64; 4] {
+    let mut shape = [1, 3, DEFAULT_SIDE, DEFAULT_SIDE];
+    if let Ok(configured) = Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape)
+        && !configured.is_guess
+    {
+        shape[2] = configured.input.height.into();
+        shape[3] = configured.input.width.into();
+    }
+    for (size, declared) in shape.iter_mut().zip(&graph.input_shape) {
+        *size = declared.unwrap_or(*size);
+    }
+    shape
+}
+
+fn run(evidence: &Evidence, file: &[u8], shape: [u64; 4]) -> Result<NamedTensors, Box<dyn Error>> {
+    let length = shape.into_iter().fold(1, u64::saturating_mul);
+    if length > INPUT_VALUES_MAX {
+        return Err(format!("its input {shape:?} is too large").into());
+    }
+    // A ramp from 0 to 1 shows no object, and is within the range of every normalization.
+    let width = shape[3];
+    let ramp = (0..length).map(|index| (index % width) as f32 / width as f32);
+    let image = Tensor::new(shape.map(|size| size as usize).into(), ramp.collect());
+
+    let adapted = onnx::adapt(file, evidence.graph)?;
+    let (runner, signature) = RawRunner::start(adapted.as_deref().unwrap_or(file))?;
+    let Signature { outputs } = serde_json::from_slice(&signature)?;
+    Ok(runner.run_on_tensor(image, &Vec::from_iter(outputs.iter().map(String::as_str)))?)
+}

@@ -1,0 +1,165 @@
+//! Recognizes the detectors that return their boxes and classes in one matrix, as YOLO does.
+
+use dlc_model::manifest::{Detector, Layout, Role, YoloHead};
+use dlc_model::onnx::GraphInfo;
+
+use super::error::DetectorError;
+use super::evidence::{Evidence, Found, ObservedOutput};
+use crate::exporters::is_ultralytics_detr;
+
+/// The number of boxes that end-to-end exports return by default.
+const END_TO_END_BOXES: i64 = 300;
+/// The number of mask prototypes in the models of Ultralytics, and their stride in input pixels.
+const USUAL_PROTOTYPES: i64 = 32;
+const PROTOTYPE_STRIDE: u64 = 4;
+
+/// Returns whether the model is probably such a detector, although its user has not said so.
+pub(super) fn is_likely(evidence: &Evidence) -> bool {
+    let graph = evidence.graph;
+    if is_ultralytics(graph) {
+        return true;
+    }
+    let Some((_, [rows, columns])) = find_matrix(evidence) else { return false };
+    // YOLOv5 writes `stride` and `names`, but no task.
+    if graph.metadata.contains_key("stride") {
+        return true;
+    }
+    // Tokens are a matrix too, but they do not fit the labels or the number of anchors by chance.
+    let has_anchors = cell_counts(graph).iter().any(|cells| columns == *cells || rows == 3 * cells);
+    let has_labels = evidence.metadata.labels(None).is_some();
+    let fits =
+        matches!(find(evidence), Ok(Some(found)) if found.detector.layout != Layout::EndToEnd);
+    fits && (has_labels || has_anchors)
+}
+
+/// Returns the detector, or `None` if the outputs fit no layout of YOLO.
+pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> {
+    let Some((boxes, shape)) = find_matrix(evidence) else { return Ok(None) };
+    let head = find_head(evidence, shape)?;
+    let mut roles = vec![(boxes, Role::Boxes)];
+    let mut appended = head.map_or(0, |head| head.value_count(0) as i64);
+    if head == Some(YoloHead::Segment) {
+        let Some(prototypes) = find_prototypes(evidence) else { return Ok(None) };
+        roles.push((prototypes, Role::Prototypes));
+        appended = if prototypes.shape[0] == -1 { USUAL_PROTOTYPES } else { prototypes.shape[0] };
+    }
+    let layout = evidence.settings.layout.or_else(|| infer_layout(evidence, shape, appended));
+    Ok(layout.map(|layout| Found::new(Detector { head, ..layout.into() }, &roles)))
+}
+
+/// Returns whether Ultralytics has exported the model for a task with boxes.
+pub(super) fn is_ultralytics(graph: &GraphInfo) -> bool {
+    matches!(graph.property("task"), "detect" | "segment" | "pose" | "obb")
+}
+
+/// Returns the only output that is a matrix, and its shape. Some exports also have feature maps.
+fn find_matrix<'a>(evidence: &'a Evidence) -> Option<(&'a ObservedOutput, [i64; 2])> {
+    let [matrix] =
+        evidence.candidates(&evidence.settings.boxes, |output| output.shape.len() == 2)[..]
+    else {
+        return None;
+    };
+    Some((matrix, matrix.shape[..].try_into().ok()?))
+}
+
+/// Returns the only output that consists of planes.
+fn find_prototypes<'a>(evidence: &'a Evidence) -> Option<&'a ObservedOutput> {
+    let [planes] = evidence.candidates(&None, |output| output.shape.len() == 3)[..] else {
+        return None;
+    };
+    Some(planes)
+}
+
+fn find_head(evidence: &Evidence, shape: [i64; 2]) -> Result<Option<YoloHead>, DetectorError> {
+    let graph = evidence.graph;
+    if evidence.settings.head.is_some() {
+        return Ok(evidence.settings.head);
+    }
+    match graph.property("task") {
+        "detect" => Ok(None),
+        "segment" => Ok(Some(YoloHead::Segment)),
+        "obb" => Ok(Some(YoloHead::Obb)),
+        "pose" => {
+            // The entry is a list or a tuple of Python.
+            let sizes = graph.property("kpt_shape").replace('(', "[").replace(')', "]");
+            let sizes = serde_json::from_str(&sizes).or(Err(DetectorError::KeypointShape))?;
+            Ok(Some(YoloHead::Pose(sizes)))
+        }
+        // YOLOv5 records no task, and some tools drop all metadata.
+        _ => Ok(has_masks(evidence, shape).then_some(YoloHead::Segment)),
+    }
+}
+
+/// Returns whether the model has prototypes, and a matrix of `shape` has room for their coefficients.
+fn has_masks(evidence: &Evidence, shape: [i64; 2]) -> bool {
+    let Some(prototypes) = find_prototypes(evidence) else { return false };
+    let input_height = evidence.graph.input_shape.get(2).copied().flatten();
+    // A feature map has a stride of at least 8.
+    let has_stride =
+        input_height.is_none_or(|height| prototypes.shape[1] == (height / PROTOTYPE_STRIDE) as i64);
+    let count = prototypes.shape[0];
+    has_stride && count > 0 && infer_layout(evidence, shape, count).is_some()
+}
+
+/// Returns the number of grid cells of a YOLO model with three scales, and with four scales. The list
+/// is empty if the input has no fixed size.
+fn cell_counts(graph: &GraphInfo) -> Vec<i64> {
+    let [_, _, Some(height), Some(width)] = graph.input_shape[..] else { return Vec::new() };
+    let cells = [8, 16, 32, 64].map(|stride| ((height / stride) * (width / stride)) as i64);
+    vec![cells[..3].iter().sum(), cells.iter().sum()]
+}
+
+/// Returns the only layout that fits a matrix whose boxes end with this many `appended` values. A size
+/// of -1 is not declared.
+fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -> Option<Layout> {
+    let Evidence { graph, metadata, .. } = evidence;
+    let has_final_boxes = columns == 6 + appended;
+    if is_ultralytics_detr(graph) {
+        return infer_ultralytics_detr(evidence, columns);
+    }
+    let is_end_to_end = graph.property("end2end") == "True" || graph.has_ultralytics_nms();
+    if is_end_to_end && (has_final_boxes || columns == -1) {
+        return Some(Layout::EndToEnd);
+    }
+    // YOLOX has one row per cell, whose box is an offset from that cell.
+    let cells = cell_counts(graph);
+    if !is_ultralytics(graph) && cells.contains(&rows) && rows > columns {
+        return None;
+    }
+
+    let fits = |size: i64, box_values: i64| {
+        let classes = size - box_values - appended;
+        match metadata.labels(None) {
+            Some(_) => classes > 0 && metadata.has_labels(classes as u64),
+            // Without labels, the shorter axis is taken for the values of one anchor.
+            None => classes > 0 && (rows == -1 || columns == -1 || size == rows.min(columns)),
+        }
+    };
+    // Ultralytics writes a task, and has no layout with objectness.
+    let is_yolov5 = !is_ultralytics(graph) && graph.metadata.contains_key("stride");
+    let may_be_yolov5 = !is_ultralytics(graph) && fits(columns, 5);
+    let may_be_yolov8 = !is_yolov5 && fits(rows, 4);
+    let has_yolov5_anchors = is_yolov5 || cells.iter().any(|cells| rows == 3 * cells);
+    // Final boxes have as many columns as the anchors of YOLOv5 with one class.
+    if has_final_boxes && !has_yolov5_anchors {
+        let is_clear = rows == END_TO_END_BOXES || !may_be_yolov5 && !may_be_yolov8;
+        return is_clear.then_some(Layout::EndToEnd);
+    }
+    match (may_be_yolov8, may_be_yolov5) {
+        (true, false) => Some(Layout::Yolov8),
+        (false, true) => Some(Layout::Yolov5),
+        _ if [rows, columns] == [-1, -1] && is_ultralytics(graph) => Some(Layout::Yolov8),
+        _ if [rows, columns] == [-1, -1] && is_yolov5 => Some(Layout::Yolov5),
+        _ => None,
+    }
+}
+
+/// Older releases of Ultralytics export a probability for each class instead of a confidence and a
+/// class. With two classes both forms have six columns, so the values must show the class numbers.
+fn infer_ultralytics_detr(evidence: &Evidence, columns: i64) -> Option<Layout> {
+    let (matrix, _) = find_matrix(evidence)?;
+    let boxes = matrix.values.as_chunks::<6>().0;
+    let has_classes = !boxes.is_empty() && boxes.iter().all(|values| values[5].fract() == 0.0);
+    let has_fractions = boxes.iter().all(|values| values[..4].iter().all(|value| *value <= 1.0));
+    (columns == 6 && has_classes && has_fractions).then_some(Layout::UltralyticsDetr)
+}

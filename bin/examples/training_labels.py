@@ -76,7 +76,8 @@ def outline_of(box, row):
 
     pixels = np.ascontiguousarray(decode(mask_of(box, row)))
     contours, _ = cv2.findContours(pixels, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)
-    parts = [contour[:, 0] for contour in contours if len(contour) >= 3]
+    polygons = [cv2.approxPolyDP(contour, epsilon=1, closed=True) for contour in contours]
+    parts = [polygon[:, 0] for polygon in polygons if len(polygon) >= 3]
     outline = []
     for part in parts:
         outline += [*part, part[0], parts[0][0]]
@@ -142,6 +143,7 @@ def main(table_path, photos, output):
     (output / "coco.json").write_text(json.dumps(coco))
     # Any JSON document is YAML too.
     (output / "data.yaml").write_text(json.dumps(settings, indent=2, ensure_ascii=False), "utf-8")
+    print(f"{output} has {len(coco['images'])} images with {len(coco['annotations'])} objects")
 
 
 if __name__ == "__main__":

@@ -135,16 +135,20 @@ impl ExportMetadata {
         let is_rf_detr = layout == Layout::RfDetr
             || layout == Layout::RtDetr && model.outputs.iter().any(|output| output.name == "dets");
         let (value, source) = match layout {
-            _ if is_rf_detr => {
-                (json!({ "size": RF_DETR_SIDE, "do_normalize": true }), "a guess, as for RF-DETR")
-            }
+            _ if is_rf_detr => (
+                json!({ "size": RF_DETR_SIDE, "interpolation": "linear", "do_normalize": true }),
+                "a guess, as for RF-DETR",
+            ),
             Layout::Detr => {
                 let is_yolos = self.config["model_type"] == "yolos";
                 let class = if is_yolos { "YolosImageProcessor" } else { "DetrImageProcessor" };
                 self.preprocessing.iter_mut().for_each(|file| name_class(&mut file.value, class));
                 (json!({ "image_processor_type": class }), "a guess, as for DETR")
             }
-            Layout::RtDetr | Layout::RfDetr | Layout::UltralyticsDetr | Layout::DFine => (
+            Layout::UltralyticsDetr => {
+                (stretch_settings(json!(YOLO_SIDE)), "a guess, as in Ultralytics")
+            }
+            Layout::RtDetr | Layout::RfDetr | Layout::DFine => (
                 json!({ "image_processor_type": "RTDetrImageProcessor" }),
                 "a guess, as for RT-DETR",
             ),
@@ -235,9 +239,7 @@ fn ultralytics_settings(model: &GraphInfo) -> Option<Value> {
             let crop_fraction = (size[0] == size[1]).then_some(1.0);
             Some(json!({ "size": size, "crop_pct": crop_fraction, "do_normalize": false }))
         }
-        _ if is_ultralytics_detr(model) => {
-            Some(json!({ "size": size, "interpolation": "linear", "do_normalize": false }))
-        }
+        _ if is_ultralytics_detr(model) => Some(stretch_settings(size)),
         _ => Some(letterbox_settings(size)),
     }
 }
@@ -277,6 +279,10 @@ fn rf_detr_labels(record: &Value) -> Option<Vec<String>> {
         labels.push(name.map_or(number, String::from));
     }
     Some(labels)
+}
+
+fn stretch_settings(size: Value) -> Value {
+    json!({ "size": size, "interpolation": "linear", "do_normalize": false })
 }
 
 fn letterbox_settings(size: Value) -> Value {

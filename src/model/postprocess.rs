@@ -75,7 +75,8 @@ pub enum OutputError {
     /// The output with this name has confidences above 1.
     #[error(
         "the model's output {0:?} has confidences above 1, so its layout is not the assumed one: \
-         see `models show`, or use --task raw"
+         name its `layout`, or the `head` of a YOLO model, in a line such as \
+         `detector = {{ head = \"obb\" }}` in NAME.toml beside NAME.onnx, or use --task raw"
     )]
     NotProbabilities(String),
     /// All boxes of an image lie within the first pixels.

@@ -119,5 +119,5 @@ fn boxes_are_compared_with_annotations_and_drawn() {
     }
 
     cluster.ok("n1", &["evaluate", "0", "--report", "report.html"]);
-    assert_eq!(html().matches("<g class=\"box-detected\">").count(), 3);
+    assert_eq!(html().matches("<g class=\"box-detected\"").count(), 3);
 }

@@ -84,7 +84,7 @@ def test_a_refusal_shows_the_line_that_settles_it(outputs):
     with pytest.raises(dlc.DlcError) as refusal:
         check_finds_the_bee(model)
     line = re.search("`(detector = .*?)`", str(refusal.value))[1]
-    Path("detector/model.toml").write_text(line.replace("rt-detr", "rf-detr"))
+    Path("detector/model.toml").write_text(line)
     check_finds_the_bee(model)
 
 

@@ -6,23 +6,28 @@ pub enum DetectorError {
     /// The outputs fit no layout.
     #[error(
         "They are not clearly the outputs of DETR, RT-DETR, RF-DETR, D-FINE, YOLO or torchvision. \
-         Check that the labels belong to this model. If the model has one of the layouts detr, \
-         rt-detr, rf-detr, ultralytics-detr, d-fine, torchvision, yolov5, yolov8 or end-to-end, \
-         {}. Otherwise, --task raw returns the outputs unchanged",
+         Check that any labels belong to this model. The page bin/docs/reference/models.md \
+         describes each layout, and the `head` of a YOLO model. If a layout fits, {}. \
+         Otherwise, --task raw returns the outputs unchanged",
         how_to_declare(&[("layout", "end-to-end")])
     )]
     UnknownLayout,
     /// Several outputs could have the same role. The pairs of a role and a name are one possibility.
     #[error("Several of them could have the same role in a detector, so name each role: {}", how_to_declare(.0))]
     Roles(Vec<(&'static str, String)>),
-    /// Nothing shows how the logits in the output of this name become confidences.
+    /// Nothing shows how the logits become confidences.
     #[error(
         "They are a detector's, but the labels and a test image do not clearly show what the last \
-         class in {0:?} means. The layout is \"detr\" if that class is \"no object\" in a softmax, \
+         class in {logits:?} means. The layout is \"detr\" if that class is \"no object\" in a softmax, \
          \"rt-detr\" if it is an ordinary class, and \"rf-detr\" if it is unused. To choose, {how}",
-        how = how_to_declare(&[("layout", "rt-detr")])
+        how = how_to_declare(&[("layout", likeliest)])
     )]
-    LastClass(String),
+    LastClass {
+        /// The name of the output.
+        logits: String,
+        /// The layout that the message shows as its example.
+        likeliest: &'static str,
+    },
     /// The boxes may come from TensorFlow, which has another order of the coordinates.
     #[error(
         "Nothing shows whether the boxes in {boxes:?} begin with x, or with y as in TensorFlow. If \

@@ -6,6 +6,8 @@ use super::error::DetectorError;
 use super::evidence::{Evidence, Found, ObservedOutput};
 use crate::roles::prefer;
 
+const TORCHVISION_NAMES: [&str; 3] = ["boxes", "scores", "labels"];
+
 /// Three outputs that may describe the same boxes.
 struct Lists<'a> {
     boxes: &'a ObservedOutput,
@@ -39,7 +41,9 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
     let has_fractions = boxes.may_be_fractions() && !boxes.may_be_whole_numbers();
     let graph = evidence.graph;
     // TensorFlow puts y before x, which no test image without objects can show.
-    let may_be_transposed = graph.form.is_channels_last || graph.producer == "tf2onnx";
+    let may_be_tensorflow = graph.form.is_channels_last || graph.producer == "tf2onnx";
+    let names = [boxes, scores, classes].map(|output| output.name.as_str());
+    let may_be_transposed = may_be_tensorflow && names != TORCHVISION_NAMES;
     let layout = match evidence.settings.layout {
         Some(layout) => layout,
         None if has_fractions && graph.size_input().is_some() => Layout::DFine,

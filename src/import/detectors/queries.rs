@@ -62,7 +62,12 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
 
     let layout = evidence.settings.layout.or(declared_layout(metadata));
     let Some(layout) = layout.or_else(|| pair.infer_layout(metadata)) else {
-        return Err(DetectorError::LastClass(logits.name.clone()));
+        let likeliest = match pair.behavior() {
+            Behavior::LastClassWins => "detr",
+            _ if pair.has_labels(metadata, 1) => "rf-detr",
+            _ => "rt-detr",
+        };
+        return Err(DetectorError::LastClass { logits: logits.name.clone(), likeliest });
     };
     let boxes_max = match metadata.rf_detr["num_select"].as_u64() {
         Some(count) => count.try_into().ok(),
@@ -184,6 +189,10 @@ impl Pair<'_> {
         let labels_all_but_one = self.has_labels(metadata, 1);
         match self.behavior() {
             Behavior::LastClassWins if lacks_labels || labels_all_but_one => Some(Layout::Detr),
+            // Without labels, only this name tells RF-DETR from RT-DETR.
+            Behavior::AllNegative if lacks_labels && self.boxes.name == "dets" => {
+                Some(Layout::RfDetr)
+            }
             Behavior::AllNegative if lacks_labels || labels_each_logit => Some(Layout::RtDetr),
             Behavior::AllNegative if labels_all_but_one && self.has_unused_last_class() => {
                 Some(Layout::RfDetr)

@@ -224,15 +224,15 @@ impl Description {
 
     /// Labels ask for a detector or a classifier. Without labels or a task, the outputs stay raw.
     fn choose_task(&self, evidence: &Evidence) -> OutputKind {
-        match self.task {
-            Some(task) => task,
-            None if self.labels.is_empty() => OutputKind::Raw,
-            None if self.output.is_some() => OutputKind::Classification,
-            None => match detectors::recognize(evidence) {
-                Ok(None) => OutputKind::Classification,
-                Ok(Some(_)) | Err(_) => OutputKind::Detection,
-            },
+        if let Some(task) = self.task {
+            return task;
         }
+        // The exports of Ultralytics and RF-DETR bring their own labels.
+        let may_be_detector = evidence.metadata.labels(None).is_some() && self.output.is_none();
+        if may_be_detector && !matches!(detectors::recognize(evidence), Ok(None)) {
+            return OutputKind::Detection;
+        }
+        if self.labels.is_empty() { OutputKind::Raw } else { OutputKind::Classification }
     }
 
     fn assign_roles(&self, manifest: &mut Manifest, evidence: &Evidence) -> Result<(), TaskError> {

@@ -83,8 +83,8 @@ class Model:
                 is measured by calling it about a hundred times, and does not run in a job.
             labels: The names of the classes. A classifier without them has ImageNet's for 1,000
                 classes, and otherwise their indices.
-            task: With `labels`, the default is `detection` for a detector, and otherwise
-                `classification`. Without labels, the default is `raw`. Scores get a softmax, or a
+            task: The default is `detection` for a detector whose labels are known, `classification`
+                for another model with `labels`, and otherwise `raw`. Scores get a softmax, or a
                 sigmoid for `multi-label`, unless they are probabilities already.
                 `segmentation` takes scores in [classes, height, width] at any resolution, and
                 `matting` and `depth` take one plane.

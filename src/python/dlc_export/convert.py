@@ -174,6 +174,7 @@ def with_torchscript(graph, inputs, dynamic_axes, output_names, out):
     if graph.is_users_code:
         check_traceable(graph, inputs)
     weights = "model.onnx.data" if graph.size() > INLINE_BYTES_MAX else None
+    folds_weights = graph.folds_weights
     if any(isinstance(module, torch.jit.ScriptModule) for module in graph.modules()):
         # The exporter's own tracer cannot call such a module.
         graph = torch.jit.trace(graph, inputs, check_trace=False)
@@ -185,7 +186,7 @@ def with_torchscript(graph, inputs, dynamic_axes, output_names, out):
             inputs,
             path,
             dynamo=False,
-            do_constant_folding=graph.folds_weights,
+            do_constant_folding=folds_weights,
             dynamic_axes=names,
             input_names=list(dynamic_axes),
             output_names=output_names,

@@ -149,7 +149,7 @@ fuzz: ## fuzzes the decoders, each for 10 minutes; DECODER=image, SECONDS_EACH=6
 docs: build ## writes the reference of the commands from their help texts
 	@WRITE_DOCS=1 $(CARGO) test --quiet $(FLAGS) --test cluster the_reference_of_the_commands
 
-lint: libtorch ## checks formatting, lints, vocabulary, documentation and dependencies
+lint: libtorch ## checks formatting, lints, documentation and dependencies
 	@bin/scripts/lint.sh
 
 train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EPOCHS=

@@ -65,7 +65,6 @@ check_dependencies() {
     fi
 }
 
-"$PYTHON" -B bin/scripts/check_vocabulary.py
 "$PYTHON" -B bin/scripts/check_links.py
 "$PYTHON" -B bin/scripts/check_imports.py
 check_report

@@ -208,7 +208,7 @@ impl JobFileUpload {
         Ok(match &self.file.content {
             JobFileContent::Page { files, .. } => files.to_stored(),
             JobFileContent::Part(rows) => encode_part(encoder, &self.format, rows)?,
-            JobFileContent::Notes(rows) => rows.to_stored(),
+            JobFileContent::Deferred(rows) => rows.to_stored(),
             JobFileContent::Summary(summary) => {
                 ResultSummary { labels, ..(**summary).clone() }.to_stored()
             }

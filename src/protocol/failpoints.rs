@@ -95,7 +95,7 @@ pub enum Failpoint {
     /// An input that cannot be read gets an error row in place of its result (violates P20).
     UnreadReplacesResult,
     /// The results below a path that cannot be listed are removed (violates P20).
-    DoubtIgnored,
+    UnreadPathIgnored,
     /// The result of a vanished input leaves the table without a copy (violates P20).
     RemovedWithoutCopy,
     /// A table loses most of its results although the user has not allowed that (violates P20).

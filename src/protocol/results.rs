@@ -147,7 +147,7 @@ pub enum PartKind {
     },
     /// An SDFS file with [`Row`]s for which no model has run. The job's writer
     /// decides whether each keeps an earlier result, or is an error row.
-    Notes,
+    Deferred,
 }
 
 impl PartKind {

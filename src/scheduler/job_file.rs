@@ -37,8 +37,8 @@ pub enum JobFileContent {
     },
     /// A part with logged rows. There is at least one row, and they are in input order.
     Part(Vec<Row>),
-    /// The rows of a [`PartKind::Notes`]. There is at least one row, and they are in input order.
-    Notes(Vec<Row>),
+    /// The rows of a [`PartKind::Deferred`]. There is at least one row, and they are in input order.
+    Deferred(Vec<Row>),
     /// The file `JOB.csv`. The driver completes it from the files of the job's model.
     Summary(Box<ResultSummary>),
 }
@@ -49,7 +49,9 @@ impl JobFile {
         match &self.content {
             JobFileContent::Page { number, .. } => page_name(self.job, *number),
             JobFileContent::Part(rows) => RowSpan::of(&input_ranges(rows)).part_name(self.job),
-            JobFileContent::Notes(rows) => RowSpan::of(&input_ranges(rows)).pending_name(self.job),
+            JobFileContent::Deferred(rows) => {
+                RowSpan::of(&input_ranges(rows)).pending_name(self.job)
+            }
             JobFileContent::Summary(_) => FileName::for_job_results(self.job),
         }
     }
@@ -67,7 +69,7 @@ impl JobFile {
                 return JobCommand::Completed { job, at, summary: Some(file) };
             }
             JobFileContent::Part(rows) => (rows, PartKind::Stored),
-            JobFileContent::Notes(rows) => (rows, PartKind::Notes),
+            JobFileContent::Deferred(rows) => (rows, PartKind::Deferred),
         };
         let inputs = input_ranges(rows);
         let errors = count_errors(rows);

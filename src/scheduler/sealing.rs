@@ -138,7 +138,7 @@ impl Scheduler {
                     active.new_splits.handle_failed_store(next);
                 }
             }
-            JobFileContent::Part(_) | JobFileContent::Notes(_) | JobFileContent::Summary(_) => {
+            JobFileContent::Part(_) | JobFileContent::Deferred(_) | JobFileContent::Summary(_) => {
                 files.sealing = next
             }
         }
@@ -209,7 +209,7 @@ fn settled_part(
 }
 
 fn file_of_rows(job: &Job, rows: Vec<Row>) -> JobFileContent {
-    if job.writing.is_some() { JobFileContent::Notes(rows) } else { JobFileContent::Part(rows) }
+    if job.writing.is_some() { JobFileContent::Deferred(rows) } else { JobFileContent::Part(rows) }
 }
 
 fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {

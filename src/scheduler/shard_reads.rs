@@ -387,7 +387,7 @@ fn row_of_lost_member(job: &Job, index: u32, page: &ListedPage) -> Row {
     let (file, cause) = describe_failure(job, page);
     let run = job.table_run();
     let identity =
-        run.map(|run| run.identify(Identity::new(IdentityKind::Doubt, file.as_bytes()), index));
+        run.map(|run| run.identify(Identity::new(IdentityKind::Unread, file.as_bytes()), index));
     let outcome = if run.is_some() { Outcome::Unavailable(cause) } else { Outcome::Error(cause) };
     Row { index, file, truth: None, kept: None, outcome, identity }
 }

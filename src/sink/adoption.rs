@@ -10,12 +10,12 @@ use dlc_protocol::results::{PartKind, Row};
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest};
 
+use crate::deferred::DeferredRows;
 use crate::destination::Editor;
 use crate::earlier::EarlierRows;
 use crate::environment::{Rename, StorageError};
 use crate::error::WriteError;
 use crate::index::PartIndex;
-use crate::notes::Notes;
 use crate::orders::PendingPart;
 
 /// What has become of some pending parts, once the queued changes are made.
@@ -68,7 +68,7 @@ pub(crate) fn adopt(
             && let Some(content) = editor.environment.read_stored(&part.file)
         {
             match part.kind {
-                PartKind::Notes => write_notes(editor, earlier, name, &content)?,
+                PartKind::Deferred => write_notes(editor, earlier, name, &content)?,
                 _ => copy(editor, name, content)?,
             }
             return Ok(Some(written));
@@ -116,7 +116,7 @@ fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), Wri
     Ok(())
 }
 
-/// Divides the rows of a [`PartKind::Notes`] into notes and error rows.
+/// Divides the rows of a [`PartKind::Deferred`] into notes and error rows.
 fn write_notes(
     editor: &mut Editor,
     earlier: &EarlierRows,
@@ -125,7 +125,7 @@ fn write_notes(
 ) -> Result<(), WriteError> {
     let rows =
         Vec::<Row>::from_stored(content).map_err(|cause| WriteError::Encode(cause.into()))?;
-    let mut notes = Notes::default();
+    let mut notes = DeferredRows::default();
     let errors = Vec::from_iter(rows.into_iter().filter_map(|row| notes.sift(row, earlier)));
     if notes.rows().next().is_some() {
         editor.publish_notes(name, &notes);

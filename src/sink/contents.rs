@@ -62,7 +62,7 @@ impl Contents {
                 | DestinationFile::StagedPart { epoch, .. }),
                 _,
             )) => self.staged.push((epoch, file)),
-            Some((file @ DestinationFile::Notes { epoch, .. }, _)) => {
+            Some((file @ DestinationFile::Deferred { epoch, .. }, _)) => {
                 self.notes.push((epoch, file))
             }
             // That directory belongs to the user, whatever is in it.

@@ -8,12 +8,12 @@ use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns};
 use dlc_protocol::results::Row;
 use dlc_protocol::stored::Stored as _;
 
+use crate::deferred::DeferredRows;
 use crate::environment::{Environment, TableLayout};
 use crate::error::WriteError;
 use crate::index::{Lengths, PartIndex};
 use crate::lease::Lease;
 use crate::manifest;
-use crate::notes::Notes;
 use crate::orders::WriterOrders;
 use crate::part::PART_BYTES_MAX;
 use crate::recipe::describe_lengths;
@@ -89,18 +89,18 @@ impl Editor<'_> {
         index.complete(rows.map_err(|cause| WriteError::Decode(name, cause))?).map_err(damaged)
     }
 
-    pub(crate) fn read_notes(&self, file: DestinationFile) -> Result<Notes, WriteError> {
+    pub(crate) fn read_notes(&self, file: DestinationFile) -> Result<DeferredRows, WriteError> {
         let range = ByteRange { offset: 0, length: PART_BYTES_MAX };
         let has_serial = |row: &Row| row.identity.is_some_and(|input| input.serial() < u64::MAX);
-        match Notes::from_stored(&self.environment.storage().read(file, range)?) {
+        match DeferredRows::from_stored(&self.environment.storage().read(file, range)?) {
             Ok(notes) if notes.rows().all(has_serial) => Ok(notes),
             _ => Err(WriteError::PartsChanged),
         }
     }
 
     /// Writes the `notes` of the committed part `name`, unless a previous writer has done that.
-    pub(crate) fn publish_notes(&mut self, name: PartName, notes: &Notes) {
-        let file = DestinationFile::Notes { epoch: name.epoch, sequence: name.sequence };
+    pub(crate) fn publish_notes(&mut self, name: PartName, notes: &DeferredRows) {
+        let file = DestinationFile::Deferred { epoch: name.epoch, sequence: name.sequence };
         if !self.destination.notes.contains(&file) {
             self.destination.lease.publish(file, notes.to_stored());
             self.destination.notes.push(file);

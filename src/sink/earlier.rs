@@ -125,7 +125,7 @@ impl EarlierRows {
                 IdentityKind::Entry => self.lookup_entry(&input, name, &mut claims),
                 IdentityKind::Member | IdentityKind::LastMember => self.lookup_member(&input),
                 IdentityKind::Shard => self.lookup_shard(&input),
-                IdentityKind::Invalid | IdentityKind::Doubt | IdentityKind::Gap => {
+                IdentityKind::Invalid | IdentityKind::Unread | IdentityKind::Missing => {
                     unclaimed(InputState::New)
                 }
             };
@@ -287,7 +287,7 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
         // The result still holds, and only the name, the true label or the kept values are new.
         InputState::Retained
     } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
-        // The input is read again. If that fails too, as in an outage, `Notes::sift` keeps the
+        // The input is read again. If that fails too, as in an outage, `DeferredRows::sift` keeps the
         // result (guarantee P20).
         InputState::Unknown
     } else {

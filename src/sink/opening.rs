@@ -55,7 +55,7 @@ fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<Part
     check_tags(&contents.parts, &destination.lease.record.settings)?;
     destination.has_manifest = contents.has_manifest;
     for (epoch, file) in contents.notes {
-        // Notes hold only for the listing of their own run. Those of this run's previous writers
+        // DeferredRows hold only for the listing of their own run. Those of this run's previous writers
         // are still needed, because the log counts their rows as written.
         if epoch < destination.lease.record.first_epoch {
             destination.lease.delete(file);

@@ -11,10 +11,10 @@ use dlc_protocol::parts::{DestinationFile, Identity, PartName, RunSummary};
 use dlc_protocol::results::Row;
 use rangemap::RangeSet;
 
+use crate::deferred::{DeferredRows, carry};
 use crate::destination::{Destination, Editor};
 use crate::error::WriteError;
 use crate::index::identity_of;
-use crate::notes::{Notes, carry};
 use crate::orders::Completion;
 use crate::pruning::Pruning;
 use crate::shrinking::{count_confirmed_results, is_too_few};
@@ -166,7 +166,7 @@ impl Reconciling {
         Ok(())
     }
 
-    fn add_notes(&mut self, Notes { carried, doubts }: Notes) {
+    fn add_notes(&mut self, DeferredRows { carried, doubts }: DeferredRows) {
         for (donor, note) in carried {
             if self.record_note(&note) {
                 self.carried.entry(donor).or_default().push(note);

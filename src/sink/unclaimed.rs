@@ -12,9 +12,9 @@ use dlc_protocol::results::Row;
 use dlc_protocol::selection::{Format, literal_start};
 use rangemap::RangeSet;
 
+use crate::deferred::into_table_row;
 use crate::destination::Editor;
 use crate::index::identity_of;
-use crate::notes::into_table_row;
 use crate::roots::Roots;
 use crate::table::{Part, covers};
 
@@ -80,7 +80,7 @@ impl Unclaimed {
         for (index, doubt) in doubts.iter().enumerate() {
             let identity = identity_of(doubt);
             let path = match identity.kind {
-                IdentityKind::Gap => literal_start(&doubt.file),
+                IdentityKind::Missing => literal_start(&doubt.file),
                 _ => doubt.file.clone(),
             };
             by_address.insert(roots.address(identity.variant, &path), index);
@@ -166,7 +166,7 @@ impl Unclaimed {
         if identity.kind == IdentityKind::Entry {
             return self.hidden_list;
         }
-        if self.doubts.is_empty() || failpoints::is_active(Failpoint::DoubtIgnored) {
+        if self.doubts.is_empty() || failpoints::is_active(Failpoint::UnreadPathIgnored) {
             return None;
         }
         let address = self.roots.address(identity.variant, &row.file);
@@ -178,7 +178,7 @@ impl Unclaimed {
             let is_below = rest.is_empty()
                 || rest.starts_with('/')
                 || rest.starts_with('#') && identity.kind.is_member();
-            let is_gap = identity_of(&self.doubts[index]).kind == IdentityKind::Gap;
+            let is_gap = identity_of(&self.doubts[index]).kind == IdentityKind::Missing;
             (is_below || is_gap).then_some(index)
         })
     }

@@ -76,7 +76,7 @@ pub enum ContentError {
         "its first line may be a header or an entry: name the column with --column, or add the \
          header `path`"
     )]
-    DoubtfulHeader,
+    AmbiguousHeader,
     /// This column of a text list has images in base64.
     #[error(
         "its column `{0}` has encoded images: convert the file to Parquet, or choose a column of \

@@ -30,7 +30,7 @@ use crate::managed_tables::TableCheck;
 use crate::names::{has_image_extension, shard_format};
 use crate::progress::record_progress;
 use crate::shard_files::is_hidden;
-use crate::shards::{FIRST_PIECE_BYTES, first_cursor, list_shard};
+use crate::shards::{FIRST_SECTION_BYTES, first_cursor, list_shard};
 use crate::source::Source;
 use crate::store::{Entry, EntryKind, Skip};
 
@@ -213,7 +213,7 @@ impl Source {
 
     /// Returns whether `shards` have far more inputs than there are `images`, apart from the inputs
     /// that are only copies or descriptions of those. At least `shards_min` shards must have
-    /// such inputs. Reads the first piece of a few shards.
+    /// such inputs. Reads the first section of a few shards.
     fn shards_outweigh(
         &self,
         format: Format,
@@ -264,7 +264,7 @@ impl Source {
         let inputs = listed.page.files.iter().filter(is_further_input).count() as u64;
         let image_bytes = listed.images.iter().map(|(_, image)| image.len() as u64).sum();
         let bytes = match listed.page.findings.next {
-            Some(_) => FIRST_PIECE_BYTES.max(image_bytes).min(shard.stamp.bytes),
+            Some(_) => FIRST_SECTION_BYTES.max(image_bytes).min(shard.stamp.bytes),
             None => shard.stamp.bytes,
         };
         Ok(Sampled { inputs, bytes })

@@ -117,8 +117,8 @@ fn has_match(names: &BTreeSet<String>, glob: &str) -> bool {
 impl Gap {
     fn new(directory: &str, glob: &str) -> Gap {
         let (kind, name) = match is_literal(glob) {
-            true => (IdentityKind::Doubt, literal_start(glob)),
-            false => (IdentityKind::Gap, glob.into()),
+            true => (IdentityKind::Unread, literal_start(glob)),
+            false => (IdentityKind::Missing, glob.into()),
         };
         Gap { key: format!("{directory}{name}"), kind }
     }

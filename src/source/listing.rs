@@ -182,7 +182,7 @@ impl Listing {
         let truth = self.labels.get(&key);
         let identity = self.source.selection.run.map(|_| match &file {
             Ok(file) => Identity::of_file(&path.0, &file.stamp, truth.as_deref()),
-            Err(_) => Identity::new(IdentityKind::Doubt, &path.0),
+            Err(_) => Identity::new(IdentityKind::Unread, &path.0),
         });
         ListedFile { truth, identity, ..ListedFile::new(key, file.map(Locator::Bytes)) }
     }

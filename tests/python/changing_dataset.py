@@ -145,12 +145,12 @@ class Dataset:
         image = BAD if record.image == UNREADABLE else record.image
         return Row(record.group + self.extension + place, record.tag, image)
 
-    def doubts(self):
+    def unread_paths(self):
         """Returns the paths that are damaged, unmounted, or missing from a range."""
         gaps = [group for group in GROUPS if ".." in self.glob and not self._exists(group)]
         return [group + self.extension for group in [*self.intact, *gaps]]
 
-    def is_in_doubt(self, file, append):
+    def is_below_unread_path(self, file, append):
         if append and not self.extension:
             # Its inputs may be deleted on purpose, which leaves empty directories.
             return False
@@ -159,7 +159,7 @@ class Dataset:
         has_faults = not self.is_list and self.extension != ".tar"
         if not append and all(has_faults and record.image == UNREADABLE for record in records):
             return True
-        return any(self.is_list or file.startswith(path) for path in self.doubts())
+        return any(self.is_list or file.startswith(path) for path in self.unread_paths())
 
     def write(self, append):
         """Writes all files anew, and returns the arguments that name them."""

@@ -71,7 +71,7 @@ def expect(dataset, before, append):
             stale += new.image != BAD
         rows.append(new)
     for old in earlier:
-        is_stale = old.image != BAD and dataset.is_in_doubt(old.file, append)
+        is_stale = old.image != BAD and dataset.is_below_unread_path(old.file, append)
         stale += is_stale
         if is_stale or append:
             rows.append(old)
@@ -232,7 +232,7 @@ class Nights(stateful.RuleBasedStateMachine):
         kept |= {row.file for row in read if row.image == BAD}
         for file in {row.file for row in results(before)} - kept:
             assert file in files(self.rows(TABLE / "_removed")), f"{file} has lost its result"
-            assert file not in files(inputs) and not self.dataset.is_in_doubt(file, self.append)
+            assert file not in files(inputs) and not self.dataset.is_below_unread_path(file, self.append)
             assert not self.append
         if self.append:
             everywhere = self.rows() + self.rows(TABLE / "_removed")
@@ -249,7 +249,7 @@ class Nights(stateful.RuleBasedStateMachine):
             assert row.file in repeated and (row.file, row.image) in versions(before)
         # Each input has a row. Any other error row belongs to a damaged file, or to `--append`.
         assert files(self.dataset.inputs()) <= files(actual)
-        assert set(files(actual) - files(expected)) <= set(self.dataset.doubts())
+        assert set(files(actual) - files(expected)) <= set(self.dataset.unread_paths())
 
     def check_counts(self, before, actual, counts):
         assert counts["rows"] == len(actual)

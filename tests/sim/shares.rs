@@ -32,8 +32,8 @@ pub const ROOT: &str = "/share/images";
 /// The same files as the members of shards.
 pub const SHARDS: &str = "/share/images/*.tar";
 const SHARD_FILES: u8 = 10;
-/// A piece of a shard has at most this many.
-const PIECE_FILES: u8 = 4;
+/// A section of a shard has at most this many.
+const SECTION_FILES: u8 = 4;
 /// The number of files in it.
 pub const FILES: u32 = 40;
 /// Maximum number of files in a page. Real pages are larger, which would hide their boundaries.
@@ -255,10 +255,10 @@ impl Sim {
         page
     }
 
-    /// Lists the piece of a shard that begins with the file `first`. That reads the shard.
+    /// Lists the section of a shard that begins with the file `first`. That reads the shard.
     fn list_shard(&mut self, id: HostId, job: JobId, first: u8) -> ListedPage {
         let shard_end = (first / SHARD_FILES + 1) * SHARD_FILES;
-        let indexes = first..shard_end.min(first + PIECE_FILES);
+        let indexes = first..shard_end.min(first + SECTION_FILES);
         let is_down = self.is_source_down(id, job);
         if is_down || self.shares.is_hidden(id, first.into()) {
             self.count("failed reads of shards");

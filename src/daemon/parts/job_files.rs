@@ -47,7 +47,7 @@ impl JobFileThread {
     fn store(&mut self, upload: &JobFileUpload) -> NodeEvent {
         let JobFileUpload { file, placement, format, labels } = upload;
         let accuracy = match &file.content {
-            JobFileContent::Part(rows) | JobFileContent::Notes(rows) => {
+            JobFileContent::Part(rows) | JobFileContent::Deferred(rows) => {
                 self.uploader.accuracy(&format.output, labels.as_ref(), rows)
             }
             JobFileContent::Page { .. } | JobFileContent::Summary(_) => Accuracy::default(),
@@ -68,7 +68,7 @@ impl JobFileThread {
         let needs_labels = match &upload.file.content {
             JobFileContent::Summary(_) => true,
             JobFileContent::Part(_) => upload.format.table.is_some(),
-            JobFileContent::Page { .. } | JobFileContent::Notes(_) => false,
+            JobFileContent::Page { .. } | JobFileContent::Deferred(_) => false,
         };
         // A job that was cancelled because its model is lost must still be able to end.
         let ends_cancelled_job = matches!(&upload.file.content, JobFileContent::Summary(summary) if !summary.is_complete);

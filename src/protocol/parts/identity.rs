@@ -42,9 +42,9 @@ pub enum IdentityKind {
     /// A whole shard, which has no row of its own.
     Shard,
     /// A path that the listing could not examine. The results at and below it stay.
-    Doubt,
+    Unread,
     /// A glob for one number of a range, which nothing matches. The results that it may match stay.
-    Gap,
+    Missing,
 }
 
 impl IdentityKind {
@@ -55,7 +55,7 @@ impl IdentityKind {
 
     /// Returns whether it is a finding of the listing, whose error row each run writes anew.
     pub fn is_fault(self) -> bool {
-        matches!(self, IdentityKind::Invalid | IdentityKind::Doubt | IdentityKind::Gap)
+        matches!(self, IdentityKind::Invalid | IdentityKind::Unread | IdentityKind::Missing)
     }
 }
 

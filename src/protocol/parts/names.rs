@@ -49,7 +49,7 @@ pub enum DestinationFile {
         id: BlobId,
     },
     /// Rows that have no result of their own, and wait for the end of their run.
-    Notes {
+    Deferred {
         /// The first lease of its run.
         epoch: u32,
         /// See [`PartName::sequence`].
@@ -94,7 +94,7 @@ impl DestinationFile {
                 id: BlobId { term: Term(term.parse().ok()?), counter: counter.parse().ok()? },
             },
             ["_notes", epoch, sequence, "tmp"] => {
-                DestinationFile::Notes { epoch: number(epoch)?, sequence: number(sequence)? }
+                DestinationFile::Deferred { epoch: number(epoch)?, sequence: number(sequence)? }
             }
             ["_removed/part", epoch, sequence, run, "parquet"] => DestinationFile::Removed {
                 epoch: number(epoch)?,
@@ -130,7 +130,7 @@ impl fmt::Display for DestinationFile {
             DestinationFile::StagedPart { epoch, id } => {
                 write!(f, "_staged-{epoch:05}-{}-{}.tmp", id.term.0, id.counter)
             }
-            DestinationFile::Notes { epoch, sequence } => {
+            DestinationFile::Deferred { epoch, sequence } => {
                 write!(f, "_notes-{epoch:05}-{sequence:05}.tmp")
             }
             DestinationFile::Removed { epoch, sequence, run } => {

@@ -391,7 +391,7 @@ impl Lockstep {
             JobFileContent::Page { files, .. } => {
                 self.scheduler.handle_page(self.now, &self.jobs, JOB, first, Some(files.into()))
             }
-            JobFileContent::Part(rows) | JobFileContent::Notes(rows) => self.record_stored(rows),
+            JobFileContent::Part(rows) | JobFileContent::Deferred(rows) => self.record_stored(rows),
             JobFileContent::Summary(_) => {}
         }
     }

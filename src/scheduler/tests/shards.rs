@@ -31,7 +31,7 @@ impl Lockstep {
 /// Makes the shard `1.tar` unreadable, although its store answers.
 fn deny(page: &mut ListedPage) {
     if page.files[0].key.starts_with("1.tar") {
-        let identity = Some(Identity::new(IdentityKind::Doubt, b"1.tar"));
+        let identity = Some(Identity::new(IdentityKind::Unread, b"1.tar"));
         let files =
             vec![ListedFile { identity, ..ListedFile::new("1.tar".into(), Err("denied".into())) }];
         let failure = Some(ShardFailure { has_reached_store: true });

@@ -171,7 +171,7 @@ fn summarize(read: &ShardRead, page: &ListedPage) -> Option<RangeSummary> {
     for file in &page.files {
         // Only the job's writer can decide about an entry of a list, or about a damaged shard.
         let is_entry = matches!(file.locator, Ok(Locator::Address(_)));
-        if is_entry || file.identity.is_some_and(|identity| identity.kind == IdentityKind::Doubt) {
+        if is_entry || file.identity.is_some_and(|identity| identity.kind == IdentityKind::Unread) {
             return None;
         }
     }

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
 use dlc_protocol::address::{is_in_bucket, is_url};
 
-use super::piece::NAME_BYTES_MAX;
+use super::section::NAME_BYTES_MAX;
 use crate::content::ContentError;
 use crate::image_files::is_image_header;
 use crate::names::has_image_extension;
@@ -112,7 +112,7 @@ pub(super) fn choose_addresses(columns: &[(String, Likeness)]) -> Result<usize, 
         (name, Likeness::Images) => {
             Err(ContentError::ImagesInText(name.chars().take(64).collect()))
         }
-        (name, _) if name.len() > NAME_BYTES_MAX => Err(ContentError::DoubtfulHeader),
+        (name, _) if name.len() > NAME_BYTES_MAX => Err(ContentError::AmbiguousHeader),
         _ => Ok(index),
     }
 }

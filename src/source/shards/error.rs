@@ -1,11 +1,11 @@
-//! Why a piece of a shard was not read.
+//! Why a section of a shard was not read.
 
 use dlc_sandbox::SandboxError;
 
 use crate::content::ContentError;
 use crate::error::{FileError, SourceError};
 
-/// Why a piece of a shard was not read.
+/// Why a section of a shard was not read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ShardError {
     #[error(transparent)]

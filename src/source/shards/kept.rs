@@ -1,4 +1,4 @@
-//! Gives the pieces of all shards the same kept columns, whatever their format.
+//! Gives the sections of all shards the same kept columns, whatever their format.
 //!
 //! A column that a shard lacks comes from its [directories](super::partitions), or else is null.
 
@@ -9,7 +9,7 @@ use dlc_table::Value;
 
 use super::error::ShardError;
 use super::partitions::Partition;
-use super::piece::{Content, Piece, Sample};
+use super::section::{Content, Sample, Section};
 use crate::content::ContentError;
 use crate::source::Source;
 
@@ -34,16 +34,16 @@ pub(super) fn with_own_columns<T>(
     }
 }
 
-/// Has a piece of `file` read, and completes its kept values. Also returns their columns, if these
+/// Has a section of `file` read, and completes its kept values. Also returns their columns, if these
 /// widen those of the job.
 ///
 /// # Errors
-/// Those of `read`, or the piece has a type that cannot be unified with that of the job.
-pub(super) fn read_piece(
+/// Those of `read`, or the section has a type that cannot be unified with that of the job.
+pub(super) fn read_section(
     source: &Source,
     file: &FilePart,
-    read: impl Fn(&Selection) -> Result<Piece, ShardError>,
-) -> Result<(Piece, Vec<KeptColumn>), ShardError> {
+    read: impl Fn(&Selection) -> Result<Section, ShardError>,
+) -> Result<(Section, Vec<KeptColumn>), ShardError> {
     let known = &source.selection.kept;
     let partition = |column: &KeptColumn| Partition::find(source.store(), file, &column.name);
     let mut asked = Selection::clone(&source.selection);
@@ -51,9 +51,9 @@ pub(super) fn read_piece(
     if asked.format() == Format::Tar {
         asked.kept.retain(|column| partition(column).is_none());
     }
-    let (mut piece, lacking) = with_own_columns(asked.clone(), read)?;
+    let (mut section, lacking) = with_own_columns(asked.clone(), read)?;
     asked.kept.retain(|column| lacking.iter().all(|(name, _)| *name != column.name));
-    let Piece { samples, kept_types, .. } = &mut piece;
+    let Section { samples, kept_types, .. } = &mut section;
     let untyped = if samples.is_empty() { KeptType::Null } else { KeptType::Text };
     kept_types.resize(asked.kept.len(), Some(untyped));
     samples.iter_mut().for_each(|sample| sample.kept.resize(asked.kept.len(), Value::Null));
@@ -76,11 +76,11 @@ pub(super) fn read_piece(
     if kept::widen(known, &found).map_err(ContentError::from)? == *known {
         found.clear();
     }
-    Ok((piece, found))
+    Ok((section, found))
 }
 
 /// Gives an error row to each sample whose value at `position` is too large in the type `kind`.
-/// Otherwise that value would cost the whole piece its rows.
+/// Otherwise that value would cost the whole section its rows.
 fn reject_large_values(
     known: &KeptColumn,
     kind: &KeptType,

@@ -1,8 +1,8 @@
 //! Files that hold many inputs: tar archives, Parquet files and lists.
 //!
-//! A shard is listed in *pieces* of up to 64 MiB, each of which becomes one split. Finding the
-//! inputs of a piece reads their images anyway, so these are returned too, and the node holds them
-//! for its tasks. A piece follows from its cursor alone, so any node can list it again.
+//! A shard is listed in *sections* of up to 64 MiB, each of which becomes one split. Finding the
+//! inputs of a section reads their images anyway, so these are returned too, and the node holds them
+//! for its tasks. A section follows from its cursor alone, so any node can list it again.
 //!
 //! | module | a position is | an input is |
 //! |---|---|---|
@@ -20,8 +20,8 @@ mod kept;
 mod page;
 pub(crate) mod parquet;
 mod partitions;
-mod piece;
 mod reader;
+mod section;
 mod survey;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -37,9 +37,9 @@ use serde::{Deserialize, Serialize};
 pub use self::decompression::Decompressors;
 use self::error::ShardError;
 pub use self::page::ShardPage;
-pub(crate) use self::piece::FIRST_PIECE_BYTES;
-use self::piece::{Content, Piece, Position};
-use self::reader::PieceReader;
+use self::reader::SectionReader;
+pub(crate) use self::section::FIRST_SECTION_BYTES;
+use self::section::{Content, Position, Section};
 pub(crate) use self::survey::resolve_selection;
 use crate::error::{FileError, RootError, SourceError};
 use crate::source::Source;
@@ -74,7 +74,7 @@ pub(crate) fn first_cursor(file: &FilePart) -> Cursor {
     ShardCursor { file: file.clone(), position: Position::START }.into()
 }
 
-/// Lists the piece at `cursor`. If the shard cannot be read, the page has its error row and a
+/// Lists the section at `cursor`. If the shard cannot be read, the page has its error row and a
 /// [`ShardFailure`], for which the `witnesses` are read. May block.
 ///
 /// # Errors
@@ -85,10 +85,10 @@ pub fn list_shard(
     witnesses: &[Witness],
 ) -> Result<ShardPage, RootError> {
     let ShardCursor { file, position } = ShardCursor::decode(cursor)?;
-    let read = |selection: &Selection| read_piece(&source.selecting(selection), &file, position);
-    let error = match kept::read_piece(source, &file, read) {
-        Ok((piece, kept)) => {
-            let mut listed = ShardPage::new(source, &file, position, piece);
+    let read = |selection: &Selection| read_section(&source.selecting(selection), &file, position);
+    let error = match kept::read_section(source, &file, read) {
+        Ok((section, kept)) => {
+            let mut listed = ShardPage::new(source, &file, position, section);
             listed.page.findings.kept = kept;
             return Ok(listed);
         }
@@ -99,7 +99,7 @@ pub fn list_shard(
     let failure = (!is_certain)
         .then(|| ShardFailure { has_reached_store: reaches(source.store(), witnesses) });
     let ShardPage { page, images, .. } =
-        ShardPage::new(source, &file, position, Piece::lost(&error));
+        ShardPage::new(source, &file, position, Section::lost(&error));
     Ok(ShardPage { page: ListedPage { failure, ..page }, images, error: Some(error.into()) })
 }
 
@@ -111,12 +111,16 @@ fn reaches(store: &dyn Store, witnesses: &[Witness]) -> bool {
     })
 }
 
-fn read_piece(source: &Source, file: &FilePart, position: Position) -> Result<Piece, ShardError> {
+fn read_section(
+    source: &Source,
+    file: &FilePart,
+    position: Position,
+) -> Result<Section, ShardError> {
     let Source { store, selection, .. } = source;
     match selection.format() {
-        Format::Tar => archive::read_piece(source, file, position),
-        Format::Parquet => parquet::read_piece(&**store, file, selection, position),
-        _ => text_list::read_piece(source, file, position),
+        Format::Tar => archive::read_section(source, file, position),
+        Format::Parquet => parquet::read_section(&**store, file, selection, position),
+        _ => text_list::read_section(source, file, position),
     }
 }
 
@@ -168,7 +172,8 @@ pub(crate) fn read_compressed(source: &Source, file: &FilePart, members: &[Locat
         _ => None,
     }));
     let offset = ranges.first().map_or(0, |range| range.offset);
-    let mut reader = match PieceReader::open(source, file, Position { offset, ..Position::START }) {
+    let mut reader = match SectionReader::open(source, file, Position { offset, ..Position::START })
+    {
         Ok(reader) => reader,
         Err(error) => return vec![Err(error.into()); members.len()],
     };
@@ -187,8 +192,8 @@ pub(crate) fn read_rows(source: &Source, file: &FilePart, inputs: &[Locator]) ->
     }));
     let Some(&(last, _)) = rows.last() else { return Vec::new() };
     let read_from = |first| {
-        let piece = parquet::read_rows(source.store(), file, &source.selection, first..=last)?;
-        let images = piece.samples.into_iter().filter_map(|sample| match sample.content {
+        let section = parquet::read_rows(source.store(), file, &source.selection, first..=last)?;
+        let images = section.samples.into_iter().filter_map(|sample| match sample.content {
             Content::Row { row, element, image } => Some(((row, element), image)),
             _ => None,
         });
@@ -196,7 +201,7 @@ pub(crate) fn read_rows(source: &Source, file: &FilePart, inputs: &[Locator]) ->
     };
     let mut images = Ok(BTreeMap::new());
     let take = |place: &(u64, Option<u32>)| {
-        // The rows in between may have filled the piece.
+        // The rows in between may have filled the section.
         if images.as_ref().is_ok_and(|images| !images.contains_key(place)) {
             images = read_from(place.0);
         }

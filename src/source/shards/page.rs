@@ -1,11 +1,11 @@
-//! Turns a piece of a shard into a page.
+//! Turns a section of a shard into a page.
 
 use dlc_protocol::listing::{ByteRange, FilePart, Findings, ListedFile, ListedPage, Locator};
 use dlc_protocol::parts::{Identity, IdentityKind};
 use dlc_table::Record;
 
 use super::ShardCursor;
-use super::piece::{Content, Name, Piece, Position, Sample};
+use super::section::{Content, Name, Position, Sample, Section};
 use crate::address;
 use crate::error::SourceError;
 use crate::source::Source;
@@ -26,14 +26,14 @@ impl ShardPage {
         source: &Source,
         file: &FilePart,
         start: Position,
-        piece: Piece,
+        section: Section,
     ) -> ShardPage {
         let shard = file.path.to_string();
         let path = source.store().path().join(&shard).to_string_lossy().into_owned();
         let mut images = Vec::new();
         let has_identities = source.selection.run.is_some();
-        let doubt = has_identities.then(|| Identity::new(IdentityKind::Doubt, &file.path.0));
-        let member = |range: ByteRange| match piece.is_compressed {
+        let doubt = has_identities.then(|| Identity::new(IdentityKind::Unread, &file.path.0));
+        let member = |range: ByteRange| match section.is_compressed {
             true => Locator::Compressed { file: file.clone(), range },
             false => Locator::Bytes(file.part(range.offset, range.length)),
         };
@@ -52,12 +52,12 @@ impl ShardPage {
             let kept = (!kept.is_empty()).then(|| Record::encode_values(&kept));
             ListedFile { truth, kept, identity, ..ListedFile::new(key, locator) }
         };
-        let mut files = Vec::from_iter(piece.samples.into_iter().map(&mut list));
+        let mut files = Vec::from_iter(section.samples.into_iter().map(&mut list));
         if has_identities {
-            let is_end = piece.next.is_none() && piece.damage.is_none();
+            let is_end = section.next.is_none() && section.damage.is_none();
             identify(&mut files, file, start, is_end);
         }
-        if let Some(cause) = piece.damage {
+        if let Some(cause) = section.damage {
             let has_inputs = start != Position::START || !files.is_empty();
             let loss = if has_inputs { "some inputs of this file" } else { "this file" };
             let locator = Err(format!("cannot read {loss}: {cause}"));
@@ -65,11 +65,11 @@ impl ShardPage {
         }
         // An error row takes a position too, so that the shard never counts as complete.
         let records = start.records + files.len() as u64;
-        let next = piece
+        let next = section
             .next
             .map(|position| Position { records: records.max(position.records), ..position });
         let next = next.map(|position| ShardCursor { file: file.clone(), position }.into());
-        let findings = Findings { next, skipped: piece.skipped, ..Findings::default() };
+        let findings = Findings { next, skipped: section.skipped, ..Findings::default() };
         let page =
             ListedPage { files, findings, has_images: !images.is_empty(), ..ListedPage::default() };
         ShardPage { page, images, error: None }
@@ -77,13 +77,13 @@ impl ShardPage {
 }
 
 /// Sets the identities of the `inputs` of `shard` from `start` on.
-fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_last_piece: bool) {
+fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_last_section: bool) {
     let whole = Identity::of_shard(&shard.path.0, shard.stamp);
     let end = start.records + inputs.len() as u64;
     for (position, input) in (start.records..).zip(inputs) {
         input.identity = Some(match &input.locator {
             Ok(Locator::Address(address)) => input.entry_identity(address),
-            Ok(_) if is_last_piece && position + 1 == end => {
+            Ok(_) if is_last_section && position + 1 == end => {
                 whole.member(IdentityKind::LastMember, position)
             }
             Ok(_) => whole.member(IdentityKind::Member, position),

@@ -1,4 +1,4 @@
-//! Reads one piece of an archive or a text list in few requests, and almost nothing beyond it.
+//! Reads one section of an archive or a text list in few requests, and almost nothing beyond it.
 
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -7,7 +7,7 @@ use dlc_protocol::selection::has_compressed_name;
 
 use super::decompression::{Codec, Decompressor, SIGNATURE_BYTES};
 use super::error::ShardError;
-use super::piece::Position;
+use super::section::Position;
 use crate::content::ContentError;
 use crate::source::Source;
 
@@ -19,7 +19,7 @@ const REQUEST_BYTES: u64 = 16 << 20;
 const READ_AHEAD_BYTES: u64 = 16 << 10;
 
 /// The content of a shard. In a compressed shard, all offsets count decompressed bytes.
-pub(super) struct PieceReader<'a> {
+pub(super) struct SectionReader<'a> {
     source: &'a Source,
     file: &'a FilePart,
     start: Position,
@@ -32,14 +32,14 @@ pub(super) struct PieceReader<'a> {
     total_bytes: u64,
 }
 
-impl<'a> PieceReader<'a> {
-    /// Finds out whether `file` is compressed. The first piece needs no request of its own for that.
+impl<'a> SectionReader<'a> {
+    /// Finds out whether `file` is compressed. The first section needs no request of its own for that.
     pub(super) fn open(
         source: &'a Source,
         file: &'a FilePart,
         start: Position,
     ) -> Result<Self, ShardError> {
-        let mut reader = PieceReader {
+        let mut reader = SectionReader {
             source,
             file,
             start,
@@ -108,7 +108,7 @@ impl<'a> PieceReader<'a> {
         }
     }
 
-    /// Like [`PieceReader::peek`]. A request that it needs covers the `wanted` number of bytes.
+    /// Like [`SectionReader::peek`]. A request that it needs covers the `wanted` number of bytes.
     fn fill(&mut self, wanted: u64) -> Result<&[u8], ShardError> {
         let buffered = self.buffer_start..self.buffer_start + self.buffer.len() as u64;
         if !self.is_compressed() && !buffered.contains(&self.offset) {
@@ -140,7 +140,7 @@ impl<'a> PieceReader<'a> {
 }
 
 /// Its errors wrap a [`ShardError`].
-impl Read for PieceReader<'_> {
+impl Read for SectionReader<'_> {
     fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
         let count = self.fill(target.len() as u64).map_err(io::Error::other)?.read(target)?;
         self.offset += count as u64;
@@ -148,7 +148,7 @@ impl Read for PieceReader<'_> {
     }
 }
 
-impl Seek for PieceReader<'_> {
+impl Seek for SectionReader<'_> {
     fn seek(&mut self, target: SeekFrom) -> io::Result<u64> {
         let offset = match target {
             SeekFrom::Start(offset) => Some(offset),
@@ -160,7 +160,7 @@ impl Seek for PieceReader<'_> {
     }
 }
 
-impl Drop for PieceReader<'_> {
+impl Drop for SectionReader<'_> {
     fn drop(&mut self) {
         if let Some(decompressor) = self.decompressor.take() {
             self.source.decompressors.put_back(decompressor);

@@ -49,7 +49,7 @@ pub(crate) fn resolve_selection(
             }
             Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
             // An empty part has only its header, which a later part shows to be one.
-            Err(ShardError::Content(cause @ ContentError::DoubtfulHeader)) => {
+            Err(ShardError::Content(cause @ ContentError::AmbiguousHeader)) => {
                 doubt.get_or_insert(refuse(cause));
                 failures += 1;
             }

@@ -51,7 +51,7 @@ class Case:
     refusal: Refusal | None = None
 
 
-# One piece of a shard cannot hold the largest count.
+# One section of a shard cannot hold the largest count.
 record_counts = st.sampled_from([*range(5, 40), *range(5), 150, 5300])
 column_names = st.sampled_from(["id", "Caption", "a b", "a.b", "größe", "_1", "0", "min(x)"])
 input_names = st.sampled_from(["image", "jpg", "URL", "content", "my photo"])

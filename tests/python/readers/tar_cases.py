@@ -23,7 +23,7 @@ def draw_members(draw, has_dots):
     captions = draw(random_columns.sequences(random_columns.texts | st.none(), count))
     extension = draw(st.sampled_from([".png", ".PNG", ".jpg"]))
     is_image_first = draw(st.booleans())
-    # Padding ends a piece after a few samples.
+    # Padding ends a section after a few samples.
     padding = bytes(draw(st.sampled_from([0, 0, 1, 512, 6_000_000 // max(count, 1)])))
     members = []
     for index in range(count):

@@ -125,7 +125,7 @@ fn must_protect(night: Night, baseline: usize, rows: &[Row]) -> bool {
         let results = named(rows, name).filter(is_result).count();
         let errors = named(rows, name).count() - results;
         let wanted = inputs.get(name).map_or(0, |(_, count)| count.saturating_sub(errors));
-        left += if night.is_in_doubt(name) { results } else { results.min(wanted) };
+        left += if night.is_below_unread_path(name) { results } else { results.min(wanted) };
     }
     let is_too_few = left + 10 < baseline && (left as f64) < 0.9 * baseline as f64;
     is_too_few && !night.may_shrink() && !night.is_appending()
@@ -159,7 +159,9 @@ fn check_losses(
         if named(rows, name).any(was_read) {
             continue;
         }
-        if occurrences(night).contains_key(name) || night.is_in_doubt(name) || night.is_appending()
+        if occurrences(night).contains_key(name)
+            || night.is_below_unread_path(name)
+            || night.is_appending()
         {
             return Err(format!("{name} has lost its result in {night:?}"));
         }
@@ -191,13 +193,14 @@ fn check_surplus(night: Night, rows: &[Row], is_protected: bool) -> Result<(), S
     let nights = Vec::from_iter(
         (0..=night.number).rev().map(|number| occurrences(Night { number, ..night })),
     );
-    let doubts = night.doubts();
+    let unread_paths = night.unread_paths();
     for name in rows.iter().map(|row| &row.file) {
-        let may_be_earlier = is_protected || night.is_appending() || night.is_in_doubt(name);
+        let may_be_earlier =
+            is_protected || night.is_appending() || night.is_below_unread_path(name);
         let nights = if may_be_earlier { &nights[..] } else { &nights[..1] };
         let most = nights.iter().filter_map(|inputs| Some(inputs.get(name)?.1)).max();
         let count = named(rows, name).count();
-        if count > most.unwrap_or(doubts.contains(name).into()) {
+        if count > most.unwrap_or(unread_paths.contains(name).into()) {
             return Err(format!("{name} has {count} rows in {night:?}"));
         }
     }
@@ -212,7 +215,7 @@ fn check_counts(
     manifest: &Value,
     is_protected: bool,
 ) -> Result<(), String> {
-    let mut computed = rows.iter().filter(|row| night.doubts().contains(&row.file)).count();
+    let mut computed = rows.iter().filter(|row| night.unread_paths().contains(&row.file)).count();
     let mut unchanged = 0;
     let mut stale = 0;
     let mut removed = 0;
@@ -250,7 +253,7 @@ fn check_counts(
         }
     }
     for row in results {
-        if is_protected || night.is_in_doubt(&row.file) {
+        if is_protected || night.is_below_unread_path(&row.file) {
             stale += 1;
         } else if !night.is_appending() {
             removed += 1;

@@ -165,18 +165,18 @@ impl Night {
     }
 
     /// Returns the names of the groups that cannot be listed completely.
-    pub fn doubts(self) -> Vec<String> {
+    pub fn unread_paths(self) -> Vec<String> {
         let damaged = (0..SLOTS / GROUP_SLOTS).filter(|group| self.damage(*group).is_some());
         damaged.map(group_name).collect()
     }
 
     /// Returns whether a damaged group may have the input with this name. A night without any input
     /// may lack a mount, so it removes nothing either.
-    pub fn is_in_doubt(self, name: &str) -> bool {
+    pub fn is_below_unread_path(self, name: &str) -> bool {
         let is_empty = !self.is_appending() && self.inputs().is_empty();
         is_empty
             || self
-                .doubts()
+                .unread_paths()
                 .iter()
                 .any(|group| self.shape() == Shape::List || name.starts_with(group))
     }
@@ -246,7 +246,7 @@ impl Night {
     fn listed(self, slot: u8) -> Option<ListedFile> {
         let group = slot / GROUP_SLOTS;
         if self.damage(group) == Some(slot) {
-            let identity = Some(Identity::new(IdentityKind::Doubt, &[group]));
+            let identity = Some(Identity::new(IdentityKind::Unread, &[group]));
             return Some(ListedFile {
                 identity,
                 ..ListedFile::new(group_name(group), Err(OUTAGE.into()))

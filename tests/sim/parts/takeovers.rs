@@ -111,7 +111,7 @@ impl Coordinator {
         let order = self.part_order(sequence, area.clone());
         let mut blob =
             Blob { id: order.id, name: order.name.clone(), bytes: 0, digest: Digest::of(b"") };
-        let mut kind = PartKind::Notes;
+        let mut kind = PartKind::Deferred;
         let mut content = rows.to_stored();
         if !is_note(&rows[0]) {
             kind = PartKind::Stored;

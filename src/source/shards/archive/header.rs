@@ -8,8 +8,8 @@ use dlc_protocol::listing::RelativePath;
 use crate::content::ContentError;
 use crate::shards::decompression::REWIND_BYTES;
 use crate::shards::error::ShardError;
-use crate::shards::piece::{NAME_BYTES_MAX, PIECE_BYTES};
-use crate::shards::reader::PieceReader;
+use crate::shards::reader::SectionReader;
+use crate::shards::section::{NAME_BYTES_MAX, SECTION_BYTES};
 
 pub(super) const BLOCK_BYTES: u64 = 512;
 /// The limit for a header with its long names, PAX records and sparse maps.
@@ -38,7 +38,7 @@ pub(super) enum MemberKind {
 }
 
 /// Returns `None` at a block of zeros, or at the end of the file.
-pub(super) fn read_header(reader: &mut PieceReader) -> Result<Option<Header>, ShardError> {
+pub(super) fn read_header(reader: &mut SectionReader) -> Result<Option<Header>, ShardError> {
     if reader.offset == 0 && is_volume_label(reader.peek()?) {
         reader.offset = BLOCK_BYTES;
     }
@@ -93,15 +93,15 @@ fn is_pax_sparse(entry: &mut tar::Entry<impl Read>) -> io::Result<bool> {
 
 /// Reads the zeros after the last member, because a wiped header looks like the end. Returns the
 /// offset of the block in which more data follows. This also verifies the checksum of gzip.
-pub(super) fn read_padding(reader: &mut PieceReader) -> Result<Option<u64>, ShardError> {
+pub(super) fn read_padding(reader: &mut SectionReader) -> Result<Option<u64>, ShardError> {
     let start = reader.offset;
-    while reader.offset - start <= PIECE_BYTES {
+    while reader.offset - start <= SECTION_BYTES {
         let bytes = reader.peek()?;
         let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
         let has_data = zeros < bytes.len();
         reader.offset += zeros as u64;
         match reader.offset - start {
-            BLOCK_BYTES..=PIECE_BYTES if has_data => {
+            BLOCK_BYTES..=SECTION_BYTES if has_data => {
                 return Ok(Some(reader.offset - reader.offset % BLOCK_BYTES));
             }
             _ if has_data => break,

@@ -1,9 +1,9 @@
-//! The members that a piece has read, and the inputs that they become.
+//! The members that a section has read, and the inputs that they become.
 
 use dlc_table::Value;
 
 use super::sidecars::{Match, Member, find_orphans, match_images, strip_extension};
-use crate::shards::piece::{Content, KEPT_BYTES_MAX, Name, Sample, truth};
+use crate::shards::section::{Content, KEPT_BYTES_MAX, Name, Sample, truth};
 
 /// The sidecar with the true label.
 pub(super) const LABEL_EXTENSION: &str = "cls";
@@ -47,7 +47,7 @@ pub(super) struct Members {
     pub(super) images: Vec<Member<Content>>,
     /// Only those that are kept, and the labels.
     pub(super) sidecars: Vec<Member<Result<String, MemberError>>>,
-    /// A sample that is too large for a piece, and whose sidecars may be in the next one.
+    /// A sample that is too large for a section, and whose sidecars may be in the next one.
     pub(super) split_sample: Option<usize>,
 }
 

@@ -1,7 +1,7 @@
 //! Tar archives, as WebDataset reads them.
 //!
 //! Consecutive members whose paths agree up to the first dot of the name are one *sample*, and a
-//! piece ends between samples. Each image is an input. `--keep` names its [`sidecars`] by their
+//! section ends between samples. Each image is an input. `--keep` names its [`sidecars`] by their
 //! extensions, and `cls` is its true label.
 
 mod header;
@@ -19,8 +19,8 @@ use self::members::{LABEL_EXTENSION, MemberError, Members};
 use self::sidecars::{Member, has_several_dots, split_key, stem, strip_extension};
 use super::columns::SEARCHED_BYTES;
 use super::error::ShardError;
-use super::piece::{Content, HELD_BYTES_MAX, KEPT_BYTES_MAX, PIECE_BYTES, Piece, Position};
-use super::reader::PieceReader;
+use super::reader::SectionReader;
+use super::section::{Content, HELD_BYTES_MAX, KEPT_BYTES_MAX, Position, SECTION_BYTES, Section};
 use crate::content::ContentError;
 use crate::image_files::{HEADER_BYTES, is_image_header};
 use crate::names::{has_data_extension, has_image_extension, is_ignored_name};
@@ -31,10 +31,10 @@ use crate::store::Skip;
 const SURVEY_BYTES: u64 = 256 << 10;
 /// A scan remembers this many extensions, and this many members that wait for an image.
 const NAMES_MAX: usize = 64;
-/// A piece does not exceed its budget for a sample that begins with a member of this size.
-const LARGE_MEMBER_BYTES: u64 = PIECE_BYTES / 4;
+/// A section does not exceed its budget for a sample that begins with a member of this size.
+const LARGE_MEMBER_BYTES: u64 = SECTION_BYTES / 4;
 
-/// What ends a piece.
+/// What ends a section.
 struct Limits {
     images: usize,
     text_bytes: usize,
@@ -45,9 +45,9 @@ const BETWEEN_SAMPLES: Limits =
     Limits { images: 9_000, text_bytes: PAGE_BYTES_MAX, bytes_over_budget: 0 };
 /// A sample can be absurdly large, like that of `IMG.00001.jpg` to `IMG.99999.jpg`.
 const BETWEEN_STEMS: Limits =
-    Limits { images: 9_800, text_bytes: PAGE_BYTES_MAX * 3 / 2, bytes_over_budget: PIECE_BYTES };
+    Limits { images: 9_800, text_bytes: PAGE_BYTES_MAX * 3 / 2, bytes_over_budget: SECTION_BYTES };
 const ANYWHERE: Limits =
-    Limits { images: 9_900, text_bytes: PAGE_BYTES_MAX * 2, bytes_over_budget: 2 * PIECE_BYTES };
+    Limits { images: 9_900, text_bytes: PAGE_BYTES_MAX * 2, bytes_over_budget: 2 * SECTION_BYTES };
 
 /// Checks that the first samples of `file` have the members that the selection keeps.
 pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, ShardError> {
@@ -65,22 +65,22 @@ pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, Sha
     Ok(selection.clone())
 }
 
-pub(super) fn read_piece(
+pub(super) fn read_section(
     source: &Source,
     file: &FilePart,
     start: Position,
-) -> Result<Piece, ShardError> {
+) -> Result<Section, ShardError> {
     let mut scan = Scan::open(source, file, start)?;
     let end = scan.run();
     scan.skip_waiting();
-    scan.piece.is_compressed = scan.reader.is_compressed();
-    let Scan { mut piece, members, kept, .. } = scan;
-    members.into_samples(&kept, |sample| piece.push(sample, file.path.0.len()));
-    piece.finish(start, end)
+    scan.section.is_compressed = scan.reader.is_compressed();
+    let Scan { mut section, members, kept, .. } = scan;
+    members.into_samples(&kept, |sample| section.push(sample, file.path.0.len()));
+    section.finish(start, end)
 }
 
 struct Scan<'a> {
-    reader: PieceReader<'a>,
+    reader: SectionReader<'a>,
     file: &'a FilePart,
     /// The extensions to keep.
     kept: Vec<String>,
@@ -89,7 +89,7 @@ struct Scan<'a> {
     members: Members,
     sample: OpenSample,
     /// It gets its samples at the end.
-    piece: Piece,
+    section: Section,
     image_bytes: u64,
     /// What the members will take in a page, apart from that of [`OpenSample::repeated_bytes`].
     text_bytes: usize,
@@ -120,14 +120,14 @@ impl<'a> Scan<'a> {
     fn open(source: &'a Source, file: &'a FilePart, start: Position) -> Result<Self, ShardError> {
         let kept = source.selection.kept.iter();
         Ok(Scan {
-            reader: PieceReader::open(source, file, start)?,
+            reader: SectionReader::open(source, file, start)?,
             file,
             kept: kept.map(|kept| kept.name.trim_start_matches('.').into()).collect(),
             start,
             holds_images: true,
             members: Members::default(),
             sample: OpenSample::default(),
-            piece: Piece::default(),
+            section: Section::default(),
             image_bytes: 0,
             text_bytes: 0,
             extensions: BTreeSet::new(),
@@ -146,14 +146,14 @@ impl<'a> Scan<'a> {
         Err(ContentError::MissingMember { name, found: Vec::from_iter(self.extensions) }.into())
     }
 
-    /// Returns the offset of the next piece.
+    /// Returns the offset of the next section.
     fn run(&mut self) -> Result<Option<u64>, ShardError> {
         loop {
             let offset = self.reader.offset;
             let Some(header) = read_header(&mut self.reader)? else {
                 self.reader.offset = offset;
                 let next = read_padding(&mut self.reader)?;
-                self.piece.damage =
+                self.section.damage =
                     next.map(|end| ContentError::ZerosInTar(offset, end).to_string());
                 return Ok(next);
             };
@@ -174,7 +174,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Decides whether the piece ends before the member at `offset`, which is `None` if it is ignored.
+    /// Decides whether the section ends before the member at `offset`, which is `None` if it is ignored.
     fn ends_before(&mut self, offset: u64, member: Option<&Header>) -> bool {
         let exceeds = |limits: Limits, offset: u64| {
             self.members.images.len() >= limits.images
@@ -282,6 +282,6 @@ impl<'a> Scan<'a> {
 
     fn skip(&mut self, name: &str, skip: &Skip) {
         let path = RelativePath([&self.file.path.0, &b"/"[..], name.as_bytes()].concat().into());
-        skip.count(&path, &mut self.piece.skipped);
+        skip.count(&path, &mut self.section.skipped);
     }
 }

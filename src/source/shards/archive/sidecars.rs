@@ -1,4 +1,4 @@
-//! Matches the images of a piece with their *sidecars*: captions, classes and other metadata.
+//! Matches the images of a section with their *sidecars*: captions, classes and other metadata.
 //!
 //! | image | its `txt`, in this order |
 //! |---|---|
@@ -12,7 +12,7 @@ use std::collections::{HashMap, HashSet};
 /// An image or a sidecar.
 pub(super) struct Member<T> {
     pub(super) name: String,
-    /// The number of its sample in the piece.
+    /// The number of its sample in the section.
     pub(super) sample: usize,
     pub(super) content: T,
 }

@@ -1,7 +1,7 @@
 //! Reads compressed shards at any offset.
 //!
 //! A gzip or zstd stream can only be decoded from its start. So a node keeps its decompressors
-//! between the pieces of a job, and continues with the one that is nearest before the offset.
+//! between the sections of a job, and continues with the one that is nearest before the offset.
 //! Reading a shard in order thus takes one pass. A node that takes over decodes from the start.
 
 mod codec;
@@ -19,7 +19,7 @@ use crate::store::{FileReader, Store};
 
 /// Enough for the listing of a shard, its header, and the tasks that read its members again.
 const IDLE_DECOMPRESSORS_MAX: usize = 8;
-/// A reader can go back this far for free. A piece ends before the last tar header that it reads.
+/// A reader can go back this far for free. A section ends before the last tar header that it reads.
 pub(super) const REWIND_BYTES: usize = 1 << 20;
 /// The window is cut down to [`REWIND_BYTES`] when it has this size.
 const WINDOW_BYTES_MAX: usize = 4 * REWIND_BYTES;
@@ -98,7 +98,7 @@ impl Decompressor {
     }
 
     /// Returns some bytes from `offset` on, or none at the end. Damage is reported only for the
-    /// offsets behind it, so that a piece does not depend on how far a node has decoded.
+    /// offsets behind it, so that a section does not depend on how far a node has decoded.
     pub(super) fn bytes_at(&mut self, offset: u64) -> Result<&[u8], ShardError> {
         if offset < self.window_start {
             *self =

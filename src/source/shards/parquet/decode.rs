@@ -1,7 +1,7 @@
 //! Decodes the rows of a Parquet file that the queries ask for.
 //!
-//! A piece is some whole row groups, which are fetched as one range. Only a row group that is too
-//! large for one piece is split, and then read data page by data page.
+//! A section is some whole row groups, which are fetched as one range. Only a row group that is too
+//! large for one section is split, and then read data page by data page.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,14 +15,15 @@ use super::remote_file::RemoteFile;
 use super::{Answer, Query, Task};
 use crate::content::ContentError;
 use crate::shards::columns;
-use crate::shards::piece::{
-    Content, HELD_BYTES_MAX, PIECE_BYTES, PIECE_INPUTS, Piece, Position, SAMPLE_INPUTS_MAX, Sample,
+use crate::shards::section::{
+    Content, HELD_BYTES_MAX, Position, SAMPLE_INPUTS_MAX, SECTION_BYTES, SECTION_INPUTS, Sample,
+    Section,
 };
 
 /// Fetching this many unused bytes costs less than a request for each row group.
 const GAP_BYTES_MAX: u64 = 64 << 10;
-/// A piece ends after this many rows, even if their lists are empty.
-const PIECE_ROWS_MAX: u64 = 1 << 20;
+/// A section ends after this many rows, even if their lists are empty.
+const SECTION_ROWS_MAX: u64 = 1 << 20;
 
 /// Answers the queries about one file.
 pub(super) struct Decoder {
@@ -49,14 +50,14 @@ impl Decoder {
     }
 
     pub(super) fn answer(&mut self, task: &Task) -> Answer {
-        let mut piece = without_panic(|| match task {
-            Task::Resolve => self.check_kept().map(|()| Piece::default()),
-            Task::Piece(start) => Ok(self.read_piece(start)),
+        let mut section = without_panic(|| match task {
+            Task::Resolve => self.check_kept().map(|()| Section::default()),
+            Task::Section(start) => Ok(self.read_section(start)),
             Task::Rows(rows) => self.read_rows(*rows.start()..rows.end().saturating_add(1)),
         })?;
         let kept = self.layout.kept.iter();
-        piece.kept_types = kept.map(|column| Some(column.as_ref()?.kind.clone())).collect();
-        Ok((self.layout.input.name(), piece))
+        section.kept_types = kept.map(|column| Some(column.as_ref()?.kind.clone())).collect();
+        Ok((self.layout.input.name(), section))
     }
 
     fn check_kept(&self) -> Result<(), ContentError> {
@@ -66,15 +67,15 @@ impl Decoder {
         }
     }
 
-    fn read_piece(&mut self, start: &Position) -> Piece {
+    fn read_section(&mut self, start: &Position) -> Section {
         let planned = self.plan(start);
         self.prefetch(&planned, start.offset);
-        let mut piece = Piece::default();
-        let mut rows = start.offset..start.offset + PIECE_ROWS_MAX;
+        let mut section = Section::default();
+        let mut rows = start.offset..start.offset + SECTION_ROWS_MAX;
         let mut lost = 0;
         for group in &planned {
-            if let Err(error) = without_panic(|| self.read(group, &mut rows, &mut piece)) {
-                piece.damage =
+            if let Err(error) = without_panic(|| self.read(group, &mut rows, &mut section)) {
+                section.damage =
                     Some(format!("rows {} to {}: {error}", rows.start, group.rows.end - 1));
                 lost = group.rows.end - rows.start;
             }
@@ -87,23 +88,23 @@ impl Decoder {
         }
         let offset = rows.start + lost;
         if self.file.groups.last().is_some_and(|last| offset < last.rows.end) {
-            let records = start.records + piece.samples.len() as u64 + lost;
-            piece.next = Some(Position { offset, budget: PIECE_BYTES, records, ..*start });
+            let records = start.records + section.samples.len() as u64 + lost;
+            section.next = Some(Position { offset, budget: SECTION_BYTES, records, ..*start });
         }
-        piece
+        section
     }
 
-    fn read_rows(&mut self, mut rows: Range<u64>) -> Result<Piece, ContentError> {
-        let mut piece = Piece::default();
+    fn read_rows(&mut self, mut rows: Range<u64>) -> Result<Section, ContentError> {
+        let mut section = Section::default();
         let groups = self.groups_from(rows.start).iter();
         for group in Vec::from_iter(groups.take_while(|group| group.rows.start < rows.end).cloned())
         {
-            self.read(&group, &mut rows, &mut piece)?;
+            self.read(&group, &mut rows, &mut section)?;
             if rows.start < group.rows.end {
                 break;
             }
         }
-        Ok(piece)
+        Ok(section)
     }
 
     /// Returns the row groups that have rows from `first` on.
@@ -116,13 +117,13 @@ impl Decoder {
         self.file.chunks(group, &self.layout.leaves).map(|chunk| chunk.end - chunk.start).sum()
     }
 
-    /// Returns the row group at `start`, and those after it that fit into the same piece.
+    /// Returns the row group at `start`, and those after it that fit into the same section.
     fn plan(&self, start: &Position) -> Vec<Group> {
         let groups = self.groups_from(start.offset);
         let mut bytes = 0;
         let fitting = groups.iter().take_while(|group| {
             bytes += self.stored_bytes(group);
-            bytes <= start.budget && group.rows.end - start.offset <= PIECE_INPUTS as u64
+            bytes <= start.budget && group.rows.end - start.offset <= SECTION_INPUTS as u64
         });
         groups.iter().take(fitting.count().max(1)).cloned().collect()
     }
@@ -142,33 +143,33 @@ impl Decoder {
         }
     }
 
-    /// Moves those of `rows` that are in `group` to `piece`, until that is full.
+    /// Moves those of `rows` that are in `group` to `section`, until that is full.
     fn read(
         &mut self,
         group: &Group,
         rows: &mut Range<u64>,
-        piece: &mut Piece,
+        section: &mut Section,
     ) -> Result<(), ContentError> {
         let mut scan = match self.scan.take().filter(|scan| scan.is_near(&self.file, rows.start)) {
             Some(scan) => scan,
             None => self.file.scan(group, &self.layout.leaves, rows.start)?,
         };
         let bytes_max = match self.stored_bytes(group) {
-            // It is split anyway. Larger pieces would push each other out of the node's memory.
-            HELD_BYTES_MAX.. => 2 * PIECE_BYTES,
+            // It is split anyway. Larger sections would push each other out of the node's memory.
+            HELD_BYTES_MAX.. => 2 * SECTION_BYTES,
             // A small file must not make the node hold much, however well it is compressed.
-            stored => (PIECE_BYTES + 2 * stored).min(HELD_BYTES_MAX),
+            stored => (SECTION_BYTES + 2 * stored).min(HELD_BYTES_MAX),
         };
-        while rows.start < rows.end.min(group.rows.end) && !piece.is_full() {
+        while rows.start < rows.end.min(group.rows.end) && !section.is_full() {
             let (batch, index) = scan.advance_to(rows.start)?;
             let contents = self.layout.contents(batch, index, rows.start, bytes_max);
             let bytes: u64 = contents.iter().map(Content::image_bytes).sum();
-            let count = piece.samples.len() + contents.len() + SAMPLE_INPUTS_MAX;
-            if piece.image_bytes + bytes > bytes_max || count >= PAGE_INPUTS_MAX {
+            let count = section.samples.len() + contents.len() + SAMPLE_INPUTS_MAX;
+            if section.image_bytes + bytes > bytes_max || count >= PAGE_INPUTS_MAX {
                 break;
             }
             if contents.is_empty() {
-                piece
+                section
                     .skipped
                     .others
                     .add("a row with an empty list", &format!("row {}", rows.start));
@@ -176,7 +177,7 @@ impl Decoder {
             for content in contents {
                 let truth = self.layout.truth(batch, index);
                 let kept = self.layout.kept(batch, index);
-                piece.push(Sample { content, truth, kept }, self.path_bytes);
+                section.push(Sample { content, truth, kept }, self.path_bytes);
             }
             rows.start += 1;
         }

@@ -7,7 +7,7 @@ use dlc_protocol::kept::KeptType;
 
 use super::file::Column;
 use crate::shards::columns::decode_image;
-use crate::shards::piece::{Content, Name};
+use crate::shards::section::{Content, Name};
 
 /// How a column holds each input.
 #[derive(Clone, Copy, PartialEq)]

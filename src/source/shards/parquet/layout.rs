@@ -11,7 +11,7 @@ use super::file::{Column, Leaves, ParquetFile};
 use super::inputs::{Holding, Input};
 use crate::content::ContentError;
 use crate::shards::columns::{self, LABEL_COLUMN, Likeness, SURVEY_ROWS};
-use crate::shards::piece::{Content, NAME_BYTES_MAX, Name, truth};
+use crate::shards::section::{Content, NAME_BYTES_MAX, Name, truth};
 
 /// All inputs of a row are in one page, which limits their number and their addresses.
 const LIST_INPUTS_MAX: usize = PAGE_INPUTS_MAX / 2;

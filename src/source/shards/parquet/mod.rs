@@ -9,9 +9,9 @@
 //!
 //! | module | side | contents |
 //! |---|---|---|
-//! | [`sessions`] | node | serves ranges, and keeps a sandbox for the next piece of its file |
+//! | [`sessions`] | node | serves ranges, and keeps a sandbox for the next section of its file |
 //! | [`server`] | sandbox | the limits in time and memory |
-//! | [`decode`] | sandbox | cuts the rows into pieces |
+//! | [`decode`] | sandbox | cuts the rows into sections |
 //! | [`layout`], [`inputs`] | sandbox | which columns are read, and what their values mean |
 //! | [`mod@file`], [`remote_file`] | sandbox | the footer and the rows, in few requests |
 
@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::server::run_if_sandboxed;
 use self::sessions::ask;
-use super::piece::{PIECE_BYTES, Piece, Position};
+use super::section::{Position, SECTION_BYTES, Section};
 use crate::content::ContentError;
 use crate::shards::error::ShardError;
 use crate::store::Store;
@@ -42,7 +42,7 @@ use crate::store::Store;
 /// The name of the sandbox workload.
 const WORKLOAD: &str = "parquet";
 /// A range has at most this many bytes, so that only the sandbox ever holds a large page.
-const RANGE_BYTES_MAX: u64 = PIECE_BYTES + PIECE_BYTES / 4;
+const RANGE_BYTES_MAX: u64 = SECTION_BYTES + SECTION_BYTES / 4;
 
 /// What the decoder is asked for. The queries to one sandbox differ only in their tasks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -58,12 +58,12 @@ struct Query {
 enum Task {
     /// Choose the column, and check that the kept ones exist.
     Resolve,
-    Piece(Position),
+    Section(Position),
     Rows(RangeInclusive<u64>),
 }
 
 /// The column of the inputs, and the rows, if the task has any.
-type Answer = Result<(String, Piece), ContentError>;
+type Answer = Result<(String, Section), ContentError>;
 
 #[derive(Serialize, Deserialize)]
 enum Response {
@@ -80,16 +80,16 @@ pub(super) fn resolve(
     Ok(Selection { column: Some(column), ..selection.clone() })
 }
 
-pub(super) fn read_piece(
+pub(super) fn read_section(
     store: &dyn Store,
     file: &FilePart,
     selection: &Selection,
     start: Position,
-) -> Result<Piece, ShardError> {
+) -> Result<Section, ShardError> {
     // The types change while a job runs, which must not end the session.
     let kept = selection.kept.iter().map(|column| KeptColumn::new(&column.name)).collect();
-    match ask(store, file, Selection { kept, ..selection.clone() }, Task::Piece(start)) {
-        Err(ShardError::Content(ContentError::NoRows)) => Ok(Piece::default()),
+    match ask(store, file, Selection { kept, ..selection.clone() }, Task::Section(start)) {
+        Err(ShardError::Content(ContentError::NoRows)) => Ok(Section::default()),
         answer => Ok(answer?.1),
     }
 }
@@ -99,7 +99,7 @@ pub(super) fn read_rows(
     file: &FilePart,
     selection: &Selection,
     rows: RangeInclusive<u64>,
-) -> Result<Piece, ShardError> {
+) -> Result<Section, ShardError> {
     // With another selection, it does not move the session that lists the file.
     let selection = Selection { column: selection.column.clone(), ..Selection::default() };
     Ok(ask(store, file, selection, Task::Rows(rows))?.1)
@@ -110,7 +110,7 @@ pub(super) fn read_rows(
 /// # Errors
 /// The file is damaged, or has no column of inputs.
 pub fn check_parquet(file: Vec<u8>) -> Result<usize, ContentError> {
-    let task = Task::Piece(Position::START);
+    let task = Task::Section(Position::START);
     let query = Query {
         file_bytes: file.len() as u64,
         path_bytes: 0,

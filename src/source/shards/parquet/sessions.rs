@@ -18,13 +18,13 @@ use super::{Query, RANGE_BYTES_MAX, Response, Task, WORKLOAD};
 use crate::content::ContentError;
 use crate::progress::without_stalling;
 use crate::shards::error::ShardError;
-use crate::shards::piece::Piece;
+use crate::shards::section::Section;
 use crate::store::Store;
 
 /// At most this many sandboxes wait. The one that would end first makes room.
 const IDLE_MAX: usize = 8;
-/// The next piece is asked for when the model has nearly finished the last.
-const WAIT_FOR_PIECE: Duration = Duration::from_secs(300);
+/// The next section is asked for when the model has nearly finished the last.
+const WAIT_FOR_SECTION: Duration = Duration::from_secs(300);
 const WAIT_FOR_ROWS: Duration = Duration::from_secs(10);
 const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
 /// One query reads at most this many times its file, and this many further bytes.
@@ -54,7 +54,7 @@ pub(super) fn ask(
     file: &FilePart,
     selection: Selection,
     task: Task,
-) -> Result<(String, Piece), ShardError> {
+) -> Result<(String, Section), ShardError> {
     let subject = Subject { root: store.path().into(), file: file.clone(), selection };
     let idle = IDLE.lock().extract_if(.., |session| session.subject == subject).next();
     let sandbox = match idle {
@@ -67,15 +67,15 @@ pub(super) fn ask(
     let selection = subject.selection.clone();
     let query =
         Query { file_bytes: file.stamp.bytes, path_bytes: file.path.0.len(), selection, task };
-    let (column, piece) = converse(&sandbox, store, file, &query)?;
+    let (column, section) = converse(&sandbox, store, file, &query)?;
     let wait = match query.task {
         Task::Rows(_) => Some(WAIT_FOR_ROWS),
-        _ => piece.next.as_ref().map(|_| WAIT_FOR_PIECE),
+        _ => section.next.as_ref().map(|_| WAIT_FOR_SECTION),
     };
     if let Some(wait) = wait {
         keep(Session { subject, sandbox, expiry: Instant::now() + wait });
     }
-    Ok((column, piece))
+    Ok((column, section))
 }
 
 fn converse(
@@ -83,7 +83,7 @@ fn converse(
     store: &dyn Store,
     file: &FilePart,
     query: &Query,
-) -> Result<(String, Piece), ShardError> {
+) -> Result<(String, Section), ShardError> {
     let mut message = encode(query);
     let mut bytes: u64 = 0;
     while bytes.saturating_sub(EXTRA_BYTES_MAX) / PASSES_MAX <= file.stamp.bytes {
@@ -103,7 +103,7 @@ fn converse(
                     store.read(&file.part(0, 1))?;
                 }
                 match (*answer)? {
-                    (_, piece) if piece.samples.len() >= PAGE_INPUTS_MAX => break,
+                    (_, section) if section.samples.len() >= PAGE_INPUTS_MAX => break,
                     answer => return Ok(answer),
                 }
             }

@@ -14,7 +14,7 @@ use parquet::schema::parser::parse_message_type;
 
 use super::decode::Decoder;
 use super::*;
-use crate::shards::piece::Content;
+use crate::shards::section::Content;
 use crate::shards::tests::{image, selection, text};
 
 /// Writes `rows` in groups. The schema has some required columns of bytes, and then one of integers,
@@ -85,20 +85,21 @@ fn ask(file: &[u8], selection: &Selection, task: Task) -> (Answer, usize) {
     (answer, requests.lock().len())
 }
 
-fn parquet_pieces(file: &[u8], selection: &Selection) -> Vec<Piece> {
-    let read = |start| ask(file, selection, Task::Piece(start)).0.unwrap().1;
-    std::iter::successors(Some(read(Position::START)), |piece| piece.next.map(read)).collect()
+fn parquet_sections(file: &[u8], selection: &Selection) -> Vec<Section> {
+    let read = |start| ask(file, selection, Task::Section(start)).0.unwrap().1;
+    std::iter::successors(Some(read(Position::START)), |section| section.next.map(read)).collect()
 }
 
 #[test]
 fn parquet_rows_come_once_whatever_the_size_of_their_groups() {
     for group_rows in [100, 25_000] {
         let file = hub_file(25_000, group_rows);
-        let pieces = parquet_pieces(&file, &selection("s.parquet", &["label", "image.path"]));
+        let sections = parquet_sections(&file, &selection("s.parquet", &["label", "image.path"]));
         assert!(
-            pieces.len() > 2 && pieces.iter().all(|piece| piece.samples.len() < PAGE_INPUTS_MAX)
+            sections.len() > 2
+                && sections.iter().all(|section| section.samples.len() < PAGE_INPUTS_MAX)
         );
-        let samples = Vec::from_iter(pieces.iter().flat_map(|piece| &piece.samples));
+        let samples = Vec::from_iter(sections.iter().flat_map(|section| &section.samples));
         assert_eq!(samples.len(), 25_000);
         for (row, sample) in samples.into_iter().enumerate() {
             assert_eq!(
@@ -116,7 +117,7 @@ fn parquet_rows_come_once_whatever_the_size_of_their_groups() {
         );
     }
     let (_, requests) =
-        ask(&hub_file(5_000, 100), &Selection::default(), Task::Piece(Position::START));
+        ask(&hub_file(5_000, 100), &Selection::default(), Task::Section(Position::START));
     assert!(requests <= 3, "{requests}");
 }
 
@@ -128,7 +129,7 @@ fn images_are_preferred_to_addresses_and_those_to_other_text() {
         let file = parquet_of(schema, &[vec![a.into(), b.into()]], 1);
         let answer = ask(&file, &selection("s.parquet", &["id"]), Task::Resolve).0;
         assert_eq!(answer?.1.kept_types, [Some(KeptType::Integer)]);
-        Ok(parquet_pieces(&file, &Selection::default()).remove(0).samples.remove(0).content)
+        Ok(parquet_sections(&file, &Selection::default()).remove(0).samples.remove(0).content)
     };
     assert_eq!(
         first("http://h/a", &base64),
@@ -143,9 +144,9 @@ fn images_are_preferred_to_addresses_and_those_to_other_text() {
 fn a_damaged_row_group_costs_only_its_own_rows() {
     let mut file = hub_file(300, 100);
     file[4..40].fill(0xff);
-    let pieces = parquet_pieces(&file, &Selection::default());
-    assert!(pieces[0].damage.as_ref().unwrap().starts_with("rows 0 to 99: "));
-    assert_eq!(pieces.iter().map(|piece| piece.samples.len()).sum::<usize>(), 200);
+    let sections = parquet_sections(&file, &Selection::default());
+    assert!(sections[0].damage.as_ref().unwrap().starts_with("rows 0 to 99: "));
+    assert_eq!(sections.iter().map(|section| section.samples.len()).sum::<usize>(), 200);
     let truncated = ask(&file[..file.len() - 9], &Selection::default(), Task::Resolve).0;
     assert!(matches!(truncated, Err(ContentError::DamagedParquet(_))));
 }
@@ -168,13 +169,13 @@ fn nodes_that_take_turns_in_a_large_row_group_read_it_about_once() {
         let mut row = 0;
         while let Some(start) = next {
             decoders.rotate_left(1);
-            let (_, piece) = decoders[0].answer(&Task::Piece(start)).unwrap();
-            for sample in piece.samples {
+            let (_, section) = decoders[0].answer(&Task::Section(start)).unwrap();
+            for sample in section.samples {
                 let image = image(row as usize, 100);
                 assert_eq!(sample.content, Content::Row { row, element: None, image });
                 row += 1;
             }
-            next = piece.next;
+            next = section.next;
         }
         assert_eq!(row, 60_000);
         let requests = requests.lock();
@@ -187,7 +188,8 @@ fn nodes_that_take_turns_in_a_large_row_group_read_it_about_once() {
 #[test]
 fn an_oversized_image_costs_only_its_row() {
     let rows = [65 << 20, 100].map(|bytes| vec![image(0, bytes), b"a.png".to_vec()]);
-    let piece = parquet_pieces(&parquet_of(HUB_SCHEMA, &rows, 2), &Selection::default()).remove(0);
-    assert!(matches!(piece.samples[0].content, Content::Invalid { .. }));
-    assert_eq!(piece.image_bytes, 100);
+    let section =
+        parquet_sections(&parquet_of(HUB_SCHEMA, &rows, 2), &Selection::default()).remove(0);
+    assert!(matches!(section.samples[0].content, Content::Invalid { .. }));
+    assert_eq!(section.image_bytes, 100);
 }

@@ -89,7 +89,7 @@ fn damage_and_bombs_give_an_error_row_after_the_readable_inputs() {
 }
 
 #[test]
-fn the_content_decides_about_the_compression_in_every_piece() {
+fn the_content_decides_about_the_compression_in_every_section() {
     let archive = web_dataset(6, 1 << 20);
     for content in [gzip(&archive), zstd(&archive), archive] {
         for name in ["s.tar", "s.tar.gz", "s.tar.xz"] {

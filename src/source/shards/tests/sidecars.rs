@@ -31,7 +31,7 @@ fn an_image_gets_its_own_caption_or_an_error() {
 }
 
 #[test]
-fn no_caption_is_lost_unnoticed_between_pieces() {
+fn no_caption_is_lost_unnoticed_between_sections() {
     let names =
         |extension| Vec::from_iter((0..11_000).map(|index| format!("IMG.{index}.{extension}")));
     let images = names("png");

@@ -8,7 +8,7 @@ use super::records::{Record, Records};
 use crate::content::{ContentError, LineError};
 use crate::shards::columns::{self, LABEL_COLUMN, Likeness};
 use crate::shards::error::ShardError;
-use crate::shards::piece::{Content, Sample, truth};
+use crate::shards::section::{Content, Sample, truth};
 
 /// Excel writes semicolons where the comma is the decimal mark, and Spark names every file `.csv`.
 const DELIMITERS: [u8; 4] = *b",;\t|";
@@ -142,7 +142,7 @@ fn choose(head: &Head, names: &[String]) -> Result<usize, ContentError> {
     }
     match &judged[..] {
         [(name, Likeness::Other)] if !columns::is_name_of_addresses(name) => {
-            Err(ContentError::DoubtfulHeader)
+            Err(ContentError::AmbiguousHeader)
         }
         _ if head.others.is_empty() => Err(ContentError::NoRows),
         _ => columns::choose_addresses(&judged),

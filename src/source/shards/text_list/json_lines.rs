@@ -14,7 +14,7 @@ use super::records::{FIELDS_MAX, Record, Records, too_large};
 use crate::content::{ContentError, LineError};
 use crate::shards::columns::{self, LABEL_COLUMN, Likeness, SEARCHED_BYTES};
 use crate::shards::error::ShardError;
-use crate::shards::piece::{Content, KEPT_BYTES_MAX, SAMPLE_INPUTS_MAX, Sample, truth};
+use crate::shards::section::{Content, KEPT_BYTES_MAX, SAMPLE_INPUTS_MAX, Sample, truth};
 
 /// An error about a missing column knows this many of the others.
 const KEYS_MAX: usize = 30;
@@ -99,7 +99,7 @@ pub(super) fn check_columns(
     Ok(())
 }
 
-/// The columns that a piece reads.
+/// The columns that a section reads.
 pub(super) struct JsonColumns {
     /// The name of the column with the addresses.
     pub(super) input: String,

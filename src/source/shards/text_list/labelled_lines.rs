@@ -7,9 +7,9 @@ use std::path::Path;
 
 use crate::address;
 use crate::names::has_image_extension;
-use crate::shards::piece::{Content, Sample, truth};
+use crate::shards::section::{Content, Sample, truth};
 
-/// Splits the lines of one piece of a plain list.
+/// Splits the lines of one section of a plain list.
 pub(super) struct LabelledLines {
     /// The absolute path or the address of the list.
     list: String,

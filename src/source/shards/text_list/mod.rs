@@ -1,6 +1,6 @@
 //! Lists of paths and addresses: text files with one per line, CSV and TSV files, and JSON Lines.
 //!
-//! Each piece reads the [`head`] of its file again, so the files of a dataset may differ in their
+//! Each section reads the [`head`] of its file again, so the files of a dataset may differ in their
 //! delimiters and in the order of their columns.
 
 mod delimited;
@@ -21,8 +21,8 @@ use self::json_lines::JsonColumns;
 use self::labelled_lines::LabelledLines;
 use self::records::{Record, Records};
 use super::error::ShardError;
-use super::piece::{Content, Piece, Position, Sample};
-use super::reader::PieceReader;
+use super::reader::SectionReader;
+use super::section::{Content, Position, Sample, Section};
 use crate::content::{ContentError, LineError};
 use crate::source::Source;
 
@@ -51,16 +51,16 @@ pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, Sha
     Ok(Selection { column: selection.column.clone().or(column), ..selection.clone() })
 }
 
-pub(super) fn read_piece(
+pub(super) fn read_section(
     source: &Source,
     file: &FilePart,
     start: Position,
-) -> Result<Piece, ShardError> {
+) -> Result<Section, ShardError> {
     let layout = match Layout::find(source, file) {
-        Err(ShardError::Content(ContentError::NoRows)) => return Ok(Piece::default()),
+        Err(ShardError::Content(ContentError::NoRows)) => return Ok(Section::default()),
         layout => layout?,
     };
-    let reader = PieceReader::open(source, file, start)?;
+    let reader = SectionReader::open(source, file, start)?;
     let mut records = Records { reader, delimiter: None, lines: start.lines };
     if let Layout::Fields(fields) = &layout {
         records.delimiter = fields.delimiter;
@@ -68,20 +68,20 @@ pub(super) fn read_piece(
             records.read(&mut Record::default())?;
         }
     }
-    let mut scan = Scan { records, layout, file, start, piece: Piece::default() };
+    let mut scan = Scan { records, layout, file, start, section: Section::default() };
     let end = scan.run();
-    let mut piece = scan.piece.finish(start, end)?;
-    piece.next = piece.next.map(|next| Position { lines: scan.records.lines, ..next });
+    let mut section = scan.section.finish(start, end)?;
+    section.next = section.next.map(|next| Position { lines: scan.records.lines, ..next });
     if let Layout::Json(columns) = scan.layout {
         let kinds = columns.kept.into_iter().map(|column| column.kind);
-        piece.kept_types = kinds.map(|kind| (kind != KeptType::Null).then_some(kind)).collect();
+        section.kept_types = kinds.map(|kind| (kind != KeptType::Null).then_some(kind)).collect();
     }
-    Ok(piece)
+    Ok(section)
 }
 
 fn open_head<'a>(source: &'a Source, file: &'a FilePart) -> Result<Records<'a>, ShardError> {
     let start = Position { budget: HEAD_BYTES, ..Position::START };
-    Ok(Records { reader: PieceReader::open(source, file, start)?, delimiter: None, lines: 0 })
+    Ok(Records { reader: SectionReader::open(source, file, start)?, delimiter: None, lines: 0 })
 }
 
 impl Layout {
@@ -108,16 +108,16 @@ struct Scan<'a> {
     layout: Layout,
     file: &'a FilePart,
     start: Position,
-    piece: Piece,
+    section: Section,
 }
 
 impl Scan<'_> {
-    /// Returns the offset of the next piece.
+    /// Returns the offset of the next section.
     fn run(&mut self) -> Result<Option<u64>, ShardError> {
         let mut record = Record::default();
         let mut malformed = 0;
         while self.records.read(&mut record)? {
-            let row = self.start.records + self.piece.samples.len() as u64;
+            let row = self.start.records + self.section.samples.len() as u64;
             match self.add_record(&record, row) {
                 Ok(()) => malformed = 0,
                 Err(cause) if malformed < MALFORMED_RECORDS_MAX => {
@@ -128,7 +128,7 @@ impl Scan<'_> {
                 Err(cause) => return Err(record.error(cause).into()),
             }
             let end = self.records.reader.offset;
-            if self.piece.is_full() || end - self.start.offset >= self.start.budget {
+            if self.section.is_full() || end - self.start.offset >= self.start.budget {
                 return Ok(Some(end));
             }
         }
@@ -142,7 +142,7 @@ impl Scan<'_> {
             Layout::Json(columns) => columns.samples(record, row)?,
         };
         if samples.is_empty() {
-            self.piece
+            self.section
                 .skipped
                 .others
                 .add("a row with an empty list", &format!("line {}", record.line));
@@ -152,6 +152,6 @@ impl Scan<'_> {
     }
 
     fn push(&mut self, sample: Sample) {
-        self.piece.push(sample, self.file.path.0.len());
+        self.section.push(sample, self.file.path.0.len());
     }
 }

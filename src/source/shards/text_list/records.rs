@@ -5,7 +5,7 @@
 
 use crate::content::{ContentError, LineError};
 use crate::shards::error::ShardError;
-use crate::shards::reader::PieceReader;
+use crate::shards::reader::SectionReader;
 
 /// A larger record gets an error row.
 pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
@@ -126,7 +126,7 @@ enum State {
 
 /// The records of a file from some offset on.
 pub(super) struct Records<'a> {
-    pub(super) reader: PieceReader<'a>,
+    pub(super) reader: SectionReader<'a>,
     /// Without one, each line is one field, and quotes mean nothing.
     pub(super) delimiter: Option<u8>,
     /// The number of line breaks before the offset.

@@ -14,18 +14,18 @@ use crate::index::identity_of;
 
 /// The rows of a run that are [`Outcome::Retained`] or [`Outcome::Unavailable`].
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Notes {
+pub(crate) struct DeferredRows {
     /// Files and entries, each with the serial of the result that it gets.
     pub(crate) carried: Vec<(u64, Row)>,
     /// Paths that were not examined or read. The results at and below them stay.
     pub(crate) doubts: Vec<Row>,
 }
 
-impl Stored for Notes {
+impl Stored for DeferredRows {
     const FORMAT: StoredFormat = StoredFormat { name: "file of notes", tag: *b"not" };
 }
 
-impl Notes {
+impl DeferredRows {
     pub(crate) fn rows(&self) -> impl Iterator<Item = &Row> {
         self.carried.iter().map(|(_, row)| row).chain(&self.doubts)
     }

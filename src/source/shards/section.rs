@@ -1,4 +1,4 @@
-//! What a format finds in one piece of a shard.
+//! What a format finds in one section of a shard.
 
 use dlc_protocol::kept::KeptType;
 use dlc_protocol::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
@@ -8,27 +8,27 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ShardError;
 
-/// A piece ends soon after this many bytes of its shard, or this many inputs.
-pub(super) const PIECE_BYTES: u64 = 64 << 20;
-pub(super) const PIECE_INPUTS: usize = 2_500;
-/// A piece holds images of at most this many bytes together.
+/// A section ends soon after this many bytes of its shard, or this many inputs.
+pub(super) const SECTION_BYTES: u64 = 64 << 20;
+pub(super) const SECTION_INPUTS: usize = 2_500;
+/// A section holds images of at most this many bytes together.
 pub(super) const HELD_BYTES_MAX: u64 = 256 << 20;
 /// The kept values of one input have at most this many bytes.
 pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
 /// A name or an address has at most this many bytes.
 pub(super) const NAME_BYTES_MAX: usize = 8 << 10;
-/// The first piece is small, so that work starts soon.
-pub(crate) const FIRST_PIECE_BYTES: u64 = 4 << 20;
-const PIECE_BYTES_MIN: u64 = 64 << 10;
-/// A piece is full this many inputs before its page, so that it can finish a sample.
+/// The first section is small, so that work starts soon.
+pub(crate) const FIRST_SECTION_BYTES: u64 = 4 << 20;
+const SECTION_BYTES_MIN: u64 = 64 << 10;
+/// A section is full this many inputs before its page, so that it can finish a sample.
 pub(super) const SAMPLE_INPUTS_MAX: usize = 64;
 
-/// Where a piece begins.
+/// Where a section begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
     /// In bytes or rows.
     pub(super) offset: u64,
-    /// How many bytes of the shard the piece should cover, so that it reads none in vain.
+    /// How many bytes of the shard the section should cover, so that it reads none in vain.
     pub(super) budget: u64,
     /// The number of inputs before it.
     pub(super) records: u64,
@@ -38,7 +38,7 @@ pub(super) struct Position {
 
 impl Position {
     pub(super) const START: Position =
-        Position { offset: 0, budget: FIRST_PIECE_BYTES, records: 0, lines: 0 };
+        Position { offset: 0, budget: FIRST_SECTION_BYTES, records: 0, lines: 0 };
 }
 
 /// An input in a shard.
@@ -62,7 +62,7 @@ pub(super) enum Content {
     Member {
         name: String,
         range: ByteRange,
-        /// `None` if the piece had no room for it.
+        /// `None` if the section had no room for it.
         image: Option<Vec<u8>>,
     },
     Row {
@@ -97,9 +97,9 @@ impl Name {
     }
 }
 
-/// The inputs of one piece.
+/// The inputs of one section.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Piece {
+pub(super) struct Section {
     pub(super) samples: Vec<Sample>,
     /// The type of each kept column, or `None` if the shard lacks it. A format that has only text
     /// leaves this empty.
@@ -116,10 +116,10 @@ pub(super) struct Piece {
     pub(super) image_bytes: u64,
 }
 
-impl Piece {
-    /// Returns a last piece without inputs.
-    pub(super) fn lost(cause: impl ToString) -> Piece {
-        Piece { damage: Some(cause.to_string()), ..Piece::default() }
+impl Section {
+    /// Returns a last section without inputs.
+    pub(super) fn lost(cause: impl ToString) -> Section {
+        Section { damage: Some(cause.to_string()), ..Section::default() }
     }
 
     /// Adds an input of the shard whose path has `path_bytes`.
@@ -142,20 +142,20 @@ impl Piece {
         self.samples.push(sample);
     }
 
-    /// Returns whether the piece must end, even if its successor has to read some bytes again.
+    /// Returns whether the section must end, even if its successor has to read some bytes again.
     pub(super) fn is_full(&self) -> bool {
         self.samples.len() + SAMPLE_INPUTS_MAX + 1 >= PAGE_INPUTS_MAX
             || self.text_bytes >= PAGE_BYTES_MAX
             || self.image_bytes >= HELD_BYTES_MAX
     }
 
-    /// Completes a piece that began at `start`. Its scan has found the offset of the next piece, or
+    /// Completes a section that began at `start`. Its scan has found the offset of the next section, or
     /// the end of the shard, or an error.
     pub(super) fn finish(
         mut self,
         start: Position,
         next: Result<Option<u64>, ShardError>,
-    ) -> Result<Piece, ShardError> {
+    ) -> Result<Section, ShardError> {
         match next {
             Ok(Some(end)) => self.continue_at(start, end),
             Ok(None) => {}
@@ -165,15 +165,15 @@ impl Piece {
         Ok(self)
     }
 
-    /// Ends a piece that began at `start`, before the byte `end`. The next one gets a budget for
-    /// [`PIECE_INPUTS`] similar inputs.
+    /// Ends a section that began at `start`, before the byte `end`. The next one gets a budget for
+    /// [`SECTION_INPUTS`] similar inputs.
     fn continue_at(&mut self, start: Position, end: u64) {
         let scaled = |wanted: usize, had: usize| {
             (end - start.offset).saturating_mul(wanted as u64) / had.max(1) as u64
         };
-        let budget = scaled(PIECE_INPUTS, self.samples.len())
+        let budget = scaled(SECTION_INPUTS, self.samples.len())
             .min(scaled(PAGE_BYTES_MAX * 3 / 4, self.text_bytes));
-        let budget = budget.clamp(PIECE_BYTES_MIN, PIECE_BYTES);
+        let budget = budget.clamp(SECTION_BYTES_MIN, SECTION_BYTES);
         let records = start.records + self.samples.len() as u64;
         self.next = Some(Position { offset: end, budget, records, ..start });
     }

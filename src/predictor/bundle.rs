@@ -12,14 +12,14 @@ use dlc_table::{Record, Value};
 
 use crate::model::{BatchError, LoadedModel, RowSize, RowSpec};
 
-/// An extra model whose runners have started.
+/// A model of `--also` whose runner processes have started.
 pub(crate) struct LoadedExtra {
     pub(crate) model: LoadedModel,
     /// The rows that the model gives in a job of its own.
     pub(crate) spec: RowSpec,
 }
 
-/// Loads all models of a bundle, whose `weights` follow each other.
+/// Loads the first model and all models of `--also` from their concatenated `weights`.
 pub(crate) fn load(
     loader: &mut dyn BackendLoader,
     manifest: Manifest,
@@ -43,10 +43,10 @@ pub(crate) fn load(
     Ok(LoadedModel { extras, ..first })
 }
 
-/// Says why the model with this `name` cannot be loaded in a bundle of `count` models.
+/// Adds context to the `error` from loading the model `name` in a bundle of `count` models.
 fn explain(error: BackendError, name: &str, count: usize) -> BackendError {
     match error {
-        // The model that happens to find the memory full need not be the large one.
+        // The model that runs out of memory need not be the largest, so the error names no model.
         BackendError::ModelOutOfMemory | BackendError::BatchOutOfMemory => {
             BackendError::BundleOutOfMemory(count)
         }

@@ -20,7 +20,8 @@ use crate::region_input::RegionInput;
 use crate::views;
 pub use crate::views::DecodeSpec;
 
-/// While this many abandoned threads run, files are decoded in sandboxes, which can be killed.
+/// The number of stuck decoding threads from which files are decoded in sandboxes instead. Unlike a
+/// thread, a sandbox can be killed.
 const ABANDONED_THREADS_MAX: usize = 4;
 const WATCHDOG_PERIOD: Duration = Duration::from_millis(500);
 
@@ -28,26 +29,27 @@ static POOL: LazyLock<Pool> = LazyLock::new(|| {
     Pool::start(compute_threads::count(), WATCHDOG_PERIOD).expect("cannot start decoding threads")
 });
 
-/// A state of the process, not of a pass: it must also apply to the images that are decoded ahead.
+/// Whether [`set_isolated`] has asked for decoding in sandboxes. The flag is global, because it
+/// must also apply to the images that are decoded ahead of their pass.
 static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
 /// The number of [`Isolation`] guards that exist.
 static ISOLATIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// Nanoseconds, summed over all threads.
+/// The time that this process has spent decoding, in nanoseconds, summed over all threads.
 static TOTAL_TIME: AtomicU64 = AtomicU64::new(0);
 
 /// An image that is ready for the model.
 #[derive(Default)]
 pub struct Prepared {
-    /// What the model sees of the whole image, unless only regions are left to compute.
+    /// The whole image, preprocessed for the first model. `None` if only tiles or crops are left.
     pub view: Option<Arc<View>>,
-    /// What each extra model sees, until those models have run.
+    /// The image, preprocessed for each model of `--also` that has not run yet.
     pub(crate) extra_views: Vec<Arc<View>>,
-    /// What is known so far of the extra columns.
+    /// The values so far of the columns of `--also` and `--metadata`.
     pub(crate) extra_values: ExtraValues,
-    /// Present if the job has tiles or a second model.
+    /// The progress of the image's tiles and crops, if the job has `--tile` or `--each-box`.
     pub(crate) regions: Option<Box<RegionInput>>,
-    /// How long one thread took to decode it.
+    /// The time that one thread took to decode the image.
     pub(crate) decoding: Duration,
 }
 
@@ -104,11 +106,11 @@ pub fn start_threads() {
     LazyLock::force(&POOL);
 }
 
-/// Decodes image files of any supported format in parallel, each to the size of its input. Does not
-/// block, so the caller must bound the number of files under way.
+/// Decodes image files of any supported format in parallel, each as its [`DecodeSpec`] says. Does
+/// not block, so the caller must bound the number of files in flight.
 ///
-/// A file is a function that returns its content, and is called on a decoding thread. `on_done`
-/// must not block. It gets, in order, the error of that function or the decoded file. That is an
+/// Each file is given as a function that reads it on a decoding thread. `on_done` must not block.
+/// It gets one result per file, in order: the read error, or a [`Decoded`]. A decoding failure is
 /// [`Outcome::Undecodable`] if the file is certainly at fault, [`Outcome::Unavailable`] if this
 /// machine lacks its decoder, and otherwise [`Outcome::Error`].
 pub fn spawn<E: Send + 'static>(
@@ -130,7 +132,7 @@ pub fn spawn<E: Send + 'static>(
     Collector::release(collector);
 }
 
-/// Like [`spawn`], but waits for the results.
+/// Decodes `files` in parallel like [`spawn`], and waits for the results.
 pub fn decode_all<E: Send + 'static>(
     files: impl IntoIterator<Item = impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static>,
     spec: &DecodeSpec,
@@ -153,15 +155,19 @@ pub fn decode(file: Vec<u8>, spec: &DecodeSpec) -> Decoded {
 pub(crate) fn decode_fully(files: Vec<Vec<u8>>) -> Vec<Result<DecodedImage, Outcome>> {
     run_all(files.into_iter().map(|file| {
         let time_max = dlc_image::decoding_time_max(&file);
-        let work = move || match is_isolated() {
-            true => isolated::decode(&file),
-            false => Ok(dlc_image::decode(&convert(&file)?)?),
+        let work = move || {
+            if is_isolated() {
+                isolated::decode(&file)
+            } else {
+                Ok(dlc_image::decode(&convert(&file)?)?)
+            }
         };
         (time_max, work)
     }))
 }
 
-/// Takes the views of `regions` in parallel. An inner error concerns only its region, and is final.
+/// Crops and resizes `regions` to the model's `input`, in parallel. An inner error is final, and
+/// concerns only its region. An outer error, such as a lack of memory, fails the whole image.
 pub(crate) fn cut(
     regions: Vec<(Arc<DecodedImage>, Geometry)>,
     input: &InputSpec,
@@ -177,16 +183,18 @@ pub(crate) fn cut(
     }))
 }
 
-/// Runs jobs on the pool, each within its CPU time, and waits for their results.
+/// Runs jobs on the pool, each with its limit of CPU time, and waits for their results.
 fn run_all<T: Send + 'static>(
     jobs: impl Iterator<Item = (Duration, impl FnOnce() -> Result<T, DecodeError> + Send + 'static)>,
 ) -> Vec<Result<T, Outcome>> {
-    let replies = Vec::from_iter(jobs.map(|(time_max, work)| {
+    let mut replies = Vec::new();
+    for (time_max, work) in jobs {
         let (sender, reply) = crossbeam_channel::bounded(1);
-        let send = move |result| drop(sender.send(result));
-        POOL.spawn(move |watch| run_watched(watch, time_max, work, send));
-        reply
-    }));
+        POOL.spawn(move |watch| {
+            run_watched(watch, time_max, work, move |result| drop(sender.send(result)));
+        });
+        replies.push(reply);
+    }
     replies.iter().map(|reply| reply.recv().expect("every job gets a reply")).collect()
 }
 
@@ -197,7 +205,8 @@ struct Collector<T, F> {
 }
 
 impl<T, F: FnOnce(Vec<T>)> Collector<T, F> {
-    /// The last owner delivers the results.
+    /// Drops one reference to `collector`. The last reference passes the sorted results to
+    /// `on_done`.
     fn release(collector: Arc<Mutex<Self>>) {
         if let Some(collector) = Arc::into_inner(collector) {
             let Collector { mut results, on_done } = collector.into_inner();
@@ -207,6 +216,7 @@ impl<T, F: FnOnce(Vec<T>)> Collector<T, F> {
     }
 }
 
+/// Decodes and preprocesses `file` under the watchdog's time limit, and calls `reply` once.
 fn prepare_watched(
     watch: Watch,
     file: Vec<u8>,
@@ -231,32 +241,41 @@ fn prepare(file: Vec<u8>, spec: &DecodeSpec) -> Result<Prepared, DecodeError> {
         extra_values.metadata = Some(FileMetadata::read(&file)?.into());
         extra_values.size = views.first().map(|view| view.geometry.size());
     }
-    let view = (!spec.is_tiled).then(|| views.remove(0));
-    let regions = spec.has_regions.then(|| RegionInput::new(file).into());
+    let view = if spec.is_tiled { None } else { Some(views.remove(0)) };
+    let regions = if spec.has_regions { Some(Box::new(RegionInput::new(file))) } else { None };
     Ok(Prepared { view, extra_views: views, extra_values, regions, decoding: started.elapsed() })
 }
 
-/// Times `work`, and turns each way in which it can fail into an outcome.
+/// Runs `work` with a limit of `time_max` of CPU time. `reply` gets the value, or the outcome for
+/// an error, a panic or a timeout.
 fn run_watched<T: 'static>(
     watch: Watch,
     time_max: Duration,
     work: impl FnOnce() -> Result<T, DecodeError>,
     reply: impl FnOnce(Result<T, Outcome>) + Send + 'static,
 ) {
-    let timed = || {
-        let started = Instant::now();
-        let result = catch_unwind(AssertUnwindSafe(work));
-        TOTAL_TIME.fetch_add(started.elapsed().as_nanos() as u64, Ordering::Relaxed);
-        match result {
-            Ok(Ok(value)) => Ok(value),
-            Ok(Err(DecodeError::NoDecoder(reason))) => Err(Outcome::Unavailable(reason)),
-            Ok(Err(DecodeError::Invalid(reason))) => Err(Outcome::Undecodable(reason)),
-            Ok(Err(error)) => Err(Outcome::Error(error.to_string())),
-            Err(_) => Err(Outcome::Error(BatchError::Panic.to_string())),
-        }
-    };
-    let on_overdue = |Overdue| Err(Outcome::Error(ImageError::TimeLimit.to_string()));
-    watch.run(time_max, timed, move |result| reply(result.unwrap_or_else(on_overdue)));
+    watch.run(
+        time_max,
+        || run_timed(work),
+        move |result| match result {
+            Ok(finished) => reply(finished),
+            Err(Overdue) => reply(Err(Outcome::Error(ImageError::TimeLimit.to_string()))),
+        },
+    );
+}
+
+/// Runs `work`, adds its duration to [`TOTAL_TIME`], and turns an error or a panic into an outcome.
+fn run_timed<T>(work: impl FnOnce() -> Result<T, DecodeError>) -> Result<T, Outcome> {
+    let started = Instant::now();
+    let result = catch_unwind(AssertUnwindSafe(work));
+    TOTAL_TIME.fetch_add(started.elapsed().as_nanos() as u64, Ordering::Relaxed);
+    match result {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(DecodeError::NoDecoder(reason))) => Err(Outcome::Unavailable(reason)),
+        Ok(Err(DecodeError::Invalid(reason))) => Err(Outcome::Undecodable(reason)),
+        Ok(Err(error)) => Err(Outcome::Error(error.to_string())),
+        Err(_) => Err(Outcome::Error(BatchError::Panic.to_string())),
+    }
 }
 
 fn is_isolated() -> bool {

@@ -11,10 +11,10 @@ use dlc_table::{Record, Value};
 pub(crate) struct ExtraValues {
     /// The result of each extra model that has run.
     pub(crate) results: Vec<Value>,
-    /// Present if the job has the column `metadata`.
+    /// The metadata of the image file, if the job has the column `metadata`.
     pub(crate) metadata: Option<Box<FileMetadata>>,
-    /// The upright width and height for that column. They are unknown if the image is decoded only
-    /// for its tiles.
+    /// The upright width and height for the column `metadata`. They are unknown if the image is
+    /// decoded only for its tiles.
     pub(crate) size: Option<(u32, u32)>,
 }
 
@@ -22,7 +22,8 @@ impl ExtraValues {
     /// Adds these values to the `outcome` of the first model. An error stays as it is.
     pub(crate) fn complete(mut self, outcome: Outcome, spec: &OutputSpec) -> Outcome {
         let Ok(row) = Record::decode(&outcome) else { return outcome };
-        // A client has made the job's columns, and a wrong count would put values under other names.
+        // A client has made the job's columns, and a wrong count would put values under other
+        // names.
         if self.results.len() != spec.also.len() {
             return Outcome::Error(
                 "the job has other columns than its models: report a bug".into(),

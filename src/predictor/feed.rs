@@ -10,8 +10,9 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::decoder::{Decoded, Prepared};
 
-/// The capacity in bytes is at least this much, and this much per compute thread.
+/// The minimum capacity of a feed, in bytes.
 const BYTES_MIN: usize = 48 << 20;
+/// The capacity of a feed per compute thread, in bytes.
 const BYTES_PER_THREAD: usize = 10 << 20;
 
 /// Returns how many bytes of decoded images may wait for a model.
@@ -27,7 +28,7 @@ pub(crate) type Batch = Vec<(u32, Prepared)>;
 pub(crate) struct Remainder {
     /// The outcomes of the images that could not be read or decoded.
     pub(crate) failures: Vec<(u32, Outcome)>,
-    /// The time until the last image arrived.
+    /// The time from the creation of the feed until it was closed.
     pub(crate) open_time: Duration,
 }
 
@@ -88,11 +89,14 @@ impl Feed {
         self.has_batch.notify_all();
     }
 
+    /// Returns whether [`Feed::take`] can return. A full feed gives a partial batch, because its
+    /// producer has paused.
     fn is_ready(&self, state: &State) -> bool {
         state.is_closed || state.images.len() >= self.batch_size || state.bytes >= capacity()
     }
 
-    /// Blocks until there is a batch. Returns `None` after the last one.
+    /// Blocks until a batch is ready, and removes it. Returns `None` once the feed is closed and
+    /// empty.
     pub(crate) fn take(&self) -> Option<Batch> {
         let mut state = self.state.lock();
         self.has_batch.wait_while(&mut state, |state| !self.is_ready(state));
@@ -107,7 +111,8 @@ impl Feed {
         Some(batch)
     }
 
-    /// Call it once [`Feed::take`] has returned `None`.
+    /// Takes the failed images and the feed's timing. Call it once [`Feed::take`] has returned
+    /// `None`.
     pub(crate) fn take_remainder(&self) -> Remainder {
         std::mem::take(&mut self.state.lock().remainder)
     }

@@ -31,15 +31,17 @@
 //!              └──► Lookahead
 //! ```
 //!
-//! All stages work at once: pooled threads decode while the runners compute. [`Predictor`] connects
-//! them for files in memory. A caller that streams its files, and can retry them on other machines,
-//! drives each [`Pass`] itself. It keeps the model busy between passes with a [`Lookahead`].
+//! All stages work at once: pooled threads decode while the *runners*, the sandboxed processes of
+//! the model, compute. [`Predictor`] connects the stages for files in memory. A caller that streams
+//! its files, and can retry them on other machines, drives each [`Pass`] (one attempt at a set of
+//! images) itself. It keeps the model busy between passes with a [`Lookahead`].
 //!
-//! With tiles or a second model, an image also has [`regions`]. Their number has no small bound, so a
-//! pass can stop between two of them, and leave the image to a later pass.
+//! With `--tile` or `--each-box`, an image also has [`regions`]: its tiles, or the crops of its
+//! boxes. There may be very many, so a pass can stop between two regions, and leave the rest of the
+//! image to a later pass.
 //!
-//! The extra models of a [`bundle`] get their [`views`] from the same decoded image. They run on each
-//! batch before the first model does, and their results wait as [`extra_values`] for its rows.
+//! The extra models of a [`bundle`] get their [`views`] from the same decoded image. They run on
+//! each batch before the first model does, and their results wait as [`extra_values`] for its rows.
 //!
 //! # Failures
 //!
@@ -48,8 +50,8 @@
 //! | A file cannot be decoded. | It gets an error row. |
 //! | A decoder does not finish. | Its file gets an error row, and the [`pool`] replaces its thread. |
 //! | A batch fails. | Each of its images runs again alone. |
-//! | A runner dies. | The model is loaded again, and [`RunnerDeaths`] decides about the blame. |
-//! | A decoder kills this process. | Its successor must call [`decoder::set_isolated`]. |
+//! | A runner dies. | The model is loaded again. [`RunnerDeaths`] decides if an image is at fault. |
+//! | A decoder kills this process. | The process that retries must call [`decoder::set_isolated`]. |
 
 mod bundle;
 pub mod decoder;

@@ -1,5 +1,5 @@
-//! Images that are decoded during one pass for a later one, so that the model does not wait for the
-//! first batch of each pass.
+//! Images that are decoded during one pass for a later pass, so that the model does not wait for
+//! the first batch of each pass.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,10 @@ use crate::decoder::Prepared;
 
 /// Decoded images that wait for their pass. A key `K` must identify the file and the model.
 ///
-/// They should take no more than the [room](crate::Feed::room) of the current feed.
+/// The caller should keep their size within the [room](crate::Feed::room) of the current feed.
 pub struct Lookahead<K> {
-    /// With a sequence number in the key, because two passes may need the same image.
+    /// The images with their expiry times. The key includes a sequence number, because two passes
+    /// may need the same image.
     images: BTreeMap<(K, u64), (Time, Prepared)>,
     next_sequence: u64,
     bytes: usize,
@@ -24,14 +25,15 @@ impl<K> Default for Lookahead<K> {
 }
 
 impl<K: Ord + Clone> Lookahead<K> {
-    /// Returns the size of all pixels.
+    /// Returns the total size of the waiting images, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Keeps an image for one pass, at least until `expiry`.
+    /// Keeps an image for one pass, at least until `expiry`. A very large image is dropped instead.
     pub fn insert(&mut self, key: K, image: Prepared, expiry: Time) {
-        // A large file that waits for its crops is better read again.
+        // An image with tiles or crops holds its whole file. Reading a large file again is better
+        // than keeping it in memory.
         if image.bytes() as u64 > dlc_image::FILE_BYTES_MAX {
             return;
         }

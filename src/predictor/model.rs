@@ -17,11 +17,11 @@ use dlc_util::compute_threads;
 use crate::bundle::{self, LoadedExtra};
 use crate::views::{DecodeSpec, ViewSpec};
 
-/// The outputs of a batch can be far larger than its rows: YOLOv5 returns 2 million values per
-/// image. So a batch has at most this many, which is 128 MiB.
+/// The maximum number of values in the output tensors of one batch, which is 128 MiB. The outputs
+/// can be far larger than the rows: YOLOv5 returns 2 million values per image.
 const OUTPUT_VALUES_MAX: u64 = 32 << 20;
 
-/// Which rows to make of a model's outputs.
+/// Specifies how a model's output tensors become rows.
 #[derive(Clone)]
 pub struct RowSpec {
     /// The postprocessor and its options.
@@ -45,6 +45,7 @@ impl RowSpec {
         postprocess::schema(&self.output)
     }
 
+    /// Returns the specification for the model of `--each-box`, if the job has such a model.
     pub(crate) fn of_crops(&self) -> Option<RowSpec> {
         Some(RowSpec { output: self.output.of_crops()?, labels: self.labels.clone() })
     }
@@ -65,7 +66,7 @@ pub enum BatchError {
     /// The model with this [name](LoadedModel::name) has failed, or its runner has died.
     #[error("model {0}: {1}")]
     Backend(String, BackendError),
-    /// Our own code has a bug.
+    /// Inference or postprocessing has panicked, which is a bug in dlc.
     #[error("this image caused a panic: report it with the log")]
     Panic,
     /// The [`StopSignal`] was raised.
@@ -75,23 +76,23 @@ pub enum BatchError {
 
 /// Images that have failed together. Any of them may be the cause, or none.
 pub struct FailedBatch {
-    /// As they were given to [`Feed::push`](crate::Feed::push).
+    /// The indices of the images, as given to [`Feed::push`](crate::Feed::push).
     pub indices: Vec<u32>,
-    /// What has happened.
+    /// Why the batch has failed.
     pub error: BatchError,
 }
 
-/// A model whose runners have started.
+/// A model whose *runners*, the sandboxed processes that execute it, have started.
 pub struct LoadedModel {
-    /// Its runners.
+    /// The interface to the model's runner processes.
     pub backend: Arc<dyn Backend>,
-    /// With what the warm-up has found out.
+    /// The model's manifest, completed with what the warm-up run has found out.
     pub manifest: Manifest,
-    /// The second model of a chain.
+    /// The model of `--each-box`, which runs on the crop of each detected box.
     pub(crate) each_box: Option<Box<LoadedModel>>,
-    /// The extra models of a bundle.
+    /// The models of `--also`, which run on the same images.
     pub(crate) extras: Vec<LoadedExtra>,
-    /// What error rows call the model.
+    /// The name of the model in error rows.
     pub(crate) name: String,
 }
 
@@ -102,7 +103,7 @@ impl LoadedModel {
         LoadedModel { backend, manifest, each_box: None, extras: Vec::new(), name }
     }
 
-    /// Starts the runners of a model, or of all models of a chain or a bundle.
+    /// Starts the runners of a model, and of its models for `--each-box` and `--also`.
     ///
     /// # Errors
     ///
@@ -134,14 +135,15 @@ impl LoadedModel {
         Ok(model)
     }
 
-    /// Returns whether one of its runners has exited, so that it must be loaded again.
+    /// Returns whether any runner has exited, so that the model must be loaded again.
     pub fn has_exited(&self) -> bool {
         self.backend.has_exited()
             || self.each_box.as_deref().is_some_and(LoadedModel::has_exited)
             || self.extras.iter().any(|extra| extra.model.has_exited())
     }
 
-    /// Returns for how long the first model has worked so far, and then each extra model.
+    /// Returns the busy time so far of the first model, including `--each-box`, followed by the
+    /// busy time of each model of `--also`.
     pub(crate) fn busy_times(&self) -> Vec<Duration> {
         let second =
             self.each_box.as_ref().map_or(Duration::ZERO, |second| second.backend.busy_time());
@@ -170,7 +172,7 @@ impl LoadedModel {
         ViewSpec { model: self.name.clone(), input }
     }
 
-    /// Returns what turns this model's tensors into the rows of `spec`.
+    /// Returns the postprocessor that turns this model's tensors into the rows of `spec`.
     pub fn postprocessor<'a>(&'a self, spec: &'a RowSpec) -> Box<dyn Postprocessor + 'a> {
         postprocess::postprocessor(&spec.output, &self.manifest, spec.labels.as_deref())
     }
@@ -185,8 +187,8 @@ impl LoadedModel {
     ) -> Result<Vec<Outcome>, BatchError> {
         let images = Vec::from_iter(views.iter().map(|view| view.image.borrowed()));
         let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
-        // Each image has a budget of its own, so a batch of oversized rows could fill the memory.
-        // Only a linear head gains from taking several images at once.
+        // Rows are made and limited one image at a time, because a whole batch of oversized rows
+        // could fill the memory. Only a linear head gains from taking several images at once.
         let has_head = spec.labels.is_some() || self.manifest.head.is_some();
         let group_size = if has_head { views.len().max(1) } else { 1 };
         let compute = || {
@@ -209,6 +211,7 @@ impl LoadedModel {
         catch_unwind(AssertUnwindSafe(compute)).unwrap_or(Err(BatchError::Panic))
     }
 
+    /// Returns the largest batch size that the backend and [`OUTPUT_VALUES_MAX`] allow.
     pub(crate) fn batch_size_max(&self, spec: &RowSpec) -> usize {
         let LoadedModel { backend, manifest, .. } = self;
         let postprocessor = self.postprocessor(spec);
@@ -219,18 +222,21 @@ impl LoadedModel {
         backend.placement().batch_size.min(by_outputs)
     }
 
-    /// Divides images into batches of equal size, so that all runners finish together.
+    /// Returns a batch size that divides `image_count` images evenly, so that all runners finish
+    /// together.
     pub(crate) fn batch_size(&self, image_count: usize, spec: &RowSpec) -> usize {
         let placement = self.backend.placement();
         let size_max = self.batch_size_max(spec);
         let images = image_count.max(1);
-        let size = images.div_ceil(images.div_ceil(size_max).next_multiple_of(placement.runners));
+        let batch_count = images.div_ceil(size_max).next_multiple_of(placement.runners);
+        let size = images.div_ceil(batch_count);
         let threads = if placement.is_on_gpu { 1 } else { compute_threads::count() };
         size.next_multiple_of(threads).min(size_max)
     }
 }
 
-/// An output of unknown size is taken to be as large as the image, and so is each plane of a map.
+/// Estimates the number of values that `output` has per image. If its size is unknown, the output,
+/// or each plane of a map, is taken to be as large as the input.
 fn estimate_length(output: &Output, input: &InputSpec) -> u64 {
     let known_sizes = output.shape.iter().flatten().filter_map(|size| u64::try_from(*size).ok());
     let planes = match output.role {

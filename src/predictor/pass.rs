@@ -18,23 +18,29 @@ use crate::feed::{Batch, Feed};
 use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec};
 use crate::regions::Regions;
 
-/// A runner computes one batch while this process postprocesses the other and sends the next.
+/// The number of batches in flight per runner. The runner computes one batch while this process
+/// postprocesses the previous batch and sends the next.
 const BATCHES_PER_RUNNER: usize = 2;
 
-/// One attempt at some images. One thread [runs](Pass::run) it while others fill its feed.
+/// One attempt to run a model over a set of images. One thread [runs](Pass::run) the pass while
+/// other threads push decoded images into its feed.
 pub struct Pass {
-    /// The model that it runs.
+    /// The model that the pass runs.
     pub model: Arc<LoadedModel>,
-    /// Takes its images. The pass ends only once this is closed.
+    /// The queue of decoded images. The pass ends only once the queue is closed.
     pub feed: Arc<Feed>,
     pub(crate) spec: RowSpec,
     image_count: usize,
-    /// It begins no further work this long after its first tile or crop. The default is no limit.
+    /// The time after its first tile or crop from which the pass begins no further work. The
+    /// default is no limit.
     pub time_slice: Duration,
-    /// Once this is raised, the pass drops its remaining images, and returns no outcome at all.
+    /// The signal that cancels the pass, which then drops its remaining images and returns no
+    /// outcome at all.
     pub stop: StopSignal,
-    /// The default is [`RowSize::Any`]. The rows of tiles and crops are always limited.
+    /// Whether oversized rows become errors. The default is [`RowSize::Any`]. The rows of tiles and
+    /// crops are always limited.
     pub row_size: RowSize,
+    /// When the work on the first tile or crop began, which starts the time slice.
     first_region: OnceLock<Instant>,
 }
 
@@ -43,12 +49,13 @@ pub struct Pass {
 pub struct PassResult {
     /// The rows, and the errors that concern a single image.
     pub outcomes: Vec<(u32, Outcome)>,
-    /// Unless the time slice has ended, all images without an outcome are in one of these.
+    /// The batches that have failed as a whole. Unless the time slice has ended, they contain all
+    /// images without an outcome.
     pub failed_batches: Vec<FailedBatch>,
-    /// The images that were under way when it ended. Another pass with the same model and options
-    /// continues them, if they are pushed into its feed.
+    /// The images that had tiles or crops left when the time slice ended. Another pass with the
+    /// same model and options continues them, if they are pushed into its feed.
     pub unfinished: Vec<(u32, Prepared)>,
-    /// What the decoder has noticed.
+    /// The warnings about images whose rows may mislead, by image index.
     pub warnings: Vec<(u32, Warning)>,
     /// For how long each stage has worked.
     pub times: PassTimes,
@@ -57,13 +64,14 @@ pub struct PassResult {
 /// The measurements of a pass.
 #[derive(Default)]
 pub struct PassTimes {
-    /// Spent on its own images, perhaps during earlier passes. Summed over the threads.
+    /// The time spent decoding this pass's images, perhaps during earlier passes, summed over
+    /// threads.
     own_decoding: Duration,
-    /// Spent while it ran, perhaps for later passes. Summed over the threads.
+    /// The time spent decoding while this pass ran, perhaps for later passes, summed over threads.
     concurrent_decoding: Duration,
-    /// For how long the first model has worked, and then each extra model.
+    /// The busy time of the first model, followed by the busy time of each model of `--also`.
     inference: Vec<Duration>,
-    /// Until its last image arrived.
+    /// The time from the creation of the pass until its feed was closed.
     open_time: Duration,
     is_on_gpu: bool,
 }
@@ -91,8 +99,8 @@ impl PassTimes {
 }
 
 impl Pass {
-    /// Plans the batches for up to `image_count` images. `drained` needs a capacity of 1, and gets a
-    /// message whenever the feed may have [room](Feed::room) again.
+    /// Plans the batches for up to `image_count` images. `drained` needs a capacity of 1, and gets
+    /// a message whenever the feed may have [room](Feed::room) again.
     pub fn new(
         model: Arc<LoadedModel>,
         spec: RowSpec,
@@ -138,7 +146,7 @@ impl Pass {
         };
         std::thread::scope(|scope| {
             for _ in 1..threads {
-                // Without the thread, the others do its work.
+                // If a thread cannot start, the other threads take its batches.
                 let _ = std::thread::Builder::new().name("infer".into()).spawn_scoped(scope, work);
             }
             work();
@@ -160,6 +168,7 @@ impl Pass {
         result
     }
 
+    /// Returns whether the time slice has not started, or has not run out.
     fn has_time(&self) -> bool {
         self.first_region.get().is_none_or(|start| start.elapsed() < self.time_slice)
     }
@@ -245,8 +254,17 @@ impl Pass {
             }
         }
         drop(views);
-        // The first step always runs, so each pass makes progress.
-        regions.run(|| self.first_region.set(Instant::now()).is_ok() || self.has_time());
+        while let Some(kind) = regions.next_kind()
+            && !self.stop.is_raised()
+        {
+            // The first step of the pass starts the clock and always runs, so each pass makes
+            // progress.
+            let is_first_step = self.first_region.set(Instant::now()).is_ok();
+            if !is_first_step && !self.has_time() {
+                break;
+            }
+            regions.step(kind);
+        }
         result.add(regions);
     }
 
@@ -284,6 +302,7 @@ impl PassResult {
         self.times.own_decoding += batch.times.own_decoding;
     }
 
+    /// Adds the finished, failed and unfinished images of `regions`.
     fn add(&mut self, regions: Regions) {
         self.times.own_decoding += regions.cutting * compute_threads::count() as u32;
         self.failed_batches.extend(regions.failed_batches);

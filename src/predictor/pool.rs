@@ -1,8 +1,9 @@
-//! The threads that decode, and the watchdog that replaces one whose decoder does not finish.
+//! The threads that decode, and the watchdog that replaces a thread whose decoder does not finish.
 //!
-//! A thread cannot be killed, so an overdue one is *abandoned*: the watchdog replies in its place,
-//! demotes it to idle priority, and starts another. It ends when its decoder returns, if ever.
-//! Nobody joins it. Only CPU time counts, so neither load nor a pause makes a thread overdue.
+//! A thread cannot be killed, so an overdue thread is *abandoned*: the watchdog replies in its
+//! place, demotes it to idle priority, and starts a new thread. The abandoned thread ends when its
+//! decoder returns, if ever, and is never joined. Only CPU time counts, so neither load nor a pause
+//! makes a thread overdue.
 
 use std::io;
 use std::sync::Arc;
@@ -15,15 +16,15 @@ use dlc_util::priority::Priority;
 use dlc_util::thread_usage::{cpu_time, demote_to_idle};
 use parking_lot::Mutex;
 
-/// The work has exceeded its CPU time.
+/// The error for work that has exceeded its limit of CPU time.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Overdue;
 
 type Job = Box<dyn FnOnce(Watch<'_>) + Send>;
 
-/// Threads that run until the process ends.
+/// A pool of decoding threads, which run until the process ends.
 pub(crate) struct Pool {
-    /// Callers bound the number of their jobs.
+    /// The queue of jobs. It is unbounded, so callers must limit the number of their jobs.
     jobs: Sender<Job>,
     abandoned: Arc<AtomicUsize>,
 }
@@ -53,24 +54,26 @@ impl Pool {
 
 /// What a thread shares with the watchdog.
 struct Slot {
-    /// Whoever takes it must reply.
+    /// The work in progress. Whoever takes it out, the thread or the watchdog, must send the reply.
     work: Option<WatchedWork>,
     is_abandoned: bool,
 }
 
 struct WatchedWork {
     time_left: Duration,
-    /// The thread's CPU time at the last inspection. Short work never costs a system call.
+    /// The thread's CPU time at the watchdog's last inspection. It starts as `None`, so that short
+    /// work costs no system call.
     inspected_at: Option<Duration>,
     on_overdue: Box<dyn FnOnce() + Send>,
 }
 
-/// Lets a job end with work that may never finish.
+/// A handle with which a job runs its last step under the watchdog's time limit.
 pub(crate) struct Watch<'a>(&'a Mutex<Slot>);
 
 impl Watch<'_> {
-    /// Runs `work`. `reply` is called exactly once: with the result, or by the watchdog after
-    /// `time_max`. It must not block, and must own whatever other threads wait for.
+    /// Runs `work`, and calls `reply` exactly once: with the result, or from the watchdog after
+    /// `time_max` of CPU time. `reply` must not block. It must own whatever other threads wait for,
+    /// because `work` may never return.
     pub(crate) fn run<T: 'static>(
         self,
         time_max: Duration,
@@ -120,8 +123,10 @@ impl Worker {
         let mut slot = self.slot.lock();
         let work = slot.work.as_mut()?;
         let now = cpu_time(&self.thread)?;
+        // The first inspection only starts the measurement.
+        let previous = work.inspected_at.replace(now)?;
         // Some hypervisors count a pause of the machine as CPU time of whatever was running.
-        let used = now.saturating_sub(work.inspected_at.replace(now)?).min(period);
+        let used = now.saturating_sub(previous).min(period);
         work.time_left = work.time_left.saturating_sub(used);
         let overdue = slot.work.take_if(|work| work.time_left.is_zero())?;
         slot.is_abandoned = true;

@@ -18,21 +18,23 @@ use crate::model::{LoadedModel, RowSpec};
 use crate::pass::{Pass, PassResult};
 use crate::runner_deaths::{DEATHS_MAX, RunnerDeaths};
 
-/// After the death of a runner, the rest of its pass is decoded in vain. This bounds the loss.
+/// The maximum number of images per pass. When a runner dies, the rest of its pass is decoded in
+/// vain, and this bounds the loss.
 const PASS_IMAGES_MAX: usize = 1_024;
-/// An image gets its error row long before so many passes in a row have achieved nothing, unless
-/// the runners die before they receive it.
+/// The number of consecutive passes without progress after which prediction fails. An image that
+/// kills runners gets its error row much sooner, so this is reached only if the runners die before
+/// they receive an image.
 const FUTILE_PASSES_MAX: usize = 4 * DEATHS_MAX;
-/// One is being decoded, and one waits.
+/// The number of files in flight per decoding thread: one file is decoded while another waits.
 const FILES_PER_THREAD: usize = 2;
 
 /// An encoded image, or where to find it. Clones should be cheap.
 pub trait ImageFile: Clone + Send + 'static {
-    /// Returns its content. A decoding thread calls this.
+    /// Returns the bytes of the file. A decoding thread calls this.
     ///
     /// # Errors
     ///
-    /// What it gets instead of a row.
+    /// The file cannot be read. The error is the outcome that the image gets instead of a row.
     fn read(self) -> Result<Vec<u8>, Outcome>;
 }
 
@@ -59,7 +61,8 @@ pub struct Predictor<'a> {
 }
 
 impl<'a> Predictor<'a> {
-    /// Starts the runners of a model. It keeps `loader` and `weights` to replace those that die.
+    /// Starts the runners of a model. The predictor keeps `loader` and `weights` to replace runners
+    /// that die.
     ///
     /// # Errors
     ///
@@ -96,8 +99,11 @@ impl<'a> Predictor<'a> {
         Ok(rows)
     }
 
-    /// Overlapping stages would take up to twice as many cores as there are compute threads. So unless
-    /// those have the whole machine, a pass is a single batch, which is decoded before it runs.
+    /// Returns the number of images per pass.
+    ///
+    /// Overlapping decoding with inference on the CPU takes up to twice as many cores as there are
+    /// compute threads. So if the threads are limited to a part of the machine, a pass is a single
+    /// batch, which is decoded before it runs.
     fn pass_size(&self, file_count: usize, spec: &RowSpec) -> usize {
         let has_all_cores = compute_threads::count() == compute_threads::cores();
         if has_all_cores || self.model.backend.placement().is_on_gpu {
@@ -129,7 +135,7 @@ impl<'a> Predictor<'a> {
                 } else if let [index] = batch.indices[..] {
                     outcomes.insert(index, Outcome::Error(batch.error.to_string()));
                 } else {
-                    // Only running them alone shows which of them is at fault.
+                    // Only running each image alone shows which image is at fault.
                     passes.extend(batch.indices.into_iter().map(|index| vec![index]));
                 }
             }
@@ -141,8 +147,11 @@ impl<'a> Predictor<'a> {
                 passes.push(excused);
             }
         }
-        let row = |(index, outcome)| Row { outcome, warning: warnings.remove(&index) };
-        Ok(outcomes.into_iter().map(row).collect())
+        let mut rows = Vec::with_capacity(outcomes.len());
+        for (index, outcome) in outcomes {
+            rows.push(Row { outcome, warning: warnings.remove(&index) });
+        }
+        Ok(rows)
     }
 
     fn replace_dead_runners(&mut self) -> Result<(), BackendError> {
@@ -166,7 +175,7 @@ impl<'a> Predictor<'a> {
     }
 }
 
-/// Starts to decode each file once the feed has room. The last one to finish closes the feed.
+/// Starts to decode each file once the feed has room. The feed closes when all files are decoded.
 fn fill_feed(
     pass: &Pass,
     files: impl Iterator<Item = (u32, impl ImageFile)>,
@@ -175,7 +184,7 @@ fn fill_feed(
     let feed = Arc::new(OpenFeed(pass.feed.clone()));
     // A semaphore, which holds one message per file that is under way.
     let (acquire, release) = bounded(match pass.spec.output.tiling {
-        // Such a file may have a gigabyte.
+        // An image that needs tiles may have a file of a gigabyte.
         Some(_) => 1,
         None => FILES_PER_THREAD * compute_threads::count(),
     });
@@ -194,7 +203,8 @@ fn fill_feed(
     }
 }
 
-/// Closes a feed also after a panic, which would otherwise wait for the pass forever.
+/// A guard that closes a feed when it is dropped. Without it, a producer that panics would wait
+/// forever for the pass to end.
 struct OpenFeed(Arc<Feed>);
 
 impl Drop for OpenFeed {

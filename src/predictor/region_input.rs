@@ -16,16 +16,27 @@ use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_table::Schema;
 
-/// The tiles of an image may have this many boxes before they are merged. A row holds a tenth.
+/// The maximum number of boxes in all tiles of an image before they are merged. A row has room for
+/// about a tenth of this number.
 const UNMERGED_BOXES_MAX: usize = 1 << 20;
 
+/// An image whose tiles or box crops (*regions*) are being computed, with its results so far.
 pub(crate) struct RegionInput {
-    /// Until it is decoded.
+    /// The encoded file, until it is decoded.
     file: Option<Vec<u8>>,
-    /// From then until its last region is cut.
+    /// The decoded pixels, until the image's last region is cut out.
     image: Option<Arc<DecodedImage>>,
     stage: Stage,
     pub(crate) warning: Option<Warning>,
+}
+
+/// The kind of the regions that an image needs next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RegionKind {
+    /// A tile, for the first model.
+    Tile,
+    /// The crop of a detected box, for the model of `--each-box`.
+    Crop,
 }
 
 enum Stage {
@@ -35,12 +46,14 @@ enum Stage {
     Finished(Outcome),
 }
 
+/// The detected boxes of an image, while the model of `--each-box` runs on their crops.
 struct Crops {
     found: Detections,
     /// The columns of the second model.
     schema: Schema,
-    /// The number of boxes that have its result, and the size of these results.
+    /// The number of boxes that have a result from the second model.
     done: usize,
+    /// The total size of the second model's results so far, in bytes.
     bytes: usize,
 }
 
@@ -49,7 +62,7 @@ impl RegionInput {
         RegionInput { file: Some(file), image: None, stage: Stage::New, warning: None }
     }
 
-    /// Returns the size of its file or its pixels.
+    /// Returns the size in bytes of the file or the pixels that are held in memory.
     pub(crate) fn bytes(&self) -> usize {
         let file_bytes = self.file.as_ref().map_or(0, Vec::len);
         file_bytes + self.image.as_ref().map_or(0, |image| image.bytes())
@@ -59,12 +72,16 @@ impl RegionInput {
         !matches!(self.stage, Stage::New)
     }
 
-    /// Returns whether its next regions are for the second model.
-    pub(crate) fn is_at_crops(&self) -> bool {
-        matches!(self.stage, Stage::Crops(_))
+    /// Returns the kind of the image's next regions, or `None` if the image is finished.
+    pub(crate) fn next_kind(&self) -> Option<RegionKind> {
+        match self.stage {
+            Stage::New | Stage::Tiles(_) => Some(RegionKind::Tile),
+            Stage::Crops(_) => Some(RegionKind::Crop),
+            Stage::Finished(_) => None,
+        }
     }
 
-    /// Counts those of its current stage.
+    /// Returns the number of tiles or crops that the current stage has left.
     pub(crate) fn regions_left(&self) -> usize {
         match &self.stage {
             Stage::Tiles(tiles) => tiles.remaining().len(),
@@ -104,14 +121,15 @@ impl RegionInput {
             }
             Stage::New | Stage::Finished(_) => Vec::new(),
         };
-        let is_last_stage = self.is_at_crops() || spec.each_box.is_none();
+        let is_last_stage = matches!(self.stage, Stage::Crops(_)) || spec.each_box.is_none();
         if is_last_stage && self.regions_left() <= count {
             self.image = None;
         }
         regions.into_iter().map(|region| (image.clone(), region)).collect()
     }
 
-    /// Records a model's outcome for the next region. That of a new image is for all of it.
+    /// Records a model's outcome for the next region. Before any tiles or crops have begun,
+    /// `outcome` is the detector's row for the whole image.
     pub(crate) fn record(&mut self, outcome: Outcome, spec: &OutputSpec, stop: &StopSignal) {
         match &mut self.stage {
             Stage::New => match detection::of_row(&outcome) {
@@ -162,7 +180,8 @@ impl RegionInput {
 }
 
 impl Crops {
-    /// Returns the outcome of the image, once it has one.
+    /// Records the `outcome` of the next crop. Returns the outcome of the whole image after the
+    /// last crop, or as soon as the row is too large.
     fn record(&mut self, outcome: &Outcome) -> Option<Outcome> {
         self.found.boxes[self.done].set_crop(&self.schema, outcome);
         self.done += 1;
@@ -170,7 +189,10 @@ impl Crops {
         if self.bytes > RESULT_BYTES_MAX {
             return Some(too_many_boxes());
         }
-        (self.done == self.found.boxes.len()).then(|| detection::row(self.found.clone()))
+        if self.done < self.found.boxes.len() {
+            return None;
+        }
+        Some(detection::row(self.found.clone()))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Runs the models on the tiles and crops of some images, in short steps.
 //!
-//! A step fills one batch for each runner, with the regions of as many images as that takes. An image
-//! is decoded at its full size only when its turn has come, so few are in memory at once.
+//! A step fills one batch for each runner, with the regions of as many images as that takes. An
+//! image is decoded at its full size only when its turn has come, so few are in memory at once.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -15,14 +15,15 @@ use dlc_util::compute_threads;
 
 use crate::decoder;
 use crate::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec};
-use crate::region_input::RegionInput;
+use crate::region_input::{RegionInput, RegionKind};
 
-/// Batches double while a step takes less than this. A pass can end only between two steps.
+/// The target duration of a step. The batch size doubles while steps are faster. Steps must stay
+/// short, because a pass can end only between two steps.
 const STEP_TIME_TARGET: Duration = Duration::from_millis(250);
-/// A step decodes no further image while those before it have this many bytes.
+/// The size in bytes of the decoded, unfinished images above which a step decodes no further image.
 const OPEN_BYTES_MAX: usize = 256 << 20;
 
-/// Some images, and the models that work on their regions.
+/// Runs the models on the tiles and box crops (*regions*) of one batch of images.
 pub(crate) struct Regions<'a> {
     model: &'a LoadedModel,
     spec: &'a RowSpec,
@@ -32,7 +33,7 @@ pub(crate) struct Regions<'a> {
     pub(crate) failed_batches: Vec<FailedBatch>,
     /// The time spent on decoding and resizing.
     pub(crate) cutting: Duration,
-    /// The next batch size for tiles, and for crops.
+    /// The next batch size for each [`RegionKind`], indexed by its discriminant.
     batch_sizes: [usize; 2],
 }
 
@@ -61,21 +62,19 @@ impl<'a> Regions<'a> {
         }
     }
 
-    /// Takes steps until all images are finished, `has_time` returns `false`, or the work is stopped.
-    pub(crate) fn run(&mut self, has_time: impl Fn() -> bool) {
-        while let Some(first) = self.inputs.values().find(|input| input.outcome().is_none())
-            && !self.stop.is_raised()
-            && has_time()
-        {
-            self.step(first.is_at_crops());
-        }
+    /// Returns the kind of regions that the first unfinished image needs, or `None` if all images
+    /// are finished.
+    pub(crate) fn next_kind(&self) -> Option<RegionKind> {
+        self.inputs.values().find_map(|input| input.next_kind())
     }
 
     /// Records each outcome for the next region of the image with its index.
     pub(crate) fn record(&mut self, outcomes: impl Iterator<Item = (u32, Outcome)>) {
         let output = &self.spec.output;
         let stop = self.stop;
-        outcomes.for_each(|(index, outcome)| self.input(index).record(outcome, output, stop));
+        for (index, outcome) in outcomes {
+            self.input(index).record(outcome, output, stop);
+        }
     }
 
     /// Gives up the images of a batch that has failed.
@@ -85,17 +84,17 @@ impl<'a> Regions<'a> {
         self.failed_batches.push(FailedBatch { indices, error });
     }
 
-    fn step(&mut self, is_at_crops: bool) {
+    /// Computes up to one batch of regions of this `kind` on each runner, and records the outcomes.
+    pub(crate) fn step(&mut self, kind: RegionKind) {
         let started = Instant::now();
         let (model, spec) = match (&self.model.each_box, self.spec.of_crops()) {
-            (Some(second), Some(spec)) if is_at_crops => (&**second, spec),
+            (Some(second), Some(spec)) if kind == RegionKind::Crop => (&**second, spec),
             _ => (self.model, self.spec.clone()),
         };
         let runners = model.backend.placement().runners;
-        let stage = usize::from(is_at_crops);
+        let stage = kind as usize;
         let batch_size = self.batch_sizes[stage].min(model.batch_size_max(&spec));
-        let Step { regions, views } =
-            self.cut(is_at_crops, runners * batch_size, &model.manifest.input);
+        let Step { regions, views } = self.cut(kind, runners * batch_size, &model.manifest.input);
         self.cutting += started.elapsed();
         match run_on_all_runners(model, &views, &spec, self.stop) {
             Ok(outcomes) => {
@@ -111,13 +110,15 @@ impl<'a> Regions<'a> {
         }
     }
 
-    /// Cuts up to `count` regions from the first images that are at this stage.
-    fn cut(&mut self, is_at_crops: bool, count: usize, input: &InputSpec) -> Step {
-        let waiting = self.inputs.iter().filter(|(_, input)| input.outcome().is_none());
-        let waiting = waiting.filter(|(_, input)| input.is_at_crops() == is_at_crops);
+    /// Cuts up to `count` regions from the first images that need regions of this `kind`.
+    fn cut(&mut self, kind: RegionKind, count: usize, input: &InputSpec) -> Step {
+        let waiting = self.inputs.iter().filter(|(_, image)| image.next_kind() == Some(kind));
         let waiting = Vec::from_iter(waiting.map(|(index, _)| *index));
-        // Any image for tiles may take most of the memory.
-        let group_size = if is_at_crops { compute_threads::count() } else { 1 };
+        let group_size = match kind {
+            // A single image that needs tiles may take most of the memory.
+            RegionKind::Tile => 1,
+            RegionKind::Crop => compute_threads::count(),
+        };
         let mut step = Step::default();
         let mut open_bytes = 0;
         for group in waiting.chunks(group_size) {
@@ -131,10 +132,17 @@ impl<'a> Regions<'a> {
         step
     }
 
+    /// Decodes, at full size and in parallel, the images in `group` that are not decoded yet.
     fn decode(&mut self, group: &[u32]) {
         let output = &self.spec.output;
-        let files = group.iter().filter_map(|&index| Some((index, self.input(index).take_file()?)));
-        let (indices, files): (Vec<_>, Vec<_>) = files.unzip();
+        let mut indices = Vec::new();
+        let mut files = Vec::new();
+        for &index in group {
+            if let Some(file) = self.input(index).take_file() {
+                indices.push(index);
+                files.push(file);
+            }
+        }
         for (index, image) in indices.into_iter().zip(decoder::decode_fully(files)) {
             match image {
                 Ok(image) => self.input(index).set_image(image, output),
@@ -143,6 +151,7 @@ impl<'a> Regions<'a> {
         }
     }
 
+    /// Adds the next regions of the images in `group` to `step`, until the step has `count`.
     fn add_regions(&mut self, step: &mut Step, group: &[u32], count: usize, input: &InputSpec) {
         let output = &self.spec.output;
         let mut regions = Vec::new();
@@ -173,6 +182,7 @@ impl<'a> Regions<'a> {
     }
 }
 
+/// Divides `views` evenly among the model's runners, and returns the outcomes in order.
 fn run_on_all_runners(
     model: &LoadedModel,
     views: &[Arc<View>],
@@ -193,7 +203,9 @@ fn run_on_all_runners(
     })
 }
 
-/// Fails only if a runner has died, or the work is stopped. A region that the model rejects does not affect the others.
+/// Runs `model` on a batch of regions. If the batch fails, each region runs alone, so that a
+/// rejected region does not affect the others. Fails only if a runner has died, or `stop` is
+/// raised.
 fn run(
     model: &LoadedModel,
     views: &[Arc<View>],
@@ -205,8 +217,11 @@ fn run(
         Err(error) if model.has_exited() || stop.is_raised() => Err(error),
         Err(error) if views.len() == 1 => Ok(vec![Outcome::Error(error.to_string())]),
         Err(_) => {
-            let alone = views.chunks(1).map(|view| run(model, view, spec, stop));
-            Ok(alone.collect::<Result<Vec<_>, _>>()?.concat())
+            let mut outcomes = Vec::with_capacity(views.len());
+            for single_view in views.chunks(1) {
+                outcomes.extend(run(model, single_view, spec, stop)?);
+            }
+            Ok(outcomes)
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Decides whether the death of a model's runner counts against the images of its batch.
 //!
-//! An image may have caused it, but so may `kill -9` or the OOM killer. Each image of a failed batch
-//! is retried alone, and only a further failure then becomes an error row. So a batch may count as
-//! failed, which separates its images, but a single image fails only if it keeps killing the runner.
+//! An image may have killed the runner process, but so may `kill -9` or the OOM killer. A batch of
+//! several images counts as failed at once, which only makes each image run again alone. A single
+//! image counts as failed, and gets an error row, only if it keeps killing the runner.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,8 @@ pub(crate) const DEATHS_MAX: usize = 5;
 /// close together.
 const HISTORY_MAX: usize = 8_192;
 
-/// The images that ran alone when a runner died, oldest first.
+/// The recent deaths of runner processes during a batch of one image, as `(dataset, image index)`,
+/// oldest first. They show whether an image keeps killing the runner.
 #[derive(Default)]
 pub struct RunnerDeaths(VecDeque<(u64, u32)>);
 
@@ -28,18 +29,20 @@ impl RunnerDeaths {
         let BatchError::Backend(_, BackendError::Sandbox(failure)) = &batch.error else {
             return false;
         };
-        match batch.indices[..] {
-            // The runner has never seen these images.
-            _ if *failure == SandboxError::Gone => true,
-            [index] if failure.is_death() => {
-                if self.0.len() == HISTORY_MAX {
-                    self.0.pop_front();
-                }
-                self.0.push_back((dataset, index));
-                self.0.iter().filter(|death| **death == (dataset, index)).count() < DEATHS_MAX
-            }
-            _ => false,
+        // The runner was dead already, and has never seen these images.
+        if *failure == SandboxError::Gone {
+            return true;
         }
+        // A larger batch counts as failed, so that each of its images runs alone.
+        let [index] = batch.indices[..] else { return false };
+        if !failure.is_death() {
+            return false;
+        }
+        if self.0.len() == HISTORY_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((dataset, index));
+        self.0.iter().filter(|death| **death == (dataset, index)).count() < DEATHS_MAX
     }
 }
 

@@ -1,4 +1,5 @@
-//! Decodes one file into the views of several models, and finds out which model has refused it.
+//! Decodes one file into a *view* for each model: the image, resized and cropped to the model's
+//! input. If that fails, finds out for which model.
 
 use std::sync::Arc;
 
@@ -6,17 +7,18 @@ use dlc_image::convert::convert;
 use dlc_image::isolated::{self, DecodeError};
 use dlc_image::{InputImage, InputSpec, View};
 
-/// What a job needs of each file before its model starts.
+/// Specifies how a job decodes and preprocesses each image file.
 #[derive(Clone)]
 pub struct DecodeSpec {
-    /// How each model sees the whole image. The first model comes first, unless it runs on tiles.
+    /// The preprocessing of the whole image for each model, in order. The first model is left out
+    /// if it runs on tiles.
     pub(crate) views: Arc<[ViewSpec]>,
     /// Whether the first model runs on tiles.
     pub(crate) is_tiled: bool,
     /// Whether the metadata of the file is read.
     pub(crate) has_metadata: bool,
-    /// Whether tiles or boxes are cut from the image later. Until then only its file is kept, which is
-    /// far smaller.
+    /// Whether tiles or boxes are cut from the image later. Until then only its file is kept, which
+    /// is far smaller.
     pub(crate) has_regions: bool,
 }
 
@@ -34,14 +36,15 @@ impl From<InputSpec> for DecodeSpec {
     }
 }
 
-/// How one model sees a whole image.
+/// The preprocessing of a whole image for one model.
 pub(crate) struct ViewSpec {
-    /// What error rows call the model.
+    /// The name of the model in error rows.
     pub(crate) model: String,
     pub(crate) input: InputSpec,
 }
 
-/// Returns one view of `file` for each model of `spec`. If `is_isolated`, sandboxes decode the file.
+/// Returns one view of `file` for each model of `spec`. If `is_isolated`, sandboxes decode the
+/// file.
 pub(crate) fn decode(
     file: &[u8],
     spec: &DecodeSpec,
@@ -87,6 +90,7 @@ fn decode_separately(
     if views.is_empty() && !may_suit_tiles && refusals.iter().all(|(_, other)| other == error) {
         return Err(error.clone());
     }
-    // Unlike an invalid file, a rejected file is tried again by a later run, whose models may differ.
+    // Unlike an invalid file, a rejected file is tried again by a later run, whose models may
+    // differ.
     Err(DecodeError::Rejected(format!("model {model}: {error}")))
 }

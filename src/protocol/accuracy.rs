@@ -16,42 +16,48 @@ pub struct Accuracy {
     pub correct: u64,
     /// The number of rows that have a ground-truth label, including error rows.
     pub labelled: u64,
-    /// The distinct labels of those rows.
+    /// A sample of the distinct ground-truth labels.
     pub classes: ClassSample,
 }
 
 impl Accuracy {
-    /// Returns the fraction of correct rows, unless no row has a label or it is not
-    /// [meaningful](is_meaningful).
+    /// Returns the fraction of correct rows. Returns `None` if no row has a label, or if the
+    /// accuracy is not [meaningful](is_meaningful).
     pub fn ratio(&self) -> Option<f64> {
         let classes = &self.classes.0;
         let unknown = classes.values().filter(|is_known| !**is_known).count();
-        (self.labelled > 0 && is_meaningful(classes.len(), unknown))
-            .then(|| self.correct as f64 / self.labelled as f64)
+        if self.labelled == 0 || !is_meaningful(classes.len(), unknown) {
+            return None;
+        }
+        Some(self.correct as f64 / self.labelled as f64)
     }
 
     /// Adds the rows of `other`.
     pub fn merge(&mut self, other: &Accuracy) {
         self.correct += other.correct;
         self.labelled += other.labelled;
-        other.classes.0.iter().for_each(|(hash, is_known)| self.classes.insert(*hash, *is_known));
+        for (hash, is_known) in &other.classes.0 {
+            self.classes.insert(*hash, *is_known);
+        }
     }
 }
 
-/// Returns whether an accuracy says something about a model that lacks `unknown` of the true `classes`.
-/// If it lacks most, they belong to another task, or are the names of cameras or days.
+/// Returns whether accuracy is meaningful for a model that cannot predict `unknown` of the
+/// dataset's `classes`. If most are unknown, the labels belong to another task, or are directory
+/// names such as cameras or days.
 pub fn is_meaningful(classes: usize, unknown: usize) -> bool {
     2 * unknown <= classes
 }
 
-/// True classes by their hashes, each with whether the model can predict it.
+/// A sample of a dataset's classes: the hash of each label, and whether the model can predict it.
 ///
-/// It keeps the smallest hashes (a bottom-k sketch), which are a uniform sample in any order of the rows.
+/// The smallest hashes are kept (a bottom-k sketch), so the sample is uniform for any order of
+/// rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClassSample(BTreeMap<u32, bool>);
 
 impl ClassSample {
-    /// Adds the class `label`.
+    /// Adds the class `label`. `is_known` says whether the model can predict it.
     pub fn add(&mut self, label: &str, is_known: bool) {
         let Digest([a, b, c, d, ..]) = Digest::of(label.as_bytes());
         self.insert(u32::from_le_bytes([a, b, c, d]), is_known);

@@ -1,6 +1,7 @@
-//! The addresses of roots, shares and destinations.
+//! The addresses of *roots* (the directories of datasets), *shares* (the directories that a node
+//! may read) and *destinations* (the directories of result tables).
 //!
-//! They are compared as text. So each has one *normalized* form: an absolute path or
+//! Addresses are compared as text. So each has one *normalized* form: an absolute path or
 //! `s3://BUCKET/PREFIX`, without `.`, `..` or a trailing slash.
 
 pub use crate::redaction::redact;
@@ -19,7 +20,7 @@ pub fn is_in_bucket(root: &str) -> bool {
     root.starts_with(S3_SCHEME)
 }
 
-/// Returns whether `address` is that of a web server.
+/// Returns whether `address` is an HTTP or HTTPS URL.
 pub fn is_url(address: &str) -> bool {
     let scheme = address.split_once("://").unwrap_or_default().0;
     scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
@@ -36,17 +37,26 @@ pub fn normalize_root(path: &str) -> Option<String> {
     if let Some(address) = path.strip_prefix(S3_SCHEME) {
         // Repeated slashes are part of a key.
         let mut components = address.split('/');
-        let is_name = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        let is_bucket =
-            |name: &str| name.starts_with(char::is_alphanumeric) && name.chars().all(is_name);
-        let is_valid = components.next().is_some_and(is_bucket)
-            && components.all(|component| !matches!(component, "." | ".."));
-        return is_valid.then(|| path.trim_end_matches('/').into());
+        let bucket = components.next()?;
+        if !is_bucket_name(bucket) || components.any(|component| matches!(component, "." | "..")) {
+            return None;
+        }
+        return Some(path.trim_end_matches('/').into());
     }
-    let components =
-        path.strip_prefix('/')?.split('/').filter(|component| !matches!(*component, "" | "."));
-    let components: Vec<&str> = components.collect();
-    (!components.contains(&"..")).then(|| format!("/{}", components.join("/")))
+    let mut components = Vec::new();
+    for component in path.strip_prefix('/')?.split('/') {
+        match component {
+            "" | "." => {}
+            ".." => return None,
+            _ => components.push(component),
+        }
+    }
+    Some(format!("/{}", components.join("/")))
+}
+
+fn is_bucket_name(name: &str) -> bool {
+    name.starts_with(char::is_alphanumeric)
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 #[cfg(test)]

@@ -94,14 +94,14 @@ pub enum ConnectionRequest {
     /// Reads and verifies all replicas on this node's disk. The replies are `Verifying` about once
     /// a second, and then `Verified`.
     Verify,
-    /// Returns the image of a row as a new JPEG. Refused with [`Refusal::NotShared`] if another node
-    /// may be able to read it.
+    /// Returns the image of a row as a new JPEG. Refused with [`Refusal::NotShared`] if another
+    /// node may be able to read it.
     Thumbnail {
-        /// The dataset of its job.
+        /// The location of the job's dataset.
         location: SharedLocation,
-        /// See [`Row::file`].
+        /// The name of the image, as in [`Row::file`].
         file: String,
-        /// The length of its longer side, in pixels.
+        /// The length of the thumbnail's longer side, in pixels.
         side: u32,
     },
     /// Returns the address of this node's web server.
@@ -142,7 +142,7 @@ pub enum NodeRequest {
     LocateStale {
         /// An exact SDFS name, not a pattern.
         name: FileName,
-        /// How many of its newest versions to locate.
+        /// How many of the file's newest versions to locate.
         max_versions: u64,
     },
     /// Describes this node's replica of the log.
@@ -167,9 +167,9 @@ pub enum NodeRequest {
     HeldRows {
         /// The job whose rows are wanted.
         job: JobId,
-        /// Only the inputs before this index count.
+        /// The exclusive upper bound of the rows' input indexes.
         before: u32,
-        /// At most this many rows are wanted.
+        /// The maximum number of rows to return.
         count: u32,
     },
 }
@@ -203,14 +203,14 @@ pub enum ReadRequest {
     /// Locates the newest version of each file that matches a pattern, in pages of [`LOCATED_MAX`]
     /// files in bytewise name order. Result files are included.
     LocateMatching {
-        /// The pattern. An empty one matches all files.
+        /// The pattern. An empty pattern matches all files.
         pattern: String,
         /// The last name of the previous page.
         after: Option<FileName>,
     },
     /// Locates up to [`LOCATED_MAX`] files of an uploaded dataset, in its order.
     LocateDataset {
-        /// Its name, with or without a trailing slash.
+        /// The dataset's name, with or without a trailing slash.
         dataset: String,
         /// The number of files to skip.
         offset: usize,
@@ -257,7 +257,8 @@ pub enum ReadRequest {
     LostParts(JobId),
     /// Describes one job. Refused if the job is stuck because no node can load its model.
     Progress(JobId),
-    /// Refused if a job over this dataset would be refused for lack of inputs or of a share.
+    /// Checks a dataset without submitting a job. Refused if it has no inputs, or no node shares
+    /// it.
     CheckDataset(String),
     /// Lists the members that may write to this destination. Refused if there is none.
     Writers(String),
@@ -299,21 +300,21 @@ pub struct MemberInfo {
     pub id: String,
     /// The node's name.
     pub name: NodeId,
-    /// Its address, for both TCP and UDP.
+    /// The member's address, for both TCP and UDP.
     pub addr: SocketAddr,
-    /// Whether it is alive or suspect.
+    /// Whether the member is alive or suspect.
     pub state: MemberState,
-    /// Its current incarnation.
+    /// The member's current SWIM incarnation.
     pub incarnation: Incarnation,
-    /// Its role in the Raft group.
+    /// The member's role in the Raft group.
     pub role: Role,
-    /// The state of its disk.
+    /// The state of the member's disk.
     pub disk: DiskState,
-    /// Whether its link is slow.
+    /// Whether the member's network link is slow.
     pub slow: bool,
-    /// Whether the queried node can connect to it.
+    /// Whether the queried node can connect to the member.
     pub reachable: bool,
-    /// Whether it receives unsolicited datagrams. Only the affected node itself reports `false`.
+    /// Whether the member receives unsolicited datagrams. Only the affected node reports `false`.
     pub gets_datagrams: bool,
 }
 
@@ -327,7 +328,7 @@ pub enum Role {
     Standby,
     /// A learner: it receives the log but does not vote.
     Member,
-    /// Only computes: it never votes, and holds no replicas.
+    /// A node that only computes: it never votes, and holds no replicas.
     Worker,
 }
 
@@ -360,11 +361,13 @@ impl UnderReplicated {
     /// Estimates the remaining repair time at the current rate. Returns `None` if repair is making
     /// no progress.
     pub fn seconds_left(&self) -> Option<u64> {
-        match (self.total, self.missing_bytes, self.rate) {
-            (0, ..) => Some(0),
-            (_, 0, _) | (_, _, 0) => None,
-            (_, bytes, rate) => Some(bytes.div_ceil(rate)),
+        if self.total == 0 {
+            return Some(0);
         }
+        if self.missing_bytes == 0 || self.rate == 0 {
+            return None;
+        }
+        Some(self.missing_bytes.div_ceil(self.rate))
     }
 }
 
@@ -378,7 +381,7 @@ pub struct UnderReplicatedFile {
     /// The number of replicas on live members that are not leaving.
     #[serde(rename = "copies")]
     pub replicas: u64,
-    /// The number of replicas that it should have.
+    /// The number of replicas that the version should have.
     #[serde(rename = "wanted")]
     pub target: u64,
 }
@@ -388,7 +391,7 @@ pub struct UnderReplicatedFile {
 pub struct StoredVersion {
     /// The version number.
     pub version: Version,
-    /// Its name, size and digest.
+    /// The name, the size and the digest of the version's content.
     pub blob: Blob,
 }
 
@@ -397,16 +400,16 @@ pub struct StoredVersion {
 pub struct ShardReplicas {
     /// The replicas that the catalog lists, with their sizes in bytes.
     pub replicas: Vec<(BlobId, u64)>,
-    /// The number of replicas that it does not list.
+    /// The number of replicas that the catalog does not list.
     pub orphaned: u64,
 }
 
 /// The replicas that a node has found corrupt or missing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostReplicas {
-    /// Their number since the node started, including the skipped ones.
+    /// The number of lost replicas since the node started, including any that the request skips.
     pub total: u64,
-    /// The versions of the latest [`LOST_REPLICAS_MAX`], except those that no longer exist.
+    /// The file versions of the latest [`LOST_REPLICAS_MAX`] losses, without deleted versions.
     pub versions: Vec<StoredVersion>,
 }
 
@@ -415,7 +418,7 @@ pub struct LostReplicas {
 pub struct Verified {
     /// The number of replicas that were read.
     pub replicas: u64,
-    /// Their total size in bytes.
+    /// The total size of the replicas that were read, in bytes.
     pub bytes: u64,
     /// The number of replicas that the catalog does not list. They belong to unfinished or
     /// abandoned uploads, and are garbage-collected automatically.
@@ -446,7 +449,7 @@ pub struct LogState {
 pub struct LocalModel {
     /// The model's name.
     pub name: ModelName,
-    /// Why it cannot be published; `None` if it can.
+    /// Why the model cannot be published; `None` if it can.
     pub problem: Option<String>,
 }
 
@@ -477,7 +480,8 @@ pub enum JobStatus {
     Completed,
     /// Cancelled by the user.
     Cancelled,
-    /// Its inputs could not be listed. See [`JobInfo::problem`].
+    /// The job cannot continue, for example because its inputs could not be listed. See
+    /// [`JobInfo::problem`].
     Failed,
 }
 
@@ -505,26 +509,26 @@ pub struct JobInfo {
     pub weight: u32,
     /// The dataset, as the user typed it.
     pub dataset: String,
-    /// The column of its tables or lists that has the inputs, once that is known.
+    /// The column of the dataset's tables or lists that has the inputs, once it is known.
     pub column: Option<String>,
-    /// The columns of its rows.
+    /// The columns of the job's rows.
     pub output: OutputSpec,
-    /// Whether a node is still listing its inputs, so that their number may grow.
+    /// Whether a node is still listing the job's inputs, so that their number may grow.
     pub is_listing: bool,
-    /// The number of entries below its root that are no inputs, as far as they are listed.
+    /// The number of directory entries listed so far that are not inputs.
     pub skipped: u64,
-    /// Why the job has failed, or why it waits. A job that makes no progress always has one.
+    /// Why the job has failed, or why it waits. Always set for a job that makes no progress.
     pub problem: Option<String>,
-    /// Of the rows that are sealed so far, if its dataset has labels.
+    /// The accuracy of the rows in committed parts, if the dataset has labels.
     pub accuracy: Option<Accuracy>,
-    /// The inputs so far whose rows may mislead. One that is computed again counts again.
+    /// The inputs so far whose rows may mislead. An input that is computed twice counts twice.
     pub warnings: Tally,
-    /// Set if the cluster writes its parts.
+    /// The destination and the progress of the table, for a job with `--out DIR/`.
     pub parts: Option<(PartsSpec, PartsProgress)>,
 }
 
 impl JobInfo {
-    /// Returns what a job with a table has done to its table, once it has completed.
+    /// Returns what a job with `--out DIR/` has changed in its table, once it has completed.
     pub fn run(&self) -> Option<&RunSummary> {
         self.parts.as_ref()?.1.run()
     }
@@ -560,29 +564,29 @@ pub struct JobStats {
     pub rate_10s: f64,
     /// The rate from submission until now, or until the last row if the job has ended.
     pub rate_total: f64,
-    /// The length of that time, in seconds.
+    /// The time over which `rate_total` is measured, in seconds.
     pub seconds: f64,
-    /// The live nodes that were assigned one of its tasks in the last 10 s. Empty after it ends.
+    /// The live nodes that got a task of the job in the last 10 s. Empty after the job ends.
     pub assigned_nodes: Vec<NodeId>,
 }
 
 /// Everything that clients are told about one job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct JobSummary {
-    /// Its parameters and status.
+    /// The job's parameters and status.
     pub info: JobInfo,
-    /// Its progress, latency and throughput.
+    /// The job's progress, latency and throughput.
     pub stats: JobStats,
-    /// The durations of its finished tasks.
+    /// The durations of the job's finished tasks.
     pub task_times: TaskTimes,
-    /// Where their time has gone.
+    /// The time that the job's tasks have spent in each stage.
     pub stages: JobStages,
     /// Whether the job has rows, or tasks that compute rows, which would be lost with a single
     /// node.
     pub has_unstored_rows: bool,
     /// What the job has left out. Only the reply to [`ReadRequest::Progress`] has it.
     pub omissions: Omissions,
-    /// Where its files are. Only that reply has it.
+    /// Where the job's input files are. Only the reply to [`ReadRequest::Progress`] has it.
     pub location: Option<FileLocation>,
 }
 
@@ -591,7 +595,7 @@ pub struct JobSummary {
 pub struct DashboardAddress {
     /// The address to put in URLs.
     pub addr: SocketAddr,
-    /// The SHA-256 fingerprint of its TLS certificate. `None` on loopback, where it has none.
+    /// The SHA-256 fingerprint of the server's TLS certificate. `None` on loopback, without TLS.
     pub fingerprint: Option<String>,
 }
 
@@ -608,21 +612,21 @@ impl DashboardAddress {
 pub struct Straggler {
     /// The node's name.
     pub name: NodeId,
-    /// The time since its task was assigned; 0 if it has no task.
+    /// The seconds since the node's task was assigned; 0 if it has no task.
     pub seconds: u64,
-    /// Completes a sentence that starts with the node's name: "waits for files …".
+    /// The cause, as the rest of a sentence that starts with the node's name: "waits for files …".
     #[serde(rename = "why")]
     pub reason: String,
 }
 
-/// What a model runs on in one node. The JSON field names are part of `status --json`.
+/// The device on which one node runs a model. The JSON field names are part of `status --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelDevice {
     /// The node's name.
     pub node: NodeId,
     /// The model's name.
     pub model: ModelName,
-    /// Its CPU or its GPUs.
+    /// The CPU or the GPUs that run the model.
     pub device: crate::scheduler::DeviceName,
 }
 
@@ -638,105 +642,105 @@ pub enum EventFilter {
 /// A node's reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// To `Join` and `Identity`: the process id.
+    /// Reply to `Join` and `Identity`: the process id.
     Identity(String),
     /// The request succeeded and has no result.
     Done,
-    /// To `Leave`: the node has left.
+    /// Reply to `Leave`: the node has left.
     Left {
         /// The number of versions that are now under-replicated.
         under_replicated: u64,
         /// The number of versions that have no replica on another live node.
         sole_replicas: u64,
     },
-    /// To `Leave`: the handoff is still in progress; send the request again.
+    /// Reply to `Leave`: the handoff is still in progress; send the request again.
     Leaving {
         /// The size in bytes of the versions that must still be replicated.
         remaining_bytes: u64,
         /// The bytes that members have pulled since the leave began, including partial replicas.
         copied_bytes: u64,
     },
-    /// To `Members`.
+    /// Reply to `Members`.
     Members(Vec<MemberInfo>),
-    /// To `StoredVersions`: sorted by name and version.
+    /// Reply to `StoredVersions`: sorted by name and version.
     StoredVersions(Vec<StoredVersion>),
-    /// To `Stats`: the value of every counter.
+    /// Reply to `Stats`: the value of every counter.
     Stats(BTreeMap<Counter, u64>),
-    /// To `Why`: one line for each event, oldest first.
+    /// Reply to `Why`: one line for each event, oldest first.
     Events(Vec<String>),
-    /// To `LocalModels`.
+    /// Reply to `LocalModels`.
     LocalModels(Vec<LocalModel>),
-    /// To `LogState`.
+    /// Reply to `LogState`.
     LogState(LogState),
-    /// To `ListShard`: the node, and its blobs in that shard.
+    /// Reply to `ListShard`: the node, and its blobs in that shard.
     ShardBlobs(ServerId, Vec<Blob>),
-    /// To `ShardReplicas`.
+    /// Reply to `ShardReplicas`.
     ShardReplicas(ShardReplicas),
-    /// To `LostReplicas`.
+    /// Reply to `LostReplicas`.
     LostReplicas(LostReplicas),
-    /// To `Verify`: the number of shards verified so far.
+    /// Reply to `Verify`: the number of shards verified so far.
     Verifying(u64),
-    /// To `Verify`: the final result.
+    /// Reply to `Verify`: the final result.
     Verified(Verified),
-    /// To `UnderReplicated`.
+    /// Reply to `UnderReplicated`.
     UnderReplicated(UnderReplicated),
-    /// To `Retention`: the number of retained versions; `None` means all.
+    /// Reply to `Retention`: the number of retained versions; `None` means all.
     Retention(Option<u64>),
-    /// To `ListParts`: oldest first.
+    /// Reply to `ListParts`: oldest first.
     Parts(Vec<PartFile>),
-    /// To `TableCommits`.
+    /// Reply to `TableCommits`.
     TableCommits(Vec<(ModelSlot, HubCommit)>),
-    /// To `Writers`.
+    /// Reply to `Writers`.
     Writers(Vec<SocketAddr>),
-    /// To `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of the file.
-    /// To `Thumbnail`: the JPEG.
+    /// Reply to `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of
+    /// the file. Reply to `Thumbnail`: the JPEG.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// To `ReadLocalModel`: the node is downloading what that needs. Send the request
-    /// again. It has the latest line of progress, which may be empty.
+    /// Reply to `ReadLocalModel`: the node is still downloading the model, so send the request
+    /// again. Carries the latest line of progress, which may be empty.
     Fetching(String),
-    /// To `Dashboard`.
+    /// Reply to `Dashboard`.
     Dashboard(DashboardAddress),
-    /// To `Locate` and `LocateStale`: newest first. To `LocateMatching`: empty after the last file.
-    /// To `Replicas`: the newest version. To `Put`: in the order of the files.
+    /// Reply to `Locate` and `LocateStale`: newest first. To `LocateMatching`: empty after the last
+    /// file. Reply to `Replicas`: the newest version. To `Put`: in the order of the files.
     Located(Vec<LocatedVersion>),
-    /// To `Locate` for the result file of this job, which has not written it yet.
+    /// Reply to `Locate` for the result file of this job, which has not written it yet.
     LocatedJob(JobId),
-    /// To `LocateDataset`: `None` if no dataset has that name.
+    /// Reply to `LocateDataset`: `None` if no dataset has that name.
     DatasetPage(Option<DatasetPage>),
-    /// To `Datasets`: sorted by name.
+    /// Reply to `Datasets`: sorted by name.
     Datasets(Vec<DatasetInfo>),
-    /// To `PutBegin`, in the order of the names.
+    /// Reply to `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
     /// Send the request again. To `Put`: replication is still in progress. To `TryModel`: the model
-    /// is still loading. To `UnsealedRows`: the page with their names is still loading. To
+    /// is still loading. To `UnsealedRows`: the names of the rows' inputs are still loading. To
     /// `CheckDataset` and `Writers`: a member has yet to tell a new coordinator its shares.
     Pending,
-    /// To `Delete`: the number of deleted versions. To the `Delete` of a dataset: the number of its
-    /// files. To its `Commit`: the number of deleted files.
+    /// Reply to `Delete`: the number of deleted versions. To the `Delete` of a dataset: the number
+    /// of its files. To its `Commit`: the number of deleted files.
     Deleted(u64),
-    /// To `Models`.
+    /// Reply to `Models`.
     Models(Vec<PublishedModel>),
-    /// To `RemovedModels`.
+    /// Reply to `RemovedModels`.
     RemovedModels(Vec<ModelName>),
-    /// To `Publish`: the model's version.
+    /// Reply to `Publish`: the model's version.
     Published(u64),
-    /// To `Submit`: the new job.
+    /// Reply to `Submit`: the new job.
     Submitted(JobId),
-    /// To `Control`: the job's new status.
+    /// Reply to `Control`: the job's new status.
     Status(JobStatus),
-    /// To `Jobs` and `Progress`.
+    /// Reply to `Jobs` and `Progress`.
     Jobs(Vec<JobSummary>),
-    /// To `Stragglers`.
+    /// Reply to `Stragglers`.
     Stragglers(Vec<Straggler>),
-    /// To `Devices`.
+    /// Reply to `Devices`.
     Devices(Vec<ModelDevice>),
-    /// To `UnconfinedNodes`.
+    /// Reply to `UnconfinedNodes`.
     UnconfinedNodes(Vec<NodeId>),
-    /// To `UnsealedRows` and `HeldRows`: in input order, and empty after the last one.
+    /// Reply to `UnsealedRows` and `HeldRows`: the rows in input order; empty after the last row.
     Rows(Vec<Row>),
-    /// To `StoredParts`: empty after the last one.
+    /// Reply to `StoredParts`: the names of the parts; empty after the last part.
     StoredParts(Vec<FileName>),
-    /// To `RowHolders`.
+    /// Reply to `RowHolders`.
     RowHolders(Vec<(SocketAddr, RowSpan)>),
     /// The request failed.
     Refused(Refusal),

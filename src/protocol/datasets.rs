@@ -4,8 +4,8 @@
 //! files that it has stored, and finally `Commit`. Only `Commit` changes what the name stands for.
 //!
 //! A *temporary* dataset holds the local images of one job, and has a
-//! [name that says so](FileName::for_temporary_dataset). It is deleted when that job ends. Until the
-//! job begins, it lives only while its client [renews](crate::client::UploadRequest::Renew) it.
+//! [name that says so](FileName::for_temporary_dataset). It is deleted when that job ends. Until
+//! the job begins, it lives only while its client [renews](crate::client::UploadRequest::Renew) it.
 
 use std::time::Duration;
 
@@ -27,37 +27,39 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Identifies one run of `upload_data`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatasetUpload {
-    /// The dataset that it creates or replaces.
+    /// The dataset that the upload creates or replaces.
     pub name: FileName,
-    /// Distinguishes it from all other uploads.
+    /// The unique id of the upload.
     pub id: RequestId,
 }
 
 /// One file of a [`DatasetCommand::Append`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatasetEntry {
-    /// A version in the catalog.
+    /// The file's version in the SDFS catalog.
     pub blob: BlobId,
-    /// Its ground-truth label, of at most [`TEXT_MAX`](crate::outcome::TEXT_MAX) bytes.
+    /// The file's ground-truth label, of at most [`TEXT_MAX`](crate::outcome::TEXT_MAX) bytes.
     pub truth: Option<String>,
-    /// Set if the version only stands in for a local file.
+    /// The local file for which this version stands in, if that file could not be uploaded as it
+    /// is.
     pub original: Option<Original>,
 }
 
-/// A local file that is unreadable, or whose name SDFS cannot hold. Another file stands in for it in
-/// a temporary dataset, so that it gets the row that it would get on a share.
+/// A local file that is unreadable, or whose name SDFS cannot hold. Another file stands in for it
+/// in a temporary dataset, so that it gets the row that it would get on a share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Original {
-    /// The `file` of its row.
+    /// The name of the local file in the column `file`.
     pub key: String,
-    /// Why it could not be read. The file that stands in for it is empty then.
+    /// Why the local file could not be read. Its stand-in is empty in that case.
     pub error: Option<String>,
 }
 
 /// A change to the datasets. The steps of an upload are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DatasetCommand {
-    /// Starts an empty draft. It supersedes any unfinished upload under the same name.
+    /// Starts an empty *draft*, the list of files that `Commit` turns into the dataset. It
+    /// supersedes any unfinished upload under the same name.
     Begin {
         /// The new upload.
         upload: DatasetUpload,
@@ -68,18 +70,18 @@ pub enum DatasetCommand {
     Append {
         /// The upload that began the draft.
         upload: DatasetUpload,
-        /// The number of files that precede these.
+        /// The number of files that the draft has before `files`.
         offset: usize,
         /// The files, in order.
         files: Vec<DatasetEntry>,
     },
-    /// Makes the draft the dataset, and deletes the files that only its predecessors had.
+    /// Makes the draft the dataset, and deletes the files that only earlier uploads of it had.
     Commit {
         /// The upload that began the draft.
         upload: DatasetUpload,
         /// The number of files that the draft must have.
         total: usize,
-        /// The number of its files with a label, plus the absent files that have one.
+        /// The number of files that have a label, including labelled files that are absent.
         labelled_files: u64,
         /// The local paths that jobs over the dataset report as skipped.
         skipped: Skipped,
@@ -91,11 +93,11 @@ pub enum DatasetCommand {
 /// A row of `datasets`. The JSON field names are part of `datasets --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatasetInfo {
-    /// The name by which jobs refer to it.
+    /// The name by which jobs refer to the dataset.
     pub dataset: FileName,
     /// The number of files; 0 until the first upload is complete.
     pub files: usize,
-    /// Their total size in bytes.
+    /// The total size of the files, in bytes.
     pub bytes: u64,
     /// The number of files with a ground-truth label.
     pub labelled: usize,
@@ -110,7 +112,7 @@ pub struct DatasetInfo {
 pub struct DatasetFile {
     /// The version that was uploaded, even if the SDFS file has been replaced or deleted since.
     pub located: LocatedVersion,
-    /// Its ground-truth label.
+    /// The file's ground-truth label.
     pub truth: Option<String>,
 }
 
@@ -119,9 +121,9 @@ pub struct DatasetFile {
 pub struct DatasetPage {
     /// The id of the upload. Pages with different ids do not belong together.
     pub upload: RequestId,
-    /// What the SDFS names have before the relative paths.
+    /// The prefix that turns a file's relative path into its SDFS name.
     pub prefix: String,
-    /// At most [`LOCATED_MAX`](crate::client::LOCATED_MAX) files; none after the last one.
+    /// At most [`LOCATED_MAX`](crate::client::LOCATED_MAX) files; empty after the last file.
     pub files: Vec<DatasetFile>,
 }
 
@@ -151,7 +153,7 @@ pub enum DatasetRefusal {
     PatternOverlaps {
         /// The argument of `delete --dataset`.
         pattern: FileName,
-        /// One of the datasets.
+        /// One of the datasets whose files the pattern matches.
         dataset: FileName,
     },
     /// No further name can be uploaded.

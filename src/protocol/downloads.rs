@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use crate::types::JobId;
 
-/// The inputs of one job that a node must download, or keep. It drops all others.
+/// The inputs of one job that a node must download or keep. The node drops the job's other
+/// downloads.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DownloadOrder {
     /// The job whose inputs are downloaded.
     pub job: JobId,
-    /// The indexes of all those inputs, in ascending order.
+    /// The indexes of all inputs to download or keep, in ascending order.
     pub inputs: Vec<u32>,
     /// The URLs of the inputs that the previous order did not have.
     pub urls: Vec<(u32, Arc<str>)>,
@@ -25,23 +26,24 @@ impl std::fmt::Debug for DownloadOrder {
     }
 }
 
-/// What a node has made of a URL.
+/// The state of a node's download of one URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DownloadState {
     /// The node does not know the input.
     Missing,
-    /// It is waiting or running.
+    /// The download is queued or running.
     Pending,
-    /// The node has its image, or a failure that any node would get.
+    /// The node has the image, or an error that any node would get.
     Settled,
-    /// It has failed before a server got the request. Another node may have the route or the share.
+    /// The download has failed before a server got the request. Another node may have a route to
+    /// the server, or permission to fetch the URL.
     Unreachable,
 }
 
 /// The reply to a [`DownloadOrder`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DownloadReport {
-    /// Echoed from the order.
+    /// The job of the order that this report answers.
     pub job: JobId,
     /// The state of each of [`DownloadOrder::inputs`].
     pub states: Vec<DownloadState>,

@@ -107,7 +107,8 @@ pub enum Failpoint {
     ChainRepliesByArrival,
 }
 
-/// An executable contains this text if it was built with failpoints. A test searches the programs.
+/// A text that an executable contains only if it was built with failpoints. A test checks that the
+/// released programs lack it.
 pub const MARKER: &str = "this executable contains failpoints";
 
 /// Returns whether the failpoint is active, which it never is in this build.
@@ -117,7 +118,7 @@ pub fn is_active(_failpoint: Failpoint) -> bool {
     false
 }
 
-/// Lets the simulator run its ordinary seeds in this build.
+/// Does nothing. It exists so that the simulator also compiles without the feature `failpoints`.
 ///
 /// # Panics
 /// If there is a `failpoint`.
@@ -139,7 +140,7 @@ mod active {
         static ACTIVE: Cell<Option<Failpoint>> = const { Cell::new(None) };
     }
 
-    /// Activates `failpoint` for this thread, and deactivates the previous one.
+    /// Activates `failpoint` for this thread, and deactivates the previous failpoint.
     pub fn activate(failpoint: Option<Failpoint>) {
         ACTIVE.set(failpoint);
     }

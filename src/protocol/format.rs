@@ -1,12 +1,12 @@
-//! What the name of a file, or the end of a glob, says about the way in which it holds inputs.
+//! Derives the format of a dataset's files from the extension of a file name or a glob.
 
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// The extensions of the compressions that can be read. The content of a file decides which it has.
+/// The extensions of the supported compressions. A file's content decides which codec is used.
 const COMPRESSIONS: [&str; 4] = ["gz", "gzip", "zst", "zstd"];
-/// The extensions of other compressions that the first bytes of a file show.
+/// The extensions of unsupported compressions that are recognized by a file's first bytes.
 const DETECTED_COMPRESSIONS: [&str; 4] = ["bz2", "lz4", "lzma", "xz"];
 /// The extensions of the compressions that have no signature, so that only the name shows them.
 const UNMARKED_COMPRESSIONS: [&str; 3] = ["br", "deflate", "snappy"];
@@ -22,10 +22,10 @@ pub enum Format {
     Parquet,
     /// CSV files with a column of addresses.
     Csv,
-    /// The same with tabs.
+    /// Tab-separated files with a column of addresses.
     Tsv,
     /// One JSON object per line. This includes `.json`, as Spark names such files, although most
-    /// files with that extension are no lists.
+    /// files with that extension are not lists.
     JsonLines,
     /// Text files with one address per line.
     Lines,
@@ -38,19 +38,19 @@ pub enum Format {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
 pub enum UnsupportedFormat {
-    /// Such as `.csv.br`.
+    /// The compression is not supported, as in `.csv.br`.
     #[error("its compression is not supported: decompress it, or compress it with gzip or zstd")]
     Compression,
-    /// Such as a bare `.gz`.
+    /// The name gives a compression but no format, as in a bare `.gz`.
     #[error(
         "its name does not say that it is an archive or a list: end the name or the glob as in \
          .tar.gz, .csv.gz or .txt.gz, or decompress it"
     )]
     UnknownContent,
-    /// Such as `.zip`.
+    /// The file is an archive other than tar, such as `.zip`.
     #[error("only tar archives are supported: extract it, and name the directory")]
     Archive,
-    /// Such as `.arrow`.
+    /// The file is a table in an unsupported format, such as `.arrow`.
     #[error(
         "this format of tables is not supported: convert it to Parquet or CSV, or load it in \
          Python and pass the table to `dlc.infer`"
@@ -95,7 +95,7 @@ impl Format {
         }
     }
 
-    /// Returns whether its files are text, and hold only the addresses of images.
+    /// Returns whether files of this format are text that lists the addresses of images.
     pub fn is_text_list(self) -> bool {
         matches!(self, Format::Csv | Format::Tsv | Format::JsonLines | Format::Lines)
     }
@@ -130,7 +130,7 @@ pub fn glob_like(path: &str) -> String {
     format!("{directories}*{}", ending.unwrap_or_default())
 }
 
-/// The extension is in lower case.
+/// Splits `path` at its last dot, and lowercases the extension. Without a dot, both are empty.
 fn split_extension(path: &str) -> (&str, String) {
     let (stem, extension) = path.rsplit_once('.').unwrap_or_default();
     (stem, extension.to_ascii_lowercase())

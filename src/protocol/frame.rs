@@ -12,7 +12,7 @@ use crate::membership::{DATAGRAM_PAYLOAD_MAX, Datagram};
 
 /// The version of the wire protocol. Increment it whenever a message format changes.
 pub const PROTOCOL_VERSION: u8 = 62;
-/// Maximum payload of a frame, in bytes. A larger one closes the connection.
+/// Maximum payload of a frame, in bytes. A larger frame closes the connection.
 pub const FRAME_MAX: usize = 16 << 20;
 /// Maximum size of a value for [`decode_large`], in bytes.
 const LARGE_MAX: usize = 4 << 30;
@@ -46,7 +46,7 @@ pub enum WireError {
     /// The peer failed to authenticate.
     #[error("the peer does not have the cluster key")]
     Unauthenticated,
-    /// The connection was redirected. Carries the dialed address and the one where it arrived.
+    /// The connection was redirected. Carries the dialed address and the address where it arrived.
     #[error(
         "the connection was meant for {0} but arrived at {1}: address and port translation (NAT) \
          is not supported"
@@ -109,7 +109,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
 /// # Errors
 /// [`WireError::Malformed`] unless `bytes` is exactly one value of at most 4 GiB.
 pub fn decode_large<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    // A corrupt length prefix can allocate up to the limit, so use the smaller one if possible.
+    // A corrupt length prefix can allocate up to the limit, so use the smaller limit if possible.
     if bytes.len() <= FRAME_MAX {
         decode(bytes)
     } else {

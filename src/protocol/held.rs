@@ -1,4 +1,5 @@
-//! Rows that stay on the worker that has computed them, until that worker writes them as a part.
+//! *Held rows*, which stay on the worker that has computed them until that worker writes them as a
+//! Parquet file (a *part*).
 //!
 //! ```text
 //! coordinator ── Assign: compute these inputs, and hold their rows ► a worker
@@ -30,10 +31,10 @@ use crate::types::{BlobId, FileName, JobId, WallTime};
 
 /// A part is full once it has this many rows.
 pub const PART_ROWS: u64 = 100_000;
-/// A part is also full once its rows take this many bytes in memory.
+/// A part is full once its rows take this many bytes in memory.
 pub const PART_BYTES: u64 = 40 << 20;
 
-/// Returns whether a part with `rows` that take `bytes` should get no more.
+/// Returns whether a part with this many `rows`, which take `bytes` in memory, is full.
 pub fn is_full(rows: u64, bytes: u64) -> bool {
     rows >= PART_ROWS || bytes >= PART_BYTES
 }
@@ -41,13 +42,13 @@ pub fn is_full(rows: u64, bytes: u64) -> bool {
 /// What the listing knows about a [`Row`], which is everything but the model's values.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RowHead {
-    /// See [`Row::index`].
+    /// The index of the input in its job.
     pub index: u32,
-    /// See [`Row::file`].
+    /// The input's path, relative to the dataset's directory or prefix.
     pub file: String,
-    /// See [`Row::truth`].
+    /// The input's ground-truth label, if it has a label.
     pub truth: Option<String>,
-    /// See [`Row::kept`].
+    /// The encoded values that the job copies from its dataset. See [`Row::kept`].
     pub kept: Option<RowBytes>,
     /// The identity of the row in its table, with its final serial.
     pub identity: Option<Identity>,
@@ -56,7 +57,7 @@ pub struct RowHead {
 }
 
 impl RowHead {
-    /// Returns the row that has this `outcome`.
+    /// Builds the row from the model's `outcome`. An upload error takes the place of the outcome.
     pub fn complete(self, outcome: Outcome) -> Row {
         let RowHead { index, file, truth, kept, identity, upload_error } = self;
         let outcome = upload_error.map_or(outcome, Outcome::Error);
@@ -74,21 +75,21 @@ pub struct HoldOrder {
     pub drop_count: u32,
 }
 
-/// What decides the columns of a job's parts.
+/// The parameters that determine the schema and the metadata of a job's parts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartFormat {
     /// The model that has computed the rows.
     pub model: ModelKey,
     /// The columns of the rows.
     pub output: OutputSpec,
-    /// Set if the parts belong to a table in a destination.
+    /// The further metadata that parts need if the job has `--out DIR/`.
     pub table: Option<TableFormat>,
 }
 
 /// What a part of a table records beside its columns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TableFormat {
-    /// See [`SourceColumns::input`](crate::parts::SourceColumns::input).
+    /// The column of the dataset that has the inputs.
     pub input_column: Option<String>,
     /// The length of the model's embeddings, for a part that has only error rows.
     pub embedding_length: Option<u32>,
@@ -135,7 +136,7 @@ impl PartOrder {
 /// Where a worker stores a part.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PartTarget {
-    /// In the job's destination, under a staged name.
+    /// In the job's destination, under a temporary name until the writer renames the part.
     Destination(StagingArea),
     /// In SDFS, on these nodes.
     Sdfs(Placement),
@@ -144,7 +145,7 @@ pub enum PartTarget {
 /// A destination whose writer holds the lease, and is ready to rename staged parts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StagingArea {
-    /// See [`PartsSpec::root`](crate::parts::PartsSpec::root).
+    /// The directory or S3 prefix of the table: [`PartsSpec::root`](crate::parts::PartsSpec::root).
     pub root: String,
     /// The run that the lease must belong to.
     pub run: RunId,
@@ -155,11 +156,11 @@ pub struct StagingArea {
 /// A worker's reply to a [`PartOrder`], and to each retransmission of it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartReport {
-    /// Echoed from the order.
+    /// The job of the order that this report answers.
     pub job: JobId,
-    /// Echoed from the order.
+    /// The id of the order that this report answers.
     pub id: BlobId,
-    /// `None` while the worker is still at work.
+    /// The stored part or the failure, or `None` while the worker is still writing.
     pub result: Option<Result<LoggedPart, PartFailure>>,
 }
 

@@ -24,9 +24,10 @@ pub struct JobSpec {
     pub dataset: String,
     /// Where the inputs come from.
     pub source: SourceSpec,
-    /// See [`Selection::column`](crate::selection::Selection::column).
+    /// The column of a table that has the images or their addresses, as `--column` names it.
     pub column: Option<String>,
-    /// See [`Selection::uploaded`](crate::selection::Selection::uploaded).
+    /// The list of inputs in SDFS, if the client has uploaded it. See
+    /// [`Selection::uploaded`](crate::selection::Selection::uploaded).
     pub uploaded: Option<FileRef>,
     /// The version of the model that computes all rows.
     pub model: ModelKey,
@@ -38,9 +39,10 @@ pub struct JobSpec {
     pub batch_size: Option<u32>,
     /// The job's share of the cluster relative to other jobs, at least 1.
     pub weight: u32,
-    /// If an unfinished job or one in the history has this key, the submission returns that job.
+    /// The key that makes the submission safe to repeat. If an unfinished job or a job in the
+    /// history has this key, the submission returns that job.
     pub idempotency_key: Option<IdempotencyKey>,
-    /// Only this many inputs are taken, in the order of the files and of the records in each.
+    /// The maximum number of inputs, counted in the order of the files and of the records in each.
     pub limit: Option<NonZero<u64>>,
     /// Whether the job was submitted to release 0.2. See [`v2`].
     #[serde(deserialize_with = "from_v2::<v2::OldJob, _, _>")]
@@ -52,8 +54,8 @@ pub struct JobSpec {
 pub struct IdempotencyKey {
     /// The digest of the key that the sender has chosen.
     pub key: Digest,
-    /// The digest of the request as it was sent. A [`JobSpec`] could not serve: the same request
-    /// gives another one once its model is replaced.
+    /// The digest of the request as it was sent. The [`JobSpec`] is not compared, because the same
+    /// request gives a different specification once its model is replaced.
     pub request: Digest,
 }
 
@@ -87,7 +89,7 @@ pub struct OutputSpec {
     pub kind: OutputKind,
     /// The maximum number of labels in the column `top`.
     pub top: Option<u32>,
-    /// The column `top` or `boxes` has only what exceeds this confidence, from 0 to 1.
+    /// The confidence, from 0 to 1, that a label in `top` or a box in `boxes` must exceed.
     pub threshold: Option<f32>,
     /// Whether there is a column `embedding`.
     pub has_embedding: bool,
@@ -98,7 +100,7 @@ pub struct OutputSpec {
     pub outputs: Vec<SelectedOutput>,
     /// The columns that are copied from the dataset.
     pub kept: Vec<KeptColumn>,
-    /// An SDFS file with what is too large for the log: the head for zero-shot labels.
+    /// An SDFS file with the linear head for zero-shot labels, which is too large for the log.
     pub parameters: Option<FileRef>,
     /// Whether JPEG files are never decoded at a reduced scale.
     pub is_full_decode: bool,
@@ -147,11 +149,11 @@ pub struct ExtraColumn {
     pub name: String,
     /// The default task of the model.
     pub kind: OutputKind,
-    /// See [`OutputSpec::outputs`].
+    /// The outputs of the model from which the column is made. See [`OutputSpec::outputs`].
     pub outputs: Vec<SelectedOutput>,
     /// The length of the model's embeddings, if the model declares that length.
     pub embedding_length: Option<u32>,
-    /// See [`OutputSpec::box_field`].
+    /// The further field of each box, if the model gives masks, keypoints or rotated boxes.
     pub box_field: Option<BoxField>,
 }
 
@@ -160,7 +162,7 @@ pub struct ExtraColumn {
 pub struct Tiling {
     /// The side of a tile, in pixels.
     pub size: u32,
-    /// How many pixels two neighbors share. It is less than `size`.
+    /// The number of pixels that two neighboring tiles share, which is less than `size`.
     pub overlap: u32,
 }
 
@@ -181,18 +183,19 @@ pub enum DecodingScale {
     Reduced,
     /// Each image is decoded at its full scale.
     Full,
-    /// The same, but only once its first tile is needed.
+    /// Each image is decoded at its full scale, but only once its first tile is needed.
     Tiled,
 }
 
-/// An output of a model, with the type of its column. A job's table outlives its model.
+/// An output of a model, with the type of its column. The type is recorded here because a job's
+/// table outlives its model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelectedOutput {
-    /// Its name in the graph.
+    /// The name of the output in the model's graph.
     pub name: String,
     /// The number of nested lists; 0 for a single value.
     pub rank: u8,
-    /// Whether its values are integers rather than floats.
+    /// Whether the output's values are integers rather than floats.
     pub is_integer: bool,
 }
 
@@ -216,7 +219,7 @@ impl JobSpec {
         }
     }
 
-    /// Names the `column` of a table that has the inputs, and those to `keep`.
+    /// Sets the dataset's `column` that has the inputs, and the columns to `keep` in the rows.
     pub fn with_columns(mut self, column: Option<String>, keep: &[String]) -> JobSpec {
         self.output.kept = keep.iter().map(|name| KeptColumn::new(name.trim())).collect();
         JobSpec { column, ..self }
@@ -227,12 +230,13 @@ impl JobSpec {
         self.column.is_some() || !self.output.kept.is_empty()
     }
 
-    /// Returns the dataset that ends with the job, if there is one.
+    /// Returns the uploaded dataset that is deleted when the job ends, if the job has such a
+    /// dataset.
     pub fn temporary_dataset(&self) -> Option<&FileName> {
         if let SourceSpec::Temporary(name) = &self.source { Some(name) } else { None }
     }
 
-    /// Returns the destination, if the cluster writes parts.
+    /// Returns the destination and its settings, if the job has `--out DIR/`.
     pub fn parts(&self) -> Option<&PartsSpec> {
         if let SinkSpec::Parts(parts) = &self.sink { Some(parts) } else { None }
     }
@@ -244,8 +248,8 @@ impl OutputSpec {
         OutputSpec { kind: OutputKind::Embedding, has_embedding: true, ..OutputSpec::default() }
     }
 
-    /// Describes the result of the second model for one box, if there is one. It has all the options
-    /// that a detector does not use.
+    /// Returns the specification for the model of `--each-box`, if the job has such a model. That
+    /// model gets all the options that a detector does not use.
     pub fn of_crops(&self) -> Option<OutputSpec> {
         Some(OutputSpec {
             kind: self.each_box?,

@@ -1,12 +1,14 @@
-//! The columns that a job copies from its dataset into its rows.
+//! *Kept columns*: the columns that a job copies from its dataset into its rows (`--keep`).
 //!
-//! No node sees all shards before the first row is computed. So each page reports the types that it
-//! has found, and the log [widens](widen) those of the job. A kept value does not depend on the width
-//! or the unit of its type, and is converted only when a table is written.
+//! No node sees all shards before the first row is computed. So each page of the listing reports
+//! the types that it has found, and the log [widens](widen) the job's types. The encoding of a kept
+//! value does not depend on the width or the unit of its type, and is converted only when a table
+//! is written.
 //!
-//! A wider type can make an earlier value much larger: a list of nulls is small, until another row shows
-//! that its elements are structs with many fields. So a column also records the length of its longest
-//! value, and refuses a type or a value that would together be too large for a table's encoder.
+//! A wider type can make an earlier value much larger: a list of nulls is small, until another row
+//! shows that its elements are structs with many fields. So a column also records the length of its
+//! longest value, and refuses a type or a value that would together be too large for a table's
+//! encoder.
 
 mod promotion;
 #[cfg(test)]
@@ -23,12 +25,13 @@ const TYPE_CHARS_MAX: usize = 120;
 /// One value has at most this many [`Slots`], which take about 32 MiB.
 pub const SLOTS_MAX: usize = 1 << 21;
 
-/// A column of a table, a partition column, or an extension of the members of a tar archive.
+/// A column that a job copies from its dataset into its rows. It comes from a column of a table, a
+/// partition column, or the members of a tar archive with one extension.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptColumn {
-    /// Its name in the dataset.
+    /// The name of the column in the dataset.
     pub name: String,
-    /// The type of its values so far.
+    /// The type that holds all values seen so far.
     pub kind: KeptType,
     /// How large the values are. It is `None` in a table that release 0.1 has begun and release 0.2
     /// has continued.
@@ -66,13 +69,13 @@ impl KeptColumn {
         KeptColumn { name: name.into(), kind: KeptType::Null, extent: Some(Extent::default()) }
     }
 
-    /// Returns whether it is a text column of release 0.1. That stays plain text, and also takes
-    /// numbers and booleans, because 0.1 gave this type to a column of nulls.
+    /// Returns whether this is a text column of release 0.1. Such a column stays plain text, and
+    /// also takes numbers and booleans, because 0.1 gave this type to a column of nulls.
     pub fn is_legacy_text(&self) -> bool {
         self.extent.is_none() && self.kind == KeptType::Text
     }
 
-    /// Returns an upper bound of the [`Slots`] that one of its values takes.
+    /// Returns an upper bound of the [`Slots`] that one value of the column takes.
     pub fn slots_max(&self) -> usize {
         self.kind.slots().with_elements(self.extent.unwrap_or_default().elements_bound())
     }
@@ -83,13 +86,14 @@ impl KeptColumn {
     /// A value would change, or the type or a value would be too large.
     pub fn widen(&self, found: &KeptColumn) -> Result<KeptColumn, TypeConflict> {
         let extent = self.extent.zip(found.extent).map(|(known, found)| known.merge(found));
-        let [first, second] =
-            [self, found].map(|side| side.extent.unwrap_or(side.kind.legacy_extent()));
-        let kind = self.kind.promote(&found.kind, first.merge(second));
+        let known_extent = self.extent.unwrap_or(self.kind.legacy_extent());
+        let found_extent = found.extent.unwrap_or(found.kind.legacy_extent());
+        let assumed_extent = known_extent.merge(found_extent);
+        let kind = self.kind.promote(&found.kind, assumed_extent);
         let describe = |kind: &KeptType| kind.to_string().chars().take(TYPE_CHARS_MAX).collect();
         let name = self.name.clone();
         match kind.filter(|kind| *kind == self.kind || kind.is_within_limits()) {
-            Some(kind) if is_too_large(&kind, first.merge(second)) => {
+            Some(kind) if is_too_large(&kind, assumed_extent) => {
                 Err(TypeConflict::TooLarge(name.into()))
             }
             Some(kind) => Ok(KeptColumn { name, kind, extent }),
@@ -102,7 +106,8 @@ impl KeptColumn {
     }
 }
 
-/// Returns whether a value with this `extent` may be too large for a table if it has the type `kind`.
+/// Returns whether a value with this `extent` may be too large for a table if it has the type
+/// `kind`.
 pub fn is_too_large(kind: &KeptType, extent: Extent) -> bool {
     kind.slots().with_elements(extent.elements_bound()) > SLOTS_MAX
 }
@@ -112,6 +117,12 @@ pub fn is_too_large(kind: &KeptType, extent: Extent) -> bool {
 /// # Errors
 /// As for [`KeptColumn::widen`].
 pub fn widen(known: &[KeptColumn], found: &[KeptColumn]) -> Result<Vec<KeptColumn>, TypeConflict> {
-    let widened = known.iter().zip(found).map(|(known, found)| known.widen(found));
-    widened.chain(known.iter().skip(found.len()).cloned().map(Ok)).collect()
+    let mut widened = Vec::with_capacity(known.len());
+    for (position, column) in known.iter().enumerate() {
+        match found.get(position) {
+            Some(other) => widened.push(column.widen(other)?),
+            None => widened.push(column.clone()),
+        }
+    }
+    Ok(widened)
 }

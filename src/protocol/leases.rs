@@ -21,7 +21,7 @@ use crate::types::{Blob, JobId, NodeId, Term};
 
 use serde::{Deserialize, Serialize};
 
-/// The content of an input.
+/// A reference to the image of an input.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InputRef {
     /// A version of an SDFS file.
@@ -78,10 +78,10 @@ impl Input {
 /// What the rows of one run need to get their identities in its table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableRun {
-    /// See [`Opened::first_epoch`](crate::parts::Opened::first_epoch).
+    /// The epoch of the run's first lease of the table, from which new serials are derived.
     pub first_epoch: u32,
-    /// See [`Opened::root_index`](crate::parts::Opened::root_index). It is `None` for inputs that a
-    /// lookup has placed below their roots already.
+    /// The index of the dataset's root among the table's roots. It is `None` for inputs whose
+    /// identities have got their root from a lookup already.
     pub root_index: Option<u64>,
 }
 
@@ -112,29 +112,30 @@ pub struct LeaseVersion {
 pub struct LeaseUpdate {
     /// The job that the inputs belong to.
     pub job: JobId,
-    /// The node ignores the update if it knows this version or a later version.
+    /// The version of the update. A node that knows this or a later version ignores the update.
     pub version: LeaseVersion,
     /// All inputs that the node owns from now on.
     pub inputs: InputSet,
-    /// The new inputs, unless the node has found them in a shard.
+    /// The descriptions of the new inputs, except for inputs that the node has found in a shard.
     pub described: Vec<Arc<Input>>,
-    /// The node's reads whose inputs it now gets.
+    /// The ranges of shards that the node has read, and whose inputs it now owns.
     pub reads: Vec<LeasedRead>,
 }
 
 /// Tells a node what has become of a range of a shard that it has read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeasedRead {
-    /// The range is a split without a page.
+    /// The log has numbered the inputs of the range, and the node uses them as it has read them.
     Range {
         /// The node's read of the range.
         read: ReadId,
         /// The indexes of the inputs, in the order of the shard.
         inputs: Range<u32>,
-        /// Set if the job writes a table.
+        /// What the rows need for their identities, if the job has `--out DIR/`.
         run: Option<TableRun>,
     },
-    /// The range has become a page, so the node takes only the images from this read.
+    /// The inputs of the range are stored as a page in SDFS, so the node takes only the images from
+    /// this read.
     Page(ReadId),
 }
 

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! A node with the share lists the directory in a fixed order, one page at a time. The log has the
-//! cursor, from which any other node can resume. Tasks carry [`SharedFile`]s, so no image passes the
-//! client or SDFS.
+//! cursor, from which any other node can resume. Tasks carry [`SharedFile`]s, so no image passes
+//! the client or SDFS.
 //!
 //! If the selected files are shards, each gets a cursor of its own, and several nodes read them at
 //! once: see [`splits`](crate::splits).
@@ -38,7 +38,8 @@ use crate::types::{Digest, JobId, Term};
 
 /// Maximum number of inputs in one page.
 pub const PAGE_INPUTS_MAX: usize = 10_000;
-/// A page takes no further file once its keys, paths, labels, kept values and errors have this many bytes.
+/// A page takes no further file once its keys, paths, labels, kept values and errors have this many
+/// bytes.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of shards that one page finds.
 pub const PAGE_SHARDS_MAX: usize = 256;
@@ -50,7 +51,7 @@ pub const WITNESSES_MAX: usize = 5;
 pub struct RelativePath(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
 
 impl RelativePath {
-    /// Returns it as a path of the standard library.
+    /// Borrows the bytes as a [`Path`].
     pub fn as_path(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.0))
     }
@@ -59,9 +60,10 @@ impl RelativePath {
 impl fmt::Display for RelativePath {
     /// Invalid UTF-8 is escaped, as in `\xe9`, so that such names stay distinguishable.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut chunks = self.0.utf8_chunks();
-        chunks
-            .try_for_each(|chunk| write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
+        for chunk in self.0.utf8_chunks() {
+            write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii())?;
+        }
+        Ok(())
     }
 }
 
@@ -71,7 +73,8 @@ impl fmt::Debug for RelativePath {
     }
 }
 
-/// What a change of a file alters, and all mounts of its file system agree on.
+/// The size and the revision of a file, by which a change is detected. All mounts of a file system
+/// agree on both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileStamp {
     /// The size in bytes.
@@ -80,12 +83,12 @@ pub struct FileStamp {
     pub revision: i64,
 }
 
-/// A part of a file.
+/// A range of bytes in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ByteRange {
-    /// The number of bytes before it.
+    /// The position of the range's first byte.
     pub offset: u64,
-    /// Its size in bytes.
+    /// The size of the range in bytes.
     pub length: u64,
 }
 
@@ -94,9 +97,9 @@ pub struct ByteRange {
 pub struct FilePart {
     /// The path of the file below the job's root.
     pub path: RelativePath,
-    /// The file as it was listed. If it has another stamp by now, the input gets an error row.
+    /// The file's stamp when it was listed. If the stamp has changed, the input gets an error row.
     pub stamp: FileStamp,
-    /// `None` for the whole file.
+    /// The bytes to read, or `None` for the whole file.
     pub range: Option<ByteRange>,
 }
 
@@ -130,11 +133,11 @@ pub enum Locator {
     Row {
         /// The whole file.
         file: FilePart,
-        /// The index of the row in it.
+        /// The index of the row in the file.
         row: u64,
-        /// The index of the image in its row, if that has a list.
+        /// The index of the image in its row, if the row has a list of images.
         element: Option<u32>,
-        /// The size of the image.
+        /// The size of the image in bytes.
         bytes: u64,
     },
     /// An entry of a list: an absolute path, an S3 address or a URL. It may be outside the root.
@@ -159,7 +162,7 @@ impl Locator {
         }
     }
 
-    /// Returns its address, if that is a URL.
+    /// Returns the input's address, if it is a URL.
     pub fn url(&self) -> Option<&Arc<str>> {
         match self {
             Locator::Address(address) if is_url(address) => Some(address),
@@ -177,7 +180,7 @@ impl Locator {
     }
 }
 
-/// Tells the cursors of one job apart: that of its root, and one for each shard.
+/// Identifies a listing cursor within a job, which has a cursor for its root and for each shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CursorId(pub u32);
 
@@ -190,10 +193,10 @@ impl CursorId {
 /// start of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
-    /// The place itself, which is opaque to the scheduler.
+    /// The encoded position, which is opaque to the scheduler.
     #[serde(with = "crate::bytes")]
     pub position: Arc<[u8]>,
-    /// The size of the whole shard, in bytes. Small shards are read in runs.
+    /// The size of the whole shard in bytes, by which several small shards are read together.
     #[serde(deserialize_with = "since_v3")]
     pub shard_bytes: u64,
     /// Whether the job's table has rows for some members of the shard, so that each member must be
@@ -209,20 +212,20 @@ impl Cursor {
     }
 }
 
-/// One input of a page.
+/// One input that a listing has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedFile {
-    /// The `file` of its row. It need not be unique.
+    /// The input's name in the column `file`. It need not be unique.
     pub key: String,
-    /// Its ground-truth label, if the dataset has one for it.
+    /// The input's ground-truth label, if the dataset has a label for it.
     pub truth: Option<String>,
-    /// Where it is, or the message of its error row if it could not be examined.
+    /// Where the image is, or the message of its error row if it could not be examined.
     pub locator: Result<Locator, String>,
-    /// Its values of [`Selection::kept`], if there are any.
+    /// The input's encoded values of the columns [`Selection::kept`], if there are any.
     pub kept: Option<RowBytes>,
-    /// Set if the job writes a table.
+    /// The identity by which later runs recognize the input, if the job has `--out DIR/`.
     pub identity: Option<Identity>,
-    /// See [`Outcome::Retained`].
+    /// Whether the input keeps an earlier result, and needs no task. See [`Outcome::Retained`].
     pub is_retained: bool,
 }
 
@@ -232,8 +235,9 @@ impl ListedFile {
         ListedFile { key, truth: None, locator, kept: None, identity: None, is_retained: false }
     }
 
-    /// Identifies it as an entry of a list, which resolves to `address`. That is enough for a URL,
-    /// whose image counts as constant. Files and objects also need [`Identity::stamped`].
+    /// Returns the identity of this input as a list entry that resolves to `address`. The identity
+    /// is complete for a URL, whose image counts as constant. Files and objects also need
+    /// [`Identity::stamped`].
     pub fn entry_identity(&self, address: &str) -> Identity {
         Identity {
             revision: hash(&(&self.key, &self.truth, &self.kept)),
@@ -243,7 +247,8 @@ impl ListedFile {
         }
     }
 
-    /// Returns what the lookup of its earlier row needs, if the job writes a table.
+    /// Returns the identity and name by which the input's earlier row is looked up, if the job has
+    /// `--out DIR/`.
     pub fn named_identity(&self) -> Option<NamedIdentity> {
         let name = match &self.locator {
             // A URL has no other name, and may be long.
@@ -254,13 +259,17 @@ impl ListedFile {
         Some(NamedIdentity { identity: self.identity?, name: name.into() })
     }
 
-    /// Returns its outcome in a job that writes a table, if that needs no task.
+    /// Returns the input's outcome if the listing already decides it, so that no task is needed.
+    /// Always returns `None` in a job without `--out DIR/`.
     pub fn settled_outcome(&self) -> Option<Outcome> {
-        match (&self.locator, self.identity?.kind) {
-            _ if self.is_retained => Some(Outcome::Retained),
-            (Ok(_), _) => None,
-            (Err(reason), IdentityKind::Invalid) => Some(Outcome::Error(reason.clone())),
-            (Err(reason), _) => Some(Outcome::Unavailable(reason.clone())),
+        let kind = self.identity?.kind;
+        if self.is_retained {
+            return Some(Outcome::Retained);
+        }
+        match &self.locator {
+            Ok(_) => None,
+            Err(reason) if kind == IdentityKind::Invalid => Some(Outcome::Error(reason.clone())),
+            Err(reason) => Some(Outcome::Unavailable(reason.clone())),
         }
     }
 }
@@ -269,15 +278,16 @@ impl Stored for Vec<ListedFile> {
     const FORMAT: StoredFormat = StoredFormat { name: "page of inputs", tag: *b"inp" };
 }
 
-/// A file of the first page, by which other nodes recognize that they have the same directory.
+/// A sample file from the start of a job's listing, by which other nodes verify that they have the
+/// same directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
     /// The path of the file below the job's root.
     pub path: RelativePath,
-    /// Its size and time when it was hashed.
+    /// The size and the revision of the file when it was sampled.
     pub stamp: FileStamp,
-    /// The digest of its content, or of the start of a large file. A repeated run has none, because
-    /// it reads no unchanged file.
+    /// The digest of the file's content, or of the start of a large file. `None` in a repeated run,
+    /// which reads no unchanged file.
     pub digest: Option<Digest>,
 }
 
@@ -288,12 +298,14 @@ pub struct Source {
     pub root: Arc<str>,
     /// What is read below the root.
     pub selection: Arc<Selection>,
-    /// `None` until the first page is committed. Empty if none of its files could be read.
+    /// The sample files by which nodes verify that they have the same directory. `None` until the
+    /// first page is committed, and empty if no file of that page could be read.
     pub witnesses: Option<Vec<Witness>>,
 }
 
 impl Source {
-    /// Returns whether a node with these `shares` can work on it. An uploaded list may name any.
+    /// Returns whether a node with these `shares` can work on the source. For an uploaded list any
+    /// share suffices, because its entries may be anywhere.
     pub fn is_within(&self, shares: &[String]) -> bool {
         shares.iter().any(|share| self.selection.uploaded.is_some() || is_below(&self.root, share))
     }
@@ -313,7 +325,7 @@ pub enum Access {
     Listable(Digest),
     /// The root is not below one of the node's shares.
     NotShared,
-    /// The root is missing, unreadable or empty, or is another directory than the listed one.
+    /// The root is missing, unreadable or empty, or is not the directory that was listed.
     Unusable(String),
     /// The mount or the store does not respond.
     Unavailable(String),
@@ -336,17 +348,17 @@ pub struct ReadId {
 pub struct ListRequest {
     /// The job whose inputs are listed.
     pub job: JobId,
-    /// Its root, as the coordinator knows it.
+    /// The job's root and selection, as the coordinator knows them.
     pub source: Source,
     /// The root or the shard to list.
     pub id: CursorId,
-    /// Where to begin.
+    /// The position at which the page begins.
     pub cursor: Cursor,
     /// The replicas of [`Selection::uploaded`].
     pub uploaded: Option<LocatedBlob>,
-    /// The inputs of a page that is lost, to list exactly as many again.
+    /// The input indexes of a lost page, if the request must list exactly as many inputs again.
     pub lost_inputs: Option<Range<u32>>,
-    /// Set if the request carries out a [`ShardRead`](crate::splits::ShardRead).
+    /// The id of the [`ShardRead`](crate::splits::ShardRead) that the request carries out, if any.
     pub read: Option<ReadId>,
 }
 
@@ -355,15 +367,17 @@ pub struct ListRequest {
 pub struct ListedPage {
     /// The inputs after the cursor, in order.
     pub files: Vec<ListedFile>,
-    /// What else the node has found.
+    /// The next cursor, and what the node has found apart from inputs.
     pub findings: Findings,
     /// The identities of [`Findings::shards`], if the job writes a table.
     pub shard_identities: Vec<NamedIdentity>,
     /// Whether the node has read the images of `files` too.
     pub has_images: bool,
-    /// Set if a shard could not be read. The page has its error row, which needs more evidence.
+    /// The failure, if a shard could not be read. The page then has the shard's error row, which
+    /// the coordinator accepts only with evidence that the shard is at fault.
     pub failure: Option<ShardFailure>,
-    /// Why the store that some entries name is down. No task tries those that have a result.
+    /// The error, if a store that some list entries refer to is down. No task tries the entries
+    /// that have an earlier result.
     pub outage: Option<String>,
 }
 
@@ -374,24 +388,24 @@ pub struct Findings {
     pub next: Option<Cursor>,
     /// The start of each shard that the page has found in the root.
     pub shards: Vec<Cursor>,
-    /// The entries since the previous page that are no inputs.
+    /// The directory entries since the previous page that are not inputs.
     pub skipped: Skipped,
     /// The number of inputs that the coordinator has left out, because they have a row already.
     pub unchanged: u64,
     /// The serials of the earlier rows that belong to the inputs and shards of the page.
     pub claimed: Vec<Range<u64>>,
-    /// Only the first page of a job has it.
+    /// The facts about the whole dataset. Only the first page of a job has them.
     pub survey: Option<Survey>,
-    /// The kept columns as the page has them. Empty if they do not widen those of the job.
+    /// The types of the kept columns in this page. Empty if they do not widen the job's types.
     pub kept: Vec<KeptColumn>,
 }
 
 /// What the first page has learned about the whole dataset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
-    /// Some of its files.
+    /// The sample files by which other nodes verify that they have the same directory.
     pub witnesses: Vec<Witness>,
-    /// The number of files that its table of labels names.
+    /// The number of files that the dataset's table of labels names.
     pub labelled_files: u64,
     /// The job's selection, with the column and the types that the first shard has.
     pub selection: Selection,
@@ -400,20 +414,22 @@ pub struct Survey {
 /// A failed read of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardFailure {
-    /// Whether the store has answered for one of the job's witnesses right afterwards.
+    /// Whether the store answered a request for a [`Witness`] right afterwards, so that it is not
+    /// down.
     pub has_reached_store: bool,
 }
 
 /// An input that the worker reads in place.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SharedFile {
-    /// The job in whose [`Source`] it is.
+    /// The job whose [`Source`] contains the input.
     pub job: JobId,
-    /// Its index in that job.
+    /// The index of the input in its job.
     pub index: u32,
-    /// See [`ListedFile::locator`].
+    /// Where the image is, or the message of its error row if it could not be examined.
     pub locator: Result<Locator, String>,
-    /// Whether it must come from the store, even if the node holds it: it shows that the store works.
+    /// Whether the input is read again only to test that the store works. It must then come from
+    /// the store, even if the node has it cached.
     pub is_control: bool,
 }
 

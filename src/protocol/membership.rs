@@ -90,7 +90,7 @@ pub enum Datagram {
 pub struct MemberDatagram {
     /// The intended recipient.
     pub to: RecipientTag,
-    /// Identifies the member that has sent it.
+    /// The member that has sent the datagram.
     pub from: SenderTag,
     /// The sender's incarnation.
     pub incarnation: Incarnation,
@@ -121,7 +121,7 @@ pub enum Message {
     Ack {
         /// Echoed from the request.
         sequence: u64,
-        /// The digest of the sender's view; `None` if it equals the one in the ping.
+        /// The digest of the sender's view; `None` if it equals the digest in the ping.
         digest: Option<ViewDigest>,
     },
     /// An indirect probe: asks a helper to ping a target that has not replied to the sender.
@@ -130,7 +130,8 @@ pub enum Message {
         sequence: u64,
         /// The member to probe.
         target: NodeId,
-        /// The target closed or refused a TCP connection, so try to connect to it immediately.
+        /// Whether the helper should connect to the target at once, because the target has closed
+        /// or refused a TCP connection.
         connect: bool,
     },
     /// From a helper: the target of a `PingReq` has replied.
@@ -151,7 +152,7 @@ pub enum Message {
     },
     /// To an introducer: the sender is leaving.
     Leave {
-        /// The address that it has announced.
+        /// The address that the sender has announced.
         addr: SocketAddr,
     },
 }
@@ -179,8 +180,8 @@ pub enum MembershipRequest {
         target: ServerId,
         /// The join time of the expected process.
         joined: WallTime,
-        /// The target is asking for admission, so the prober also tests whether datagrams reach
-        /// it.
+        /// Whether the target is asking for admission, so that the prober also tests whether
+        /// datagrams reach it.
         is_new: bool,
     },
 }
@@ -190,10 +191,10 @@ pub enum MembershipRequest {
 pub struct JoinRequest {
     /// The node that wants to join.
     pub member: Member,
-    /// The cluster that its data directory belongs to, if any.
+    /// The cluster that the node's data directory belongs to, if any.
     pub cluster: Option<ClusterId>,
-    /// The request is addressed to the first introducer in the node's list. Only that one may
-    /// authorize a new cluster, and only for a node on its own machine.
+    /// Whether the request goes to the first introducer in the node's list. Only that introducer
+    /// may authorize a new cluster, and only for a node on its own machine.
     pub is_first_introducer: bool,
 }
 
@@ -202,7 +203,7 @@ pub struct JoinRequest {
 pub enum MembershipReply {
     /// The node has joined.
     Welcome {
-        /// The cluster that it has joined.
+        /// The cluster that the node has joined.
         cluster: ClusterId,
         /// The node's new incarnation, higher than any that the cluster has seen for its name.
         incarnation: Incarnation,
@@ -224,7 +225,7 @@ pub enum MembershipReply {
     Wait(WaitReason),
     /// The member cannot connect to the node.
     Unreachable {
-        /// Other members, which may be able to.
+        /// Other members, which may be able to connect to the node.
         others: Vec<SocketAddr>,
     },
     /// The node may not join.
@@ -233,7 +234,7 @@ pub enum MembershipReply {
     Synced {
         /// The replying member.
         from: NodeId,
-        /// Its full state, after merging the requester's updates.
+        /// The replying member's full state, after merging the requester's updates.
         updates: Vec<Update>,
     },
     /// The reply to `Probe` if the receiver is the target, and to `CheckDatagrams` on success.
@@ -386,7 +387,7 @@ pub enum JoinRefusal {
          the other one"
     )]
     NameInUse {
-        /// The address of that member.
+        /// The address of the member that has the name.
         holder: SocketAddr,
         /// A similar name that is not in use.
         suggested_name: NodeId,
@@ -397,7 +398,7 @@ pub enum JoinRefusal {
          new one. Files that exist only here become the newest versions"
     )]
     ClonedDataDirectory {
-        /// The address of that member.
+        /// The address of the member that has the same storage id.
         holder: SocketAddr,
         /// A similar name that is not in use.
         suggested_name: NodeId,
@@ -411,7 +412,7 @@ pub enum JoinRefusal {
     WrongCluster {
         /// The cluster of the node's data directory.
         own: ClusterId,
-        /// The cluster that it tried to join.
+        /// The cluster that the node tried to join.
         served: ClusterId,
     },
     /// The request has a state or an incarnation that no correct node sends.

@@ -12,21 +12,22 @@ use crate::types::{Blob, BlobId, Digest, FileName, ModelName};
 /// Identifies one version of a model.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ModelKey {
-    /// The name that it is published under.
+    /// The name that the model is published under.
     pub name: ModelName,
-    /// See [`Model::digest_of`].
+    /// The digest of the model's manifest and weights. See [`Model::digest_of`].
     pub digest: Digest,
 }
 
-/// What determines the rows of a model. Names, paths, comments and the exporter's version do not.
+/// The properties of a model that determine its rows, by which runs of one table are compared. They
+/// exclude names, paths, comments and the exporter's version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelIdentity {
     /// A digest or a short value for each aspect, under the name that a refusal shows, such as
     /// `weights`.
     pub aspects: BTreeMap<String, String>,
-    /// The hub's repository and commit, if it came from there. Only the aspects are compared.
+    /// The model's commit on Hugging Face, if it came from there. Only `aspects` are compared.
     pub commit: Option<HubCommit>,
-    /// The same for the model that runs on each box.
+    /// The commit on Hugging Face of the model of `--each-box`, if it came from there.
     pub each_box_commit: Option<HubCommit>,
     /// The commits of the extra models that came from the hub, by their columns.
     #[serde(default, deserialize_with = "crate::stored::since_v3")]
@@ -58,7 +59,7 @@ pub struct HubCommit {
 pub struct FileRef {
     /// The SDFS name, which may have newer versions by now.
     pub name: FileName,
-    /// The content of that version.
+    /// The blob with the content of the version.
     pub blob: BlobId,
 }
 
@@ -73,14 +74,16 @@ impl From<&Blob> for FileRef {
 pub enum ModelOrigin {
     /// The model directory of a node.
     ModelDirectory,
-    /// An ONNX file at this absolute path, on the machine of the client that imported it. Or that
-    /// of this repository on Hugging Face, if a job has chosen its task or its output.
+    /// An ONNX file at this absolute path, on the machine of the client that imported it. The text
+    /// may instead name a repository on Hugging Face, if a job has chosen the task or the output of
+    /// that repository's ONNX file.
     OnnxFile(String),
     /// This repository on Hugging Face: `OWNER/NAME`, with any revision.
     Hub(String),
     /// A linear probe.
     LinearProbe {
-        /// Where its examples were, for display. Unknown if it was published from a saved manifest.
+        /// Where the training examples were, for display. Unknown if the probe was published from a
+        /// saved manifest.
         trained_on: Option<String>,
     },
     /// A transformers or timm model in the directory at this absolute path, on the machine of the
@@ -91,7 +94,7 @@ pub enum ModelOrigin {
 }
 
 impl ModelOrigin {
-    /// Returns whether it can hold a checkpoint, whose text tower only Python can run.
+    /// Returns whether the model may come from a checkpoint, whose text tower only Python can run.
     pub fn may_be_exported(&self) -> bool {
         matches!(self, ModelOrigin::Hub(_) | ModelOrigin::Checkpoint(_))
     }
@@ -148,7 +151,7 @@ impl OutputKind {
         OutputKind::Raw,
     ];
 
-    /// Returns the value of `--task` that selects it.
+    /// Returns the value of `--task` that selects this kind.
     pub fn name(self) -> &'static str {
         match self {
             OutputKind::Classification => "classification",
@@ -162,12 +165,12 @@ impl OutputKind {
         }
     }
 
-    /// Returns whether its rows have the columns `label` and `confidence`.
+    /// Returns whether rows of this kind have the columns `label` and `confidence`.
     pub fn is_classifier(self) -> bool {
         matches!(self, OutputKind::Classification | OutputKind::MultiLabel)
     }
 
-    /// Returns whether its rows have a *map*: a PNG with one value per pixel.
+    /// Returns whether rows of this kind have a *map*: a PNG with one value per pixel.
     pub fn has_map(self) -> bool {
         matches!(self, OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth)
     }
@@ -191,29 +194,29 @@ impl FromStr for OutputKind {
 /// The metadata of a published model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Model {
-    /// The name that it is published under.
+    /// The name that the model is published under.
     pub name: ModelName,
     /// The manifest file.
     pub manifest: FileRef,
     /// The weights file.
     pub weights: FileRef,
-    /// See [`Model::digest_of`]. Nodes reload the model when it changes.
+    /// The [digest](Model::digest_of) of the model's files. Nodes reload the model when it changes.
     pub digest: Digest,
-    /// Where it comes from.
+    /// Where the model comes from.
     pub origin: ModelOrigin,
-    /// What a job computes with it, unless the job asks for something else.
+    /// The model's default task, which a job may override.
     pub task: OutputKind,
-    /// The number of its labels; 0 for an embedding model.
+    /// The number of the model's labels; 0 for an embedding model.
     pub labels: u32,
 }
 
 impl Model {
-    /// Returns its name and digest.
+    /// Returns the model's name and digest.
     pub fn key(&self) -> ModelKey {
         ModelKey { name: self.name.clone(), digest: self.digest }
     }
 
-    /// Computes a model's digest from those of its manifest and weights.
+    /// Computes a model's digest from the digests of its manifest and weights.
     pub fn digest_of(manifest: Digest, weights: Digest) -> Digest {
         Digest::of(&[manifest.0, weights.0].concat())
     }
@@ -224,7 +227,7 @@ impl Model {
 pub struct ModelFiles {
     /// The model's name.
     pub name: ModelName,
-    /// See [`Model::digest_of`].
+    /// The digest of the model's manifest and weights. See [`Model::digest_of`].
     pub digest: Digest,
     /// The manifest file.
     pub manifest: LocatedBlob,

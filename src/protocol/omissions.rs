@@ -7,9 +7,9 @@ use crate::format::{Format, glob_like};
 
 /// Maximum number of causes in a [`Tally`], apart from [`OTHER_CAUSES`].
 const CAUSES_MAX: usize = 16;
-/// The group of all further causes.
+/// The name of the group that counts all causes beyond [`CAUSES_MAX`].
 const OTHER_CAUSES: &str = "other";
-/// Longer causes and examples end with an ellipsis.
+/// The length in bytes at which causes and examples are cut off with an ellipsis.
 const TEXT_BYTES_MAX: usize = 256;
 
 /// The entries of a [`Tally`] that have one cause.
@@ -19,7 +19,7 @@ pub struct Group {
     pub cause: String,
     /// The number of entries.
     pub count: u64,
-    /// The path of the first one.
+    /// The path of the group's first entry.
     pub example: String,
 }
 
@@ -28,7 +28,8 @@ pub struct Group {
 pub struct Tally(Vec<Group>);
 
 impl Tally {
-    /// Counts one path. It is redacted, because summaries end up in logs.
+    /// Counts one `path` under `cause`. Secrets in the path are redacted, because summaries are
+    /// logged.
     pub fn add(&mut self, cause: &str, path: &str) {
         self.add_many(cause, path, 1);
     }
@@ -41,7 +42,9 @@ impl Tally {
 
     /// Counts all paths of `other`.
     pub fn merge(&mut self, other: &Tally) {
-        other.0.iter().for_each(|group| self.add_group(group.clone()));
+        for group in &other.0 {
+            self.add_group(group.clone());
+        }
     }
 
     fn add_group(&mut self, new: Group) {
@@ -55,7 +58,8 @@ impl Tally {
         }
     }
 
-    /// Returns whether counting at most `paths` could have made it.
+    /// Checks a tally from an untrusted file: no group may count more than `paths`, or have
+    /// oversized text.
     pub fn is_plausible(&self, paths: u64) -> bool {
         let is_small = |group: &Group| group.cause.len() + group.example.len() < 4 * TEXT_BYTES_MAX;
         self.0.iter().all(|group| group.count <= paths && is_small(group))
@@ -83,16 +87,16 @@ fn words(cause: &str) -> impl Iterator<Item = &str> {
 }
 
 fn shorten(text: &str) -> String {
-    match text.len() {
-        ..=TEXT_BYTES_MAX => text.into(),
-        _ => format!("{} [...]", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]),
+    if text.len() <= TEXT_BYTES_MAX {
+        return text.into();
     }
+    format!("{} [...]", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)])
 }
 
-/// The entries of a listing that are no inputs.
+/// The directory entries that a listing has skipped, because they are not inputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Skipped {
-    /// The files that are no images. The cause is their extension.
+    /// The files that are not images, grouped by extension.
     pub files: Tally,
     /// Empty directories, hidden paths and redundant links.
     pub others: Tally,
@@ -105,7 +109,7 @@ impl Skipped {
         self.others.merge(&other.others);
     }
 
-    /// Says how to read the shards among the files, if there are any.
+    /// Returns advice on how to read the skipped tar or Parquet files, if there are any.
     pub fn shard_hint(&self) -> Option<String> {
         let mut examples = self.files.groups().into_iter().map(|group| &group.example);
         let shard =
@@ -123,9 +127,9 @@ impl Skipped {
 /// Everything that a job has listed and has no result for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Omissions {
-    /// Its error rows, as far as they are sealed.
+    /// The error rows in the job's committed parts.
     pub errors: Tally,
-    /// What has no row at all.
+    /// The directory entries that are not inputs, and so have no row.
     pub skipped: Skipped,
 }
 

@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 pub const RESULT_BYTES_MAX: usize = 4 << 20;
 /// Maximum length of an error message in a row, in bytes.
 pub const TEXT_MAX: usize = 1_024;
-/// Increases whenever a change to the crate `dlc-image` alters the pixels of some image, or lets it
-/// decode a file that it could not decode before. No table then mixes the rows of both versions.
+/// The version of the image decoders, which keeps a table from mixing rows of different versions.
+/// Increment it whenever a change to `dlc-image` alters the pixels of some image, or lets it decode
+/// a file that it could not decode before.
 pub const DECODER_VERSION: u16 = 7;
 /// Ends a message that was longer than [`TEXT_MAX`].
 const ELLIPSIS: &str = " [...]";
@@ -38,17 +39,17 @@ pub enum Outcome {
     /// source may be at fault. The coordinator finds out which, and records an `Error` if it is the
     /// input. In a job with a table, the writer decides that: the input may have an earlier result.
     Unavailable(String),
-    /// The worker was not ready for the input, or is still reading it. The coordinator assigns it
-    /// again later, and holds nothing against it.
+    /// The worker was not ready for the input, or is still reading it. The coordinator assigns the
+    /// input again later, and does not count this as a failure.
     Postponed(String),
     /// No task was needed, because the table keeps its earlier results for this path. The row tells
     /// the writer of a new true label or new kept values, or of a directory that is now empty.
     Retained,
     /// The worker could not read the input, and knows that no retry would help. The coordinator
-    /// treats it at once like an `Unavailable` input that it has given up, so it is never stored.
+    /// treats this like `Unavailable` after the last retry, so the variant is never stored.
     Unreadable(String),
-    /// The bytes of the input are no image that this [`DECODER_VERSION`] can decode. This is an
-    /// `Error` that a later run need not try again.
+    /// The input is not an image that this [`DECODER_VERSION`] can decode. Unlike after an `Error`,
+    /// a later run need not try again.
     Undecodable(String),
 }
 

@@ -37,20 +37,21 @@ use crate::stored::{from_v2, since_v3};
 use crate::types::{BlobId, Digest, JobId, NodeId};
 use crate::{encode, v2};
 
-/// Where a job writes its parts.
+/// The destination of a job with `--out DIR/`, and the settings that are compared with earlier
+/// runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsSpec {
-    /// An absolute path or `s3://BUCKET/PREFIX`, normalized like the root of a source.
+    /// The destination: an absolute path or `s3://BUCKET/PREFIX`, normalized like a source's root.
     pub root: String,
-    /// Tells this job from all others that write there, in any cluster.
+    /// The id that distinguishes this job from all jobs, of any cluster, with the same destination.
     pub run: RunId,
-    /// The digest of the zero-shot labels. Their embeddings would differ between
-    /// processors.
+    /// The digest of the zero-shot labels. Their embeddings are not compared, because those differ
+    /// between processors.
     pub labels: Option<Digest>,
-    /// What determines the rows of the job's model.
+    /// The properties of the job's model that determine its rows.
     #[serde(deserialize_with = "from_v2::<v2::TableModel, _, _>")]
     pub model: ModelIdentity,
-    /// The length of its embeddings, if the rows have them and the model declares it.
+    /// The length of the embeddings, if the rows have embeddings and the model declares the length.
     pub embedding_length: Option<u32>,
     /// Whether the rows of vanished inputs stay, in this run and all later ones.
     pub is_appending: bool,
@@ -83,7 +84,7 @@ impl FromStr for TableChange {
     }
 }
 
-/// A random number that identifies a run.
+/// A random number that identifies a *run*: one job in the history of a destination.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub u64);
 
@@ -96,24 +97,24 @@ impl fmt::Display for RunId {
 /// What a writer has found in a destination that it has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opened {
-    /// The run's first lease. The parts of earlier runs have lower epochs.
+    /// The epoch of the run's first lease. The parts of earlier runs have lower epochs.
     pub first_epoch: u32,
-    /// The names of all its parts have this.
+    /// The tag in the names of all parts of the table.
     pub tag: SettingsTag,
-    /// Set if an earlier run has left parts.
+    /// The input column and the kept columns of the parts of earlier runs, if there are such parts.
     pub earlier_columns: Option<SourceColumns>,
-    /// For a job over SDFS files, one bit for each, set if it has a row already.
+    /// For a job over SDFS files, a bitmap of the files whose earlier row is up to date.
     #[serde(with = "crate::bytes")]
     pub unchanged_files: Arc<[u8]>,
-    /// Likewise, set if only its true label has changed.
+    /// For a job over SDFS files, a bitmap of the files of which only the true label has changed.
     pub retained_files: Vec<u8>,
-    /// The serials of the earlier rows of all those files.
+    /// For a job over SDFS files, the serials of the earlier rows that belong to its files.
     pub claimed: Vec<Range<u64>>,
     /// The format in which earlier runs have read the same dataset. It keeps a stray file from
     /// changing which files of a directory are inputs.
     #[serde(deserialize_with = "since_v3")]
     pub earlier_format: Option<Format>,
-    /// The number that the table has for the root of the job's dataset. See [`Identity::variant`].
+    /// The index of the dataset's root among the table's roots. See [`Identity::root_index`].
     #[serde(deserialize_with = "since_v3")]
     pub root_index: u64,
     /// For a job over SDFS files, the earlier rows that its new rows replace, in input order.
@@ -130,25 +131,27 @@ pub struct ReplacedRows {
     pub first_serial: u64,
 }
 
-/// What the listing of a run has resolved. Later runs keep it, so that all parts have one schema.
+/// The columns of a dataset that a run reads, as its listing has resolved them. Later runs use the
+/// same columns, so that all parts have one schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceColumns {
-    /// See [`Selection::column`](crate::selection::Selection::column).
+    /// The column with the inputs. See [`Selection::column`](crate::selection::Selection::column).
     pub input: Option<String>,
-    /// See [`Selection::kept`](crate::selection::Selection::kept).
+    /// The columns that are copied to the rows. See
+    /// [`Selection::kept`](crate::selection::Selection::kept).
     pub kept: Vec<KeptColumn>,
 }
 
-/// The table that a run has left, including the rows of earlier runs.
+/// The totals of the table that a run has left, including the rows of earlier runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsSummary {
     /// The number of rows.
     pub rows: u64,
-    /// The number of error rows among them.
+    /// The number of error rows, which `rows` includes.
     pub errors: u64,
-    /// See [`PartFile::fingerprint`].
+    /// The digest of the names and sizes of all parts. See [`PartFile::fingerprint`].
     pub fingerprint: Digest,
-    /// Set if the run has completed.
+    /// What the run has changed, if it has completed.
     #[serde(default)]
     pub run: Option<Box<RunSummary>>,
     /// The size of all parts together. It is 0 for a job of release 0.2.
@@ -159,12 +162,12 @@ pub struct PartsSummary {
 /// What a completed run has done to its table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunSummary {
-    /// The number of its new results and error rows.
+    /// The number of results and error rows that the run has computed.
     pub computed: u64,
     /// The number of inputs whose earlier row is up to date. That row may be an error, if the
     /// image cannot be decoded.
     pub unchanged: u64,
-    /// The number of results that it has moved to `_removed/`.
+    /// The number of results that the run has moved to `_removed/`.
     pub removed: u64,
     /// The error rows of the run's inputs, whether they are new or unchanged.
     pub errors: Tally,
@@ -181,14 +184,16 @@ pub struct RunSummary {
 }
 
 impl RunSummary {
-    /// Returns the number of rows that belong to its dataset. `--append` has kept any others.
+    /// Returns the number of rows that belong to the run's dataset. A table has further rows only
+    /// with `--append`.
     pub fn current_rows(&self) -> u64 {
         self.computed + self.unchanged + self.stale.total()
     }
 }
 
 impl PartsSummary {
-    /// Says why a completed run counts as failed: it has not read or confirmed any result.
+    /// Returns an error message if a completed run counts as failed, because its dataset is empty
+    /// or all results of the table are stale.
     pub fn failure(&self) -> Option<String> {
         let run = self.run.as_ref()?;
         let stale = run.stale.total();
@@ -212,26 +217,27 @@ impl PartsSummary {
 pub struct PartFile {
     /// The file name, by which older parts sort first.
     pub name: PartName,
-    /// Its size in bytes.
+    /// The size of the file in bytes.
     pub bytes: u64,
 }
 
 impl PartFile {
-    /// Identifies a table by its sorted `parts`. A part is rewritten only to add or remove rows, or to
-    /// change its schema, which changes its size.
+    /// Identifies a table by its sorted `parts`. A part is rewritten only to add or remove rows, or
+    /// to change its schema, which changes its size.
     pub fn fingerprint(parts: &[PartFile]) -> Digest {
         Digest::of(&encode(&parts))
     }
 }
 
-/// How far a job has come with its parts.
+/// How far a job with `--out DIR/` has come in writing its table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsProgress {
     /// Whether a writer has accepted the destination. No work starts before that.
     pub is_open: bool,
     /// The number of inputs so far that are not computed, because they have a row.
     pub unchanged: u64,
-    /// Set once the writer has finished, unless it could not.
+    /// The totals of the final table. `None` until the writer has finished, or if it could not
+    /// finish.
     pub table: Option<PartsSummary>,
 }
 
@@ -247,7 +253,7 @@ impl PartsProgress {
     }
 }
 
-/// A change to the writing of a job, in the log. Only the coordinator proposes it.
+/// A log entry about the writer of a job's table. Only the coordinator proposes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriterEvent {
     /// This node becomes the writer of the next generation.
@@ -262,20 +268,20 @@ pub enum WriterEvent {
     Lost(Vec<BlobId>),
 }
 
-/// The state of a writer, which its node reports with its own.
+/// The status of a table's writer, which its node includes in its reports to the coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriterStatus {
-    /// Counts the assignments of the job's writers.
+    /// The number of this writer among the writers that the log has assigned to the job.
     pub generation: u32,
-    /// Set from when it has accepted the destination, until the log has that.
+    /// What the writer has found in the destination. Reported until the log has recorded it.
     pub opened: Option<Opened>,
-    /// The parts of its orders that are in the table.
+    /// The pending parts that the writer has added to the table.
     pub written: Vec<BlobId>,
-    /// The staged parts of its orders that are gone.
+    /// The pending parts whose staged files are gone or unreadable.
     pub lost: Vec<BlobId>,
-    /// The epoch of its lease, while workers may stage parts for it.
+    /// The epoch of the writer's lease, while workers may stage parts in the destination.
     pub staging_epoch: Option<u32>,
-    /// What it is doing.
+    /// Whether the writer is working, waiting, failing or finished.
     pub activity: WriterActivity,
 }
 
@@ -285,15 +291,15 @@ pub enum WriterActivity {
     /// Nothing is wrong.
     #[default]
     Working,
-    /// It waits for the lease of another run to expire.
+    /// The writer waits for the lease of another run to expire.
     Waiting(String),
     /// The storage has failed or is full. The writer tries again, and another node may do better.
     Failing(String),
-    /// This node may not write there. Another one might.
+    /// This node may not write to the destination, but another node might.
     Denied(String),
-    /// The job must not write there. This is final.
+    /// The job must not write to the destination, from any node. This is final.
     Refused(String),
-    /// It has finished. This is final.
+    /// The writer has finished. This is final.
     Closed(Option<PartsSummary>),
 }
 
@@ -302,7 +308,8 @@ pub enum WriterActivity {
 pub struct LookupRequest {
     /// The job whose writer is asked.
     pub job: JobId,
-    /// The number of its pages so far. The answer depends on the rows that they have claimed.
+    /// The number of pages that the job has listed before. The reply depends on the rows that those
+    /// pages have claimed.
     pub page_number: u64,
     /// The inputs of the page, and then its shards.
     pub inputs: Vec<NamedIdentity>,
@@ -328,40 +335,42 @@ impl LookupRequest {
 /// The reply to a [`LookupRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LookupReply {
-    /// Echoed from the request.
+    /// The job of the request.
     pub job: JobId,
-    /// See [`LookupRequest::digest`].
+    /// The [digest](LookupRequest::digest) of the request that this reply answers.
     pub request: Digest,
-    /// One for each input of the request, in order.
+    /// One verdict for each input of the request, in order.
     pub verdicts: Vec<Verdict>,
 }
 
-/// What the earlier runs have for one input or shard.
+/// The result of looking up one input or shard among the rows of earlier runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// How it compares with its rows.
+    /// How the input compares with its earlier rows.
     pub state: InputState,
-    /// The serials of the rows that it keeps or replaces. A row that nothing claims has vanished.
+    /// The serials of the earlier rows that the input keeps or replaces. A row that no input claims
+    /// in this way belongs to a vanished input.
     pub claimed: Range<u64>,
-    /// Set if the input is in a shard that the table knows under another name. The row must have
-    /// this identity and this name.
+    /// The identity and the name that the input's row must have, if the input is in a shard that
+    /// the table knows under another name.
     pub known_as: Option<Box<NamedIdentity>>,
 }
 
-/// How an input compares with its earlier row. It is computed unless its variant says otherwise.
+/// How an input compares with its row from an earlier run. The model runs on the input unless it is
+/// `Unchanged` or `Retained`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InputState {
     /// The row is up to date, so the job leaves the input out.
     Unchanged,
     /// The result is up to date, and gets the input's new name, true label and kept values.
     Retained,
-    /// There is no row.
+    /// The input has no earlier row.
     New,
-    /// The row is an error.
+    /// The earlier row is an error.
     Failed,
     /// The image or its shard has another version.
     Changed,
-    /// One of the two versions is not known.
+    /// The version of the image is unknown, now or in the earlier run.
     Unknown,
     /// The table has rows for some members of this shard, but the shard must be read for the
     /// others.

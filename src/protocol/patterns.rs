@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 pub fn compare_natural(left: impl AsRef<[u8]>, right: impl AsRef<[u8]>) -> Ordering {
     let mut a = left.as_ref();
     let mut b = right.as_ref();
-    // Most names first differ outside a number, or in numbers of equal width. That byte then decides.
+    // Most names first differ outside a number, or in numbers of equal width. That byte then
+    // decides.
     if let Some(at) = a.iter().zip(b).position(|(x, y)| x != y)
         && count_digits(&a[at..]) == count_digits(&b[at..])
     {
@@ -53,18 +54,18 @@ fn split_number(text: &[u8]) -> (&[u8], &[u8]) {
 /// Why a name that is not that of an uploaded dataset selects no SDFS files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PatternError {
-    /// It is not a [`Pattern`].
+    /// The name is not a valid [`Pattern`].
     #[error(
         "no dataset is named {0:?}, and a pattern needs an extension, a `*` or a final `/`: \
          `datasets` lists the names"
     )]
     NotAPattern(String),
-    /// It is a pattern that matches nothing.
+    /// The name is a pattern that matches no file.
     #[error("dataset {0:?} matches no file in SDFS: `ls` lists the files")]
     NoMatch(String),
 }
 
-/// A dataset pattern. A wildcard matches any text, also an empty one or one that contains `/`.
+/// A pattern for SDFS file names. A wildcard matches any text, which may be empty or contain `/`.
 ///
 /// | written | matches |
 /// |---|---|
@@ -115,20 +116,24 @@ impl<'a> Pattern<'a> {
     /// Sorting such names by this number yields their natural order.
     pub fn number(&self, name: &str) -> Option<u64> {
         let digits = self.middle(name)?;
-        let plain = digits.bytes().all(|byte| byte.is_ascii_digit());
-        let zeros = digits.len() > 1 && digits.starts_with('0');
+        let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
+        let has_leading_zero = digits.len() > 1 && digits.starts_with('0');
         // 19 digits always fit in a `u64`.
-        (plain && !zeros && digits.len() <= 19).then(|| digits.parse().ok())?
+        if !is_number || has_leading_zero || digits.len() > 19 {
+            return None;
+        }
+        digits.parse().ok()
     }
 
     /// Returns whether `name` matches.
     pub fn matches(&self, name: &str) -> bool {
         // The first occurrence of an infix leaves the most room for the others.
-        let mut rest = self.middle(name);
+        let Some(mut rest) = self.middle(name) else { return false };
         for infix in &self.infixes {
-            rest = rest.and_then(|rest| rest.split_once(infix)).map(|(_, after)| after);
+            let Some((_, after)) = rest.split_once(infix) else { return false };
+            rest = after;
         }
-        rest.is_some()
+        true
     }
 
     fn middle<'n>(&self, name: &'n str) -> Option<&'n str> {

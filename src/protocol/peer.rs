@@ -42,7 +42,8 @@ pub enum Purpose {
     Client,
     /// A client's [`BlobRequest`] frames, their replies, and blob data.
     Blobs,
-    /// The same from a member. These connections do not count against the limit for clients.
+    /// A member's [`BlobRequest`] frames, their replies, and blob data. These connections do not
+    /// count against the limit for clients.
     MemberBlobs,
     /// The node connects to the member at this address, replies with `()`, and then proxies all
     /// bytes unchanged. For clients that can reach only one node.
@@ -77,7 +78,8 @@ pub enum PeerMessage {
     Sdfs(SdfsMessage),
     /// Task assignments and worker reports.
     Scheduler(SchedulerMessage),
-    /// From the node that received the request. All members record it, because that node may stop.
+    /// An audit record from the node that received a client's request. All members keep the record,
+    /// because that node may stop.
     Audit(AuditEntry),
     /// To the leader: a client request.
     Forward {
@@ -106,7 +108,7 @@ pub enum PeerMessage {
 pub struct ForwardId {
     /// The node that forwarded the request, and that gets the reply.
     pub server: ServerId,
-    /// That node's token for the request.
+    /// The forwarding node's token for the request.
     pub token: u64,
 }
 
@@ -153,7 +155,7 @@ pub struct BlobHeader {
 pub struct TargetAck {
     /// The target's index in the upload's list of targets.
     pub index: usize,
-    /// Whether the blobs are on its disk.
+    /// Whether the blobs are on the target's disk.
     pub has_stored: bool,
 }
 
@@ -169,7 +171,7 @@ pub enum BlobReply {
     NotStored {
         /// The node's position, as in `Stored`.
         hop: u8,
-        /// The diagnostic of its disk, or of the connection to it.
+        /// The error from the node's disk, or from the connection to the node.
         reason: String,
     },
     /// Some nodes of the chain have not replied yet.

@@ -1,8 +1,8 @@
-//! The commands that enclose the publication of a model.
+//! The log commands that begin and end the publication of a model.
 //!
 //! The cluster deletes the model files that nothing needs. A client uploads a model's files, or
-//! finds them in SDFS, and tries the model before it publishes it. It must therefore announce them
-//! first.
+//! finds them in SDFS, and tries the model before it publishes it. The client must announce the
+//! files first, so that they are not deleted in the meantime.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ pub const PUBLICATION_FILES_MAX: usize = 2;
 pub enum PublicationCommand {
     /// Allows puts of a model's files, and keeps them until the publication ends.
     Begin {
-        /// Chosen by the client.
+        /// The id of the publication, which the client chooses.
         id: RequestId,
         /// A manifest and weights, or a job's zero-shot labels. See [`FileName::for_model`].
         files: Vec<FileName>,

@@ -37,7 +37,7 @@ impl Payload {
 pub struct Entry {
     /// The term of the leader that created the entry.
     pub term: Term,
-    /// Its position in the log.
+    /// The entry's position in the log.
     pub index: Index,
     /// A command, a change of the voters, or nothing.
     pub payload: Payload,
@@ -48,9 +48,9 @@ pub struct Entry {
 pub struct Snapshot {
     /// The index of the last entry that the snapshot covers.
     pub index: Index,
-    /// The term of that entry.
+    /// The term of the last entry that the snapshot covers.
     pub term: Term,
-    /// The voters as of that entry, sorted.
+    /// The voters as of the snapshot's last entry, sorted.
     pub voters: Vec<ServerId>,
     /// The encoded state machines.
     #[serde(with = "crate::bytes")]
@@ -71,7 +71,7 @@ impl std::fmt::Debug for Snapshot {
 pub struct HardState {
     /// The highest term that the server has seen.
     pub term: Term,
-    /// The candidate that it voted for in that term.
+    /// The candidate that the server voted for in `term`.
     pub vote: Option<ServerId>,
 }
 
@@ -89,7 +89,7 @@ pub struct Message {
 pub struct VoteRequest {
     /// The index of the candidate's last entry.
     pub last_index: Index,
-    /// The term of that entry.
+    /// The term of the candidate's last entry.
     pub last_term: Term,
 }
 
@@ -118,7 +118,7 @@ pub enum MessageBody {
     Append {
         /// The index of the entry that precedes `entries`.
         previous_index: Index,
-        /// The term of that entry; 0 if there is none.
+        /// The term of the entry at `previous_index`; 0 if there is none.
         previous_term: Term,
         /// Consecutive entries of the leader's log.
         entries: Vec<Entry>,
@@ -142,9 +142,9 @@ pub enum MessageBody {
     Snapshot {
         /// The index of the last entry that the snapshot covers.
         index: Index,
-        /// The term of that entry.
+        /// The term of the last entry that the snapshot covers.
         last_term: Term,
-        /// The voters as of that entry.
+        /// The voters as of the snapshot's last entry.
         voters: Vec<ServerId>,
         /// The size of the whole state, in bytes.
         bytes: u64,

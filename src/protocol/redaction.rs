@@ -81,7 +81,8 @@ fn find_password(text: &str, path: &str) -> Option<Password> {
     (colon < end).then_some(Password { colon, end })
 }
 
-/// Recognizes what follows the `@` of `icon@2x.png`, which may have parameters.
+/// Returns whether the `text` after an `@` ends an image's name, as in `icon@2x.png`, rather than
+/// naming a host. Parameters may follow the name.
 fn is_end_of_image_name(text: &str) -> bool {
     let before_parameters = text.split(PARAMETER_MARKS).next().unwrap_or_default();
     let is_name =
@@ -106,7 +107,8 @@ fn find_parameters(text: &str, kind: Kind) -> Option<usize> {
     [mark, ampersand, encoded_url].into_iter().flatten().min()
 }
 
-/// Recognizes the end of `why?.jpg`, and of the key `shard.parquet#12`, from the mark on.
+/// Returns whether `text`, which begins with `?`, `#` or `;`, ends a name such as `why?.jpg` or
+/// `shard.parquet#12`, rather than being the parameters of a URL.
 fn is_end_of_path(text: &str) -> bool {
     let is_row = |row: &str| row.chars().all(|letter| letter.is_ascii_digit() || letter == '.');
     let is_image = !text.contains('=') && has_image_extension(Path::new(text));

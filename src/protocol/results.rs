@@ -30,12 +30,12 @@ pub fn stored_parts_prefix(job: JobId) -> FileName {
     FileName::for_job_part(job, "rows-")
 }
 
-/// Where the rows of a part lie among the inputs of its job. The name of the part says this.
+/// The range of input indexes that a part covers, and its row count. Both are in the part's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RowSpan {
-    /// The input of the first row.
+    /// The input index of the first row.
     pub first: u32,
-    /// No row has a later input.
+    /// An inclusive upper bound of the rows' input indexes.
     pub last: u32,
     /// The number of rows.
     pub rows: u32,
@@ -68,6 +68,7 @@ impl RowSpan {
         let fields = stem.unwrap_or(name.as_str()).split('-').skip(1);
         let numbers: Vec<u32> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
         let numbers = numbers.try_into().ok()?;
+        // A name without `.parquet` is a file of release 0.2, whose numbers have another meaning.
         let [first, last, rows] = if stem.is_some() { numbers } else { v2::segment_span(numbers) };
         Some(RowSpan { first, last, rows })
     }
@@ -92,18 +93,19 @@ pub struct Row {
     pub index: u32,
     /// The input's path, relative to the dataset's directory or prefix.
     pub file: String,
-    /// Its ground-truth label when the job began, if it had one.
+    /// The input's ground-truth label when the job began, if it had a label.
     pub truth: Option<String>,
-    /// Its values of [`OutputSpec::kept`](crate::job::OutputSpec::kept), if there are any.
+    /// The encoded values of the columns that the job copies from its dataset
+    /// ([`OutputSpec::kept`](crate::job::OutputSpec::kept)), if there are any.
     pub kept: Option<RowBytes>,
     /// The encoded values, or the error.
     pub outcome: Outcome,
-    /// Set if its job writes a table.
+    /// The identity by which later runs recognize the input, if the job has `--out DIR/`.
     pub identity: Option<Identity>,
 }
 
 impl Row {
-    /// Returns the size of its name and its values, in bytes.
+    /// Returns the size of the row's name and values, in bytes.
     pub fn bytes(&self) -> usize {
         let kept = self.kept.as_ref().map_or(0, |values| values.0.len());
         self.file.len() + kept + self.outcome.bytes()
@@ -117,13 +119,14 @@ impl Stored for Vec<Row> {
 /// The log's record of a part. It is ignored whole if it overlaps an earlier part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedPart {
-    /// The job whose rows are sealed.
+    /// The job that the rows belong to.
     pub job: JobId,
-    /// The file with the rows. A staged part has no replicas, and its digest covers its head.
+    /// The file with the rows. A staged part has no replicas, and its digest is computed over only
+    /// its header and index.
     pub file: UploadedFile,
     /// The indexes of the inputs that have a row in the part.
     pub inputs: Vec<Range<u32>>,
-    /// The error rows.
+    /// The part's error rows, counted by cause.
     pub errors: Tally,
     /// How the rows compare with the ground truth.
     pub accuracy: Accuracy,
@@ -140,9 +143,9 @@ pub enum PartKind {
     Stored,
     /// A Parquet file in the destination, which the job's writer renames.
     Staged {
-        /// The lease under which the worker has staged the file.
+        /// The epoch of the table's lease under which the worker has staged the file.
         epoch: u32,
-        /// The size of the file's head, which has its index, and the digest of the rest.
+        /// The size of the file's header and index. The header has the digest of the rest.
         head_bytes: u64,
     },
     /// An SDFS file with [`Row`]s for which no model has run. The job's writer
@@ -162,7 +165,7 @@ impl PartKind {
 pub enum FileLocation {
     /// In SDFS, under this prefix followed by [`Row::file`]. The prefix may be empty.
     Stored(String),
-    /// In a share.
+    /// In a directory or a bucket that the nodes read in place.
     Shared(SharedLocation),
 }
 
@@ -171,7 +174,7 @@ pub enum FileLocation {
 pub struct SharedLocation {
     /// The directory, or the prefix in a bucket.
     pub root: String,
-    /// What is read below it.
+    /// The files and columns that are read below the root.
     pub selection: Arc<Selection>,
 }
 
@@ -180,20 +183,20 @@ pub struct SharedLocation {
 pub struct ResultSummary {
     /// The job that has computed the rows.
     pub job: JobId,
-    /// The parameters of that job, from which the columns follow.
+    /// The parameters of the job, which determine the columns.
     pub spec: JobSpec,
     /// The classes of the job's first model, in the model's order.
     pub labels: Vec<String>,
-    /// The number of inputs with a true label that it would have if no file in its dataset's table
-    /// of labels were absent. It may be 0 if there is no such table.
+    /// The number of inputs that would have a true label if all files in the dataset's table of
+    /// labels existed. It may be 0 if there is no such table.
     pub labelled_files: u64,
-    /// Where its files were.
+    /// Where the job's input files were.
     pub location: FileLocation,
     /// The number of rows in all parts.
     pub rows: u64,
     /// The table that the job has left, if it has written parts.
     pub table: Option<PartsSummary>,
-    /// See [`JobInfo::skipped`](crate::client::JobInfo::skipped).
+    /// The number of listed directory entries that were not inputs.
     pub skipped: u64,
     /// Whether every input has a row, as opposed to a job that was cancelled or has failed.
     pub is_complete: bool,

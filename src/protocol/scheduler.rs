@@ -29,15 +29,15 @@ use crate::types::{BlobId, JobId, ModelName, NodeId, Term, WallTime};
 pub enum LoggedRow {
     /// The row itself, or its error.
     Small(Outcome),
-    /// Such a row that begins like an earlier one of its job.
+    /// A row that equals an earlier row of its job, except for its last four bytes.
     Compressed {
-        /// Counts the distinct beginnings of the job's rows, in the order of their first rows.
+        /// The index of the row's prefix among the job's distinct prefixes, in order of first use.
         prefix: u32,
-        /// Its last bytes.
+        /// The last bytes of the row.
         suffix: [u8; 4],
     },
-    /// Only [release 0.2](crate::v2) has logged this. The row counts only for the job's latency and
-    /// rate.
+    /// A row that a coordinator of [release 0.2](crate::v2) has kept in memory. It counts only for
+    /// the job's latency and rate. This release never logs it.
     Buffered,
 }
 
@@ -46,17 +46,17 @@ pub enum LoggedRow {
 pub struct FinishedTask {
     /// The job that the task belongs to.
     pub job: JobId,
-    /// The node that ran it. The standbys thus know the nodes of each job.
+    /// The node that ran the task. The standbys thus know the nodes of each job.
     pub node: NodeId,
     /// Nanoseconds from dispatch to result, by the leader's clock.
     pub elapsed: u64,
-    /// Where that time has gone, and the time since the node's previous task of this job.
+    /// The task's time per stage, including the wait since the node's previous task of this job.
     pub stages: StageTimes,
-    /// The [warnings](TaskReport::warnings) about its rows.
+    /// The [warnings](TaskReport::warnings) about the task's rows.
     pub warnings: Tally,
-    /// The rows by input index. A row for an input that already has one is ignored.
+    /// The rows by input index. A second row for the same input is ignored.
     pub rows: Vec<(u32, LoggedRow)>,
-    /// Some inputs that it has read, to become the job's newest controls. Usually there are none.
+    /// Inputs that the task has read, to become the job's newest [`ControlInput`]s. Usually empty.
     pub controls: Vec<ControlInput>,
     /// The rows that stay on the node.
     #[serde(deserialize_with = "since_v3")]
@@ -80,18 +80,18 @@ pub struct HeldByTask {
 pub struct ControlInput {
     /// The index of the input in its job.
     pub index: u32,
-    /// Where the image is. The split of the input may be forgotten.
+    /// Where the image is. It is stored here because the log may have dropped the input's split.
     pub content: InputRef,
 }
 
 /// A change to the jobs or the published models. Every member applies it in log order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JobCommand {
-    /// Publishes a model, replacing any earlier one with the same name.
+    /// Publishes a model, replacing any earlier model with the same name.
     Publish {
         /// The model. Its files must be in the catalog.
         model: Model,
-        /// Refuse instead of replacing a different model with the same name.
+        /// Whether to refuse instead of replacing a different model with the same name.
         is_new: bool,
     },
     /// Removes the model with this name.
@@ -103,16 +103,17 @@ pub enum JobCommand {
         /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
     },
-    /// Only [release 0.2](crate::v2) has logged this. It acts like [`JobCommand::AddSplits`].
+    /// Adds a page of inputs, like [`JobCommand::AddSplits`]. Only [release 0.2](crate::v2) logs
+    /// it.
     AddPage(Box<LoggedPage>),
     /// Stores a part of a job's rows. Only the coordinator proposes it.
     CommitPart(LoggedPart),
-    /// Removes the rows that are lost with a file of a job, so that their inputs have none. Only the
-    /// coordinator proposes it.
+    /// Removes the rows that are lost with a file of a job, so that their inputs have none. Only
+    /// the coordinator proposes it.
     DropRows {
         /// The job that has lost the file.
         job: JobId,
-        /// A part, or a page whose rows are not sealed.
+        /// The lost file: a part, or a page of inputs whose rows are not in committed parts yet.
         file: BlobId,
     },
     /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it.
@@ -131,7 +132,7 @@ pub enum JobCommand {
         /// What the user has asked for.
         control: JobControl,
     },
-    /// Ends a job whose rows are all sealed. Only the coordinator proposes it.
+    /// Ends a job whose rows are all in committed parts. Only the coordinator proposes it.
     Completed {
         /// The job that moves to the history.
         job: JobId,
@@ -146,7 +147,8 @@ pub enum JobCommand {
     Writer {
         /// The job whose parts are written.
         job: JobId,
-        /// The event is ignored unless this is the generation of the job's writer.
+        /// The generation of the writer that the event concerns. The event is ignored unless this
+        /// is the job's current generation.
         generation: u32,
         /// What has happened.
         event: WriterEvent,
@@ -174,7 +176,7 @@ impl From<JobSpec> for JobCommand {
 /// A user's action on a job that has not ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobControl {
-    /// Stops assigning its tasks. Running tasks still finish.
+    /// Stops assigning the job's tasks. Running tasks still finish.
     Pause,
     /// Undoes `Pause`.
     Resume,
@@ -199,7 +201,7 @@ pub struct AssignmentId {
 pub struct Assignment {
     /// The id of this assignment.
     pub id: AssignmentId,
-    /// Echoed from [`WorkerStatus::token`].
+    /// The worker's fencing token, echoed from [`WorkerStatus::token`].
     pub token: u64,
     /// The job that the task belongs to.
     pub job: JobId,
@@ -213,11 +215,11 @@ pub struct Assignment {
     pub lease: Option<LeaseUpdate>,
     /// The inputs to compute. They are at most as many as the job's batch size.
     pub inputs: InputSet,
-    /// A control to read too, with the nodes that have a replica of it.
+    /// An input to read again as a test of the source, with the nodes that have a replica of it.
     pub control: Option<(ControlInput, Vec<NodeId>)>,
     /// How many [`TaskReport::controls`] the job needs.
     pub controls_wanted: u8,
-    /// Set unless the job logs its rows.
+    /// The order to keep the rows on the node. `None` if the job's rows go into the log.
     pub hold: Option<HoldOrder>,
     /// The jobs that the node will probably serve next, in that order.
     pub upcoming: Vec<UpcomingJob>,
@@ -239,16 +241,16 @@ pub struct UpcomingJob {
     pub depth: u32,
 }
 
-/// Acknowledges an [`Assignment`]. An input that the report does not name stays in the lease.
+/// The result of an [`Assignment`]. An input that the report does not name stays in the lease.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TaskReport {
-    /// Echoed from the assignment.
+    /// The id of the task's assignment.
     pub id: AssignmentId,
     /// The inputs for which the model has made a row.
     pub computed: InputSet,
     /// The rows of the computed inputs in input order, if the job logs its rows.
     pub rows: Vec<RowBytes>,
-    /// The size of the rows that the node [holds](crate::held) instead, in bytes.
+    /// The size in bytes of the rows that the node [holds](crate::held) instead of reporting them.
     pub held_bytes: u64,
     /// The inputs that have failed. Another node can try them without reading their whole split.
     pub failures: Vec<(Arc<Input>, Outcome)>,
@@ -258,13 +260,13 @@ pub struct TaskReport {
     pub regions_left: u32,
     /// What the task shows about the job's source.
     pub reads: ReadOutcomes,
-    /// Some of the computed inputs, to become the job's newest controls.
+    /// Some of the computed inputs, to become the job's newest [`ControlInput`]s.
     pub controls: Vec<ControlInput>,
     /// How long the task has waited for files from other nodes.
     pub waited: Duration,
     /// The time from the task's arrival to its end.
     pub duration: Duration,
-    /// Where that time has gone.
+    /// The time that the task has spent in each stage.
     pub stages: StageTimes,
     /// The rows that may mislead, by the text that says why and what to do.
     pub warnings: BTreeMap<String, WarnedRows>,
@@ -273,9 +275,9 @@ pub struct TaskReport {
 /// How the reads of one task have gone. URLs do not count, because each has a server of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadOutcomes {
-    /// Whether the task has read an input or its control.
+    /// Whether the task has read any input, including its [`ControlInput`].
     pub has_read: bool,
-    /// Whether the task has read its control.
+    /// Whether the task has read its [`ControlInput`], which shows that the source works.
     pub has_read_control: bool,
     /// Why the last failed read has failed.
     pub failure: Option<String>,
@@ -293,7 +295,7 @@ pub struct WarnedRows {
 /// The task that a worker runs. A new leader adopts it instead of assigning its inputs again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningTask {
-    /// Echoed from the assignment, which may be from an earlier term.
+    /// The id of the task's assignment, which may be from an earlier term.
     pub id: AssignmentId,
     /// The job that the task belongs to.
     pub job: JobId,
@@ -317,7 +319,7 @@ pub struct WorkerStatus {
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
     /// The number of images that the node processes concurrently. A smaller task underutilizes it.
     pub parallelism: u16,
-    /// Whether it runs models and decoders without their sandbox.
+    /// Whether the node runs models and decoders without their sandbox.
     pub is_unconfined: bool,
     /// The directories that the node shares.
     pub shares: Vec<String>,
@@ -325,7 +327,7 @@ pub struct WorkerStatus {
     pub sources: BTreeMap<JobId, Access>,
     /// The directories and S3 addresses below which the node may write parts.
     pub writable: Vec<String>,
-    /// The state of its writers.
+    /// The status of each table writer on the node.
     pub writers: BTreeMap<JobId, WriterStatus>,
     /// The jobs of which this process holds rows, or has held some.
     pub held_jobs: BTreeSet<JobId>,
@@ -340,7 +342,7 @@ pub type DeviceName = Arc<str>;
 /// Why a node failed to load a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoadFailure {
-    /// Its files could not be read, or its runner was killed. A retry may succeed.
+    /// The model's files could not be read, or its runner was killed. A retry may succeed.
     Unavailable(String),
     /// The model was rejected, and a retry will probably fail too.
     Refused(String),
@@ -369,27 +371,29 @@ pub struct WorkerReport {
 /// A message between the leader and a worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SchedulerMessage {
-    /// To a worker. Retransmitted until the worker's status shows the task.
+    /// To a worker: run this task. Retransmitted until the worker's status shows the task.
     Assign(Box<Assignment>),
-    /// To the leader.
+    /// To the leader: a worker's status, its leases, and the result of its last task.
     WorkerReport(Box<WorkerReport>),
-    /// To a worker. Retransmitted until the page arrives.
+    /// To a worker: list the next page of inputs. Retransmitted until the page arrives.
     List(ListRequest),
-    /// To the leader: the reply to this request.
+    /// To the leader: a `List` request, and the page that it has produced.
     Listed(ListRequest, Box<ListedPage>),
-    /// To the writer of a job. Retransmitted until the reply arrives.
+    /// To the writer of a job: look up inputs among the rows of earlier runs. Retransmitted until
+    /// the reply arrives.
     Lookup(LookupRequest),
-    /// To the leader.
+    /// To the leader: the reply to `Lookup`.
     LookupReply(LookupReply),
-    /// To a worker. Retransmitted, without its descriptions, until a report has its version.
+    /// To a worker: the inputs that it owns. Retransmitted, without the descriptions of the inputs,
+    /// until a report has the update's version.
     Lease(LeaseUpdate),
-    /// To a worker. Retransmitted until all replies have arrived.
+    /// To a worker: read ranges of shards. Retransmitted until all replies have arrived.
     ReadShards(ReadOrder),
-    /// To the leader.
+    /// To the leader: replies to `ReadShards`.
     ShardsRead(JobId, Vec<ReadReply>),
-    /// To a worker. Retransmitted until a report has the result.
+    /// To a worker: write held rows as a part. Retransmitted until a report has the result.
     WritePart(Box<PartOrder>),
-    /// To the leader.
+    /// To the leader: the reply to `WritePart`.
     PartReport(Box<PartReport>),
     /// To a draining worker: its rows are stored, so it may go.
     Drained,

@@ -1,4 +1,4 @@
-//! What to do about an address whose scheme dlc does not speak.
+//! Errors with advice for addresses whose scheme dlc does not support, such as `gs://`.
 
 use crate::address::is_in_bucket;
 
@@ -50,7 +50,7 @@ pub enum SchemeError {
 /// Checks that `address` is a path, a name, or in an S3 bucket.
 ///
 /// # Errors
-/// It has another scheme.
+/// The address has a scheme other than `s3://`.
 pub fn check_scheme(address: &str) -> Result<(), SchemeError> {
     let scheme = address.split_once("://").unwrap_or_default().0;
     // An error repeats the scheme, so it must not be a password or a parameter before a nested URL.

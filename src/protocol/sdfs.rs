@@ -72,7 +72,7 @@ impl LocatedBlob {
 pub struct LocatedVersion {
     /// The version number.
     pub version: Version,
-    /// Its content and holders.
+    /// The version's content, and the members that hold it.
     pub file: LocatedBlob,
 }
 
@@ -123,8 +123,8 @@ pub enum SdfsMessage {
 pub struct Placement {
     /// The id to upload the file under.
     pub blob: BlobId,
-    /// The nodes to write to, in order of preference. Those after the first `replicas` are spares,
-    /// used only if another one fails.
+    /// The nodes to write to, in order of preference. The nodes after the first `replicas` are
+    /// spares, used only if another target fails.
     pub targets: Vec<Member>,
     /// The target number of replicas. The SDFS planner decides how many suffice for a commit.
     pub replicas: u8,

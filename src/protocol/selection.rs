@@ -15,7 +15,7 @@ use crate::stored::since_v3;
 
 /// A list that a client uploads has at most this many bytes, because a node keeps it in memory.
 pub const UPLOADED_BYTES_MAX: u64 = 256 << 20;
-/// These make a path a glob, unless a backslash precedes them.
+/// The characters that make a path a glob, unless a backslash precedes them.
 const WILDCARDS: [char; 4] = ['*', '?', '[', '{'];
 
 /// What a job reads below its root. The default is all images.
@@ -25,26 +25,30 @@ pub struct Selection {
     pub glob: Option<String>,
     /// The column of a table that has the images or their addresses.
     pub column: Option<String>,
-    /// What is copied from the dataset into the rows.
+    /// The columns that are copied from the dataset into the rows.
     pub kept: Vec<KeptColumn>,
-    /// The one selected file, if it is a list that the nodes cannot see. They never open the root then.
+    /// A list of inputs that the client has uploaded to SDFS, because the nodes cannot see it. The
+    /// nodes then read only this list, and never open the root.
     pub uploaded: Option<FileRef>,
-    /// Set if the job writes a table. Each input then gets an [`Identity`](crate::parts::Identity).
+    /// Facts about the destination, if the job has `--out DIR/`. Each input then gets an
+    /// [`Identity`](crate::parts::Identity).
     pub run: Option<Run>,
     /// The format of the shards that the listing has found, if the glob does not name a format.
     pub detected: Option<Format>,
-    /// See [`JobSpec::limit`](crate::job::JobSpec::limit).
+    /// The maximum number of inputs. See [`JobSpec::limit`](crate::job::JobSpec::limit).
     pub limit: Option<NonZero<u64>>,
 }
 
 /// What a listing needs to know about the destination of its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// That of its parts, which are never inputs.
+    /// The tag in the names of the table's parts, by which the listing excludes them from the
+    /// inputs.
     pub tag: SettingsTag,
-    /// Whether it has rows of an earlier run.
+    /// Whether the destination has rows of an earlier run.
     pub is_repeated: bool,
-    /// See [`Opened::earlier_format`](crate::parts::Opened::earlier_format).
+    /// The format in which earlier runs have read the dataset. See
+    /// [`Opened::earlier_format`](crate::parts::Opened::earlier_format).
     #[serde(deserialize_with = "since_v3")]
     pub earlier_format: Option<Format>,
 }
@@ -76,8 +80,11 @@ impl Selection {
 /// | `/data/2026-*/` | `/data/` | `2026-*/**` |
 /// | `a\[1\]/list.txt` | `a[1]/` | `list.txt` |
 pub fn split_glob(path: &str) -> (String, Option<String>) {
-    let end = first_wildcard(path).or((Format::of(path) != Format::Images).then_some(path.len()));
-    let Some(end) = end else { return (unescape(path), None) };
+    let end = match first_wildcard(path) {
+        Some(wildcard) => wildcard,
+        None if Format::of(path) != Format::Images => path.len(),
+        None => return (unescape(path), None),
+    };
     let start = path[..end].rfind('/').map_or(0, |slash| slash + 1);
     if path[..start].ends_with("://") {
         // A bucket may have any name, and is never searched for.
@@ -87,22 +94,29 @@ pub fn split_glob(path: &str) -> (String, Option<String>) {
     (unescape(&path[..start]), Some(format!("{}{below}", &path[start..])))
 }
 
-/// Like [`split_glob`], but normalizes the directory as a root. Returns `None` if it is none.
+/// Splits `dataset` like [`split_glob`], and normalizes the directory. Returns `None` if the
+/// directory is not a valid absolute path or S3 address.
 pub fn split_root(dataset: &str) -> Option<(String, Option<String>)> {
     let (directory, glob) = split_glob(dataset);
     Some((normalize_root(&directory)?, glob))
 }
 
-/// Returns whether `dataset` names shards or lists in place. A directory may have some too.
+/// Returns whether `dataset` is an absolute path or S3 address whose extension selects shards or
+/// lists. A plain directory gives `false`, although its listing may find shards.
 pub fn has_shards(dataset: &str) -> bool {
     let glob = split_root(dataset).and_then(|(_, glob)| glob);
     glob.is_some_and(|glob| Format::of(&glob) != Format::Images)
 }
 
-/// The inverse of [`split_glob`].
+/// Escapes `directory` and appends `glob`. This is the inverse of [`split_glob`].
 pub fn join_glob(directory: &str, glob: Option<&str>) -> String {
-    let escape = |letter| [is_special(letter).then_some('\\'), Some(letter)].into_iter().flatten();
-    let escaped: String = directory.chars().flat_map(escape).collect();
+    let mut escaped = String::new();
+    for letter in directory.chars() {
+        if is_special(letter) {
+            escaped.push('\\');
+        }
+        escaped.push(letter);
+    }
     match glob {
         Some(glob) => format!("{}/{glob}", escaped.trim_end_matches('/')),
         None if Format::of(directory) != Format::Images => escaped + "/",
@@ -131,13 +145,20 @@ fn first_wildcard(path: &str) -> Option<usize> {
     None
 }
 
+/// Removes each backslash that escapes a special character, and keeps other backslashes.
 fn unescape(text: &str) -> String {
     let mut letters = text.chars().peekable();
-    let next = || match letters.next()? {
-        '\\' => letters.next_if(|next| is_special(*next)).or(Some('\\')),
-        letter => Some(letter),
-    };
-    std::iter::from_fn(next).collect()
+    let mut unescaped = String::new();
+    while let Some(letter) = letters.next() {
+        if letter == '\\'
+            && let Some(special) = letters.next_if(|next| is_special(*next))
+        {
+            unescaped.push(special);
+        } else {
+            unescaped.push(letter);
+        }
+    }
+    unescaped
 }
 
 #[cfg(test)]

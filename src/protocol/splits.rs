@@ -41,14 +41,14 @@ pub struct LoggedSplit {
     pub count: u32,
     /// How to find the inputs.
     pub content: SplitContent,
-    /// What else the node has found.
+    /// The next cursor, and what the listing has found apart from inputs.
     pub findings: Findings,
 }
 
 /// How to find the inputs of a [`LoggedSplit`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SplitContent {
-    /// In a page.
+    /// The inputs are listed in a *page*, which is a file in SDFS.
     Page {
         /// The number of the job's earlier pages. The page is ignored unless it is the next page,
         /// because its lookup in a repeated run depends on all earlier pages.
@@ -56,18 +56,19 @@ pub enum SplitContent {
         /// The encoded [`ListedPage::files`], unless there are none.
         file: Option<UploadedFile>,
     },
-    /// In the shard, where they must have this [`RangeSummary::digest`].
+    /// The inputs are found by reading the shard again, and must have this
+    /// [`RangeSummary::digest`].
     Shard(Digest),
 }
 
 /// Asks a node to read one range of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardRead {
-    /// Echoed in the reply.
+    /// The id of the read, which the reply echoes.
     pub id: ReadId,
     /// The shard to read.
     pub shard: CursorId,
-    /// Where to begin.
+    /// The position in the shard at which the range begins.
     pub cursor: Cursor,
     /// Whether the coordinator needs each input, and not only a [`RangeSummary`].
     pub needs_page: bool,
@@ -81,7 +82,7 @@ pub struct ReadOrder {
     pub job: JobId,
     /// The job's root, as the coordinator knows it.
     pub source: Source,
-    /// See [`ListRequest::uploaded`](crate::listing::ListRequest::uploaded).
+    /// The replicas of the list of inputs, if the client has uploaded that list.
     pub uploaded: Option<LocatedBlob>,
     /// The reads whose replies the coordinator awaits.
     pub wanted: Vec<ShardRead>,
@@ -92,21 +93,22 @@ pub struct ReadOrder {
 /// The reply to a [`ShardRead`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadReply {
-    /// Echoed from the request.
+    /// The id of the read that this reply answers.
     pub id: ReadId,
     /// What the node has found. With a summary, the page has only its first input.
     pub page: ListedPage,
-    /// Set if any node can find the same inputs in the shard, so that they need no page.
+    /// The count and digest of the inputs, if any node can find the same inputs in the shard, so
+    /// that they need not be stored as a page.
     pub summary: Option<RangeSummary>,
 }
 
-/// Stands for the inputs in a range of a shard.
+/// The count and the digest of the inputs in a range of a shard, logged in place of a list of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeSummary {
     /// The number of inputs.
     pub count: u32,
-    /// Covers the name and the place of each input. The log knows inputs only by index, so a second
-    /// read must find the same inputs in the same order.
+    /// The digest of the name and location of each input. The log knows inputs only by index, so a
+    /// second read must find the same inputs in the same order.
     pub digest: Digest,
 }
 
@@ -126,15 +128,15 @@ pub struct LoggedPage {
     pub job: JobId,
     /// The number of the job's earlier pages, including those without inputs.
     pub number: u64,
-    /// The root or the shard that it is from.
+    /// The root or the shard that the page is from.
     pub id: CursorId,
-    /// Where it begins.
+    /// The position at which the page begins.
     pub cursor: Cursor,
-    /// The indexes of its inputs.
+    /// The indexes of the page's inputs.
     pub inputs: Range<u32>,
     /// The encoded inputs, unless there are none.
     pub file: Option<UploadedFile>,
-    /// What else the node has found.
+    /// The next cursor, and what the listing has found apart from inputs.
     pub findings: Findings,
 }
 

@@ -1,7 +1,7 @@
 //! Where the time of a job goes.
 //!
-//! Decoding and inference overlap, so each has its own time, of which the longer one counts toward
-//! the total. Reading and waiting are the times in which neither could go on.
+//! Decoding and inference overlap, so each is measured separately, and only the longer time counts
+//! toward the total. Reading and waiting are the times in which neither could proceed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,10 +31,10 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// All stages, in the order of an input's way.
+    /// All stages, in pipeline order.
     pub const ALL: [Stage; 4] = [Stage::Reading, Stage::Decoding, Stage::Inference, Stage::Waiting];
 
-    /// Returns its name in JSON, in metrics and in sentences.
+    /// Returns the stage's name in JSON, in metrics and in messages.
     pub fn name(self) -> &'static str {
         ["reading", "decoding", "inference", "waiting"][self as usize]
     }
@@ -43,7 +43,7 @@ impl Stage {
 /// The time in each [`Stage`], of one task or of several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StageTimes {
-    /// Microseconds, which take few bytes in the log.
+    /// The time per stage in microseconds, indexed by [`Stage`].
     micros: [u64; Stage::ALL.len()],
     /// Whether a model ran on a GPU.
     pub is_on_gpu: bool,
@@ -66,7 +66,9 @@ impl StageTimes {
 
     /// Adds all times of `other`.
     pub fn merge(&mut self, other: &StageTimes) {
-        Stage::ALL.into_iter().for_each(|stage| self.add(stage, other.get(stage)));
+        for stage in Stage::ALL {
+            self.add(stage, other.get(stage));
+        }
         self.is_on_gpu |= other.is_on_gpu;
         for (model, micros) in other.extra_micros.into_iter().flatten().enumerate() {
             self.attribute_to_extra_model(model, Duration::from_micros(micros));
@@ -82,7 +84,8 @@ impl StageTimes {
         *micros = micros.saturating_add(time.as_micros() as u64);
     }
 
-    /// Iterates over the time of inference of the first model, and then of each possible extra model.
+    /// Iterates over the time of inference of the first model, and then of each possible extra
+    /// model.
     pub fn by_model(&self) -> impl Iterator<Item = Duration> {
         let extras = self.extra_micros.unwrap_or_default().map(Duration::from_micros);
         let first = self.get(Stage::Inference).saturating_sub(extras.iter().sum());
@@ -110,28 +113,32 @@ impl StageTimes {
 
     /// Returns the stage that limits the rate. `None` if nothing was measured.
     pub fn bottleneck(&self) -> Option<Stage> {
+        if self.total().is_zero() {
+            return None;
+        }
         let busiest = self.longer(Stage::Decoding, Stage::Inference);
-        let idle = self.longer(Stage::Reading, Stage::Waiting);
-        let stage = if self.share(busiest) >= BUSY_SHARE_MIN { busiest } else { idle };
-        (!self.total().is_zero()).then_some(stage)
+        if self.share(busiest) >= BUSY_SHARE_MIN {
+            return Some(busiest);
+        }
+        Some(self.longer(Stage::Reading, Stage::Waiting))
     }
 }
 
 /// The times of a job's tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStages {
-    /// Summed over all nodes.
+    /// The time per stage, summed over all nodes.
     pub total: StageTimes,
-    /// Those of the first 128 nodes that have worked on it.
+    /// The rows and times of the first 128 nodes that have worked on the job.
     pub nodes: BTreeMap<NodeId, NodeWork>,
 }
 
 /// What one node has done for a job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeWork {
-    /// The number of its rows.
+    /// The number of rows that the node has computed.
     pub images: u64,
-    /// The times of its tasks.
+    /// The time per stage of the node's tasks.
     pub times: StageTimes,
 }
 

@@ -1,8 +1,8 @@
-//! Versioned encodings of the values that outlive a process, and so an upgrade.
+//! Versioned encodings of the values that outlive a process, and so must survive an upgrade.
 //!
-//! A stored value is three bytes that say what it is, one byte for the version of its layout, and its
-//! bincode. Bincode identifies fields and variants by position, so any change to a type inside a
-//! stored value needs a new version. `src/FORMATS.md` describes the steps.
+//! A stored value is three bytes that say what it is, one byte for the version of its layout, and
+//! its bincode. Bincode identifies fields and variants by position, so any change to a type inside
+//! a stored value needs a new version. `src/FORMATS.md` describes the steps.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -14,11 +14,11 @@ use crate::frame::{WireError, decode_large, encode};
 
 /// The layout that this program writes. The formats share their types, and so their version.
 pub const VERSION: u8 = 3;
-/// The layout of the previous release, which is the only other one that this program reads.
+/// The layout of the previous release, which is the only older layout that this program reads.
 pub const PREVIOUS_VERSION: u8 = 2;
 
 thread_local! {
-    /// The argument of [`decode_version`], for which serde has no parameter.
+    /// The version that [`decode_version`] is decoding. Serde has no parameter to pass it down.
     static DECODED_VERSION: Cell<u8> = const { Cell::new(VERSION) };
 }
 
@@ -68,16 +68,16 @@ where
 /// Identifies a kind of stored value.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredFormat {
-    /// What messages call it.
+    /// The name of the format in error messages.
     pub name: &'static str,
-    /// Its first bytes.
+    /// The bytes with which each value of the format begins.
     pub tag: [u8; 3],
 }
 
 /// Why a stored value cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
-    /// It does not begin with the tag of the format with this name.
+    /// The value does not begin with the tag of the format with this name.
     #[error("it is not a {0}")]
     OtherContent(&'static str),
     /// Release 0.1 has written the value, which is of the format with this name.
@@ -86,7 +86,7 @@ pub enum FormatError {
          write out what you need with that release, or run the job again"
     )]
     Outdated(&'static str),
-    /// This program does not know its layout.
+    /// The value has a version that this program does not know.
     #[error(
         "it is a {} of version {found}, but this program reads version {VERSION}: use the release \
          of dlc that wrote it, or a newer one",
@@ -98,17 +98,17 @@ pub enum FormatError {
         /// The version of the value.
         found: u8,
     },
-    /// It does not have the layout that it claims.
+    /// The value does not decode in the layout of its version.
     #[error(transparent)]
     Damaged(#[from] WireError),
 }
 
 /// A value that is kept in the log or in SDFS.
 pub trait Stored: Serialize + DeserializeOwned {
-    /// Its name and its tag.
+    /// The name and the tag of this type's format.
     const FORMAT: StoredFormat;
 
-    /// Encodes it in the current version.
+    /// Encodes the value with its tag, in the current version.
     fn to_stored(&self) -> Vec<u8> {
         encode(&(Self::FORMAT.tag, VERSION, self))
     }

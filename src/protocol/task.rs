@@ -19,7 +19,7 @@ use std::time::Duration;
 /// An [`Assignment`](crate::scheduler::Assignment), with the inputs from the node's lease.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Task {
-    /// Echoed in the result.
+    /// The id of the task's assignment, which the result echoes.
     pub id: AssignmentId,
     /// The job that the task belongs to.
     pub job: JobId,
@@ -33,7 +33,7 @@ pub struct Task {
     pub inputs: Vec<TaskInput>,
     /// The inputs to read and decode meanwhile, in addition to the inputs that earlier tasks named.
     pub prefetches: Vec<Prefetch>,
-    /// The live members among the holders of all those inputs.
+    /// The live members that hold a replica of any input in `inputs` or `prefetches`.
     pub holders: BTreeMap<NodeId, Member>,
     /// Whether the node must decode in subprocesses until its next task.
     pub isolates_decoder: bool,
@@ -78,22 +78,22 @@ pub struct Prefetch {
 /// What a node has made of a [`Task`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct TaskResult {
-    /// Echoed from the assignment.
+    /// The id of the task's assignment.
     pub id: AssignmentId,
-    /// The outcomes, each with the index of its input in the job. An input without one stays leased
-    /// for another attempt, because its runner has died, or the task took too long or too many
-    /// bytes.
+    /// The outcomes, each with the index of its input in the job. An input has no outcome if its
+    /// runner has died, or if the task took too long or too many bytes. Such an input stays leased
+    /// for another attempt.
     pub rows: Vec<(u32, Outcome)>,
     /// The inputs with more tiles or boxes than fit into one task. The worker continues where it
     /// has stopped if they are in its next task of this job.
     pub unfinished: Vec<u32>,
-    /// How many of their tiles or boxes are left.
+    /// How many tiles or boxes the unfinished inputs have left.
     pub regions_left: u32,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
-    /// The time from its arrival to its end.
+    /// The time from the task's arrival to its end.
     pub duration: Duration,
-    /// Where that has gone.
+    /// The time that the task has spent in each stage.
     pub stages: StageTimes,
     /// Why the row of an input may mislead, and what to do about it, by input index.
     pub warnings: BTreeMap<u32, String>,

@@ -15,7 +15,7 @@ pub struct TaskTimes {
     cumulative: [u64; BOUNDS_MS.len()],
     /// The number of all tasks.
     pub count: u64,
-    /// Their total duration.
+    /// The total duration of all tasks.
     pub sum: Duration,
 }
 

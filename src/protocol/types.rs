@@ -46,7 +46,7 @@ pub enum NameError {
     ModelAlias {
         /// The rejected name.
         alias: &'static str,
-        /// The model that it refers to.
+        /// The model that the alias refers to.
         model: &'static str,
     },
     /// The name is reserved for a built-in model.

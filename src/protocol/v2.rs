@@ -14,7 +14,8 @@ use crate::types::Digest;
 pub const UNFINISHED_JOB: &str = "release 0.2 has begun it, and this release cannot continue it: \
     submit it again. With the same `--out DIR/`, the rows in the table are not computed again";
 
-/// Takes no bytes, and sets [`JobSpec::is_from_v2`](crate::job::JobSpec::is_from_v2).
+/// A marker that decodes from zero bytes in a job of release 0.2, and sets
+/// [`JobSpec::is_from_v2`](crate::job::JobSpec::is_from_v2).
 #[derive(Deserialize)]
 pub(crate) struct OldJob;
 
@@ -24,19 +25,20 @@ impl From<OldJob> for bool {
     }
 }
 
-/// Returns the first input of the segment with these numbers in its name, a bound for its last
-/// input, and its number of rows. A segment has rows of one page of at most 10,000 inputs.
+/// Converts the numbers in the name of a *segment*, a file of rows of release 0.2, to its first
+/// input, a bound for its last input, and its row count. A segment has rows of one page of at most
+/// 10,000 inputs.
 pub(crate) fn segment_span([page, first, rows]: [u32; 3]) -> [u32; 3] {
     [first, page.saturating_add(9_999), rows]
 }
 
-/// Returns the list of rows in `file` if that is a segment, and `None` if it is a Parquet part.
+/// Decodes `file` as a *segment*, a file of rows of release 0.2. Returns `None` if it is Parquet.
 pub fn decode_segment<Rows: Stored>(file: &[u8]) -> Option<Result<Rows, FormatError>> {
     if file.starts_with(b"PAR1") { None } else { Some(Rows::from_stored(file)) }
 }
 
-/// [`PartsSpec::model`](crate::parts::PartsSpec::model), and the digest by which a table of release
-/// 0.1 knew that model.
+/// The stored form of [`PartsSpec::model`](crate::parts::PartsSpec::model) in release 0.2, which
+/// also had the digest by which a table of release 0.1 knew the model.
 #[derive(Deserialize)]
 pub(crate) struct TableModel {
     identity: ModelIdentity,

@@ -1,5 +1,5 @@
-//! Decides whether a job may write to its destination, and acquires the lease. A destination that is
-//! refused is not changed.
+//! Decides whether a job may write to its destination, and acquires the lease. A destination that
+//! is refused is not changed.
 
 use dlc_protocol::model::{HubCommit, ModelSlot};
 use dlc_protocol::parts::PartFile;
@@ -14,25 +14,27 @@ use crate::orders::WriterOrders;
 use crate::part::is_outdated;
 use crate::settings::Settings;
 
-/// A writer without a lease.
+/// The state of a writer that has not acquired the destination's lease yet.
 #[derive(Default)]
 pub(crate) struct Admission {
     /// The lease of another run, and when it was first seen.
     watched: Option<(LeaseRecord, Time)>,
-    /// The lease to create in the next step.
+    /// The epoch and the content of the lease file to create in the next step.
     decided: Option<(u32, LeaseRecord)>,
 }
 
-/// The result of one step.
+/// The result of one [`Admission::step`].
 pub(crate) enum Decision {
     /// Step again.
     Undecided,
-    /// The lease of this job has not expired yet.
+    /// The job with this id, which belongs to another run, holds a lease that has not expired yet.
     Wait(u64),
     Acquired(Box<Lease>),
 }
 
 impl Admission {
+    /// Checks that the job may write to the destination, or creates the lease file if the previous
+    /// step has passed those checks.
     pub(crate) fn step(
         &mut self,
         now: Time,
@@ -41,9 +43,11 @@ impl Admission {
     ) -> Result<Decision, WriteError> {
         let storage = environment.storage();
         if let Some((epoch, record)) = self.decided.take() {
-            let lease = Lease::acquire(storage, epoch, record)?;
-            // If another writer was faster, the next step judges that writer's lease.
-            return Ok(lease.map_or(Decision::Undecided, |lease| Decision::Acquired(lease.into())));
+            return match Lease::acquire(storage, epoch, record)? {
+                Some(lease) => Ok(Decision::Acquired(Box::new(lease))),
+                // Another writer was faster. The next step examines that writer's lease.
+                None => Ok(Decision::Undecided),
+            };
         }
         let contents = list_destination(orders, environment)?;
         let manifest = if contents.has_manifest { Manifest::read(storage)? } else { None };
@@ -70,7 +74,7 @@ impl Admission {
         let latest = LeaseRecord::read_latest(storage, &contents.leases)?;
         let mut record = new_record(orders, contents.next_epoch());
         match latest {
-            Some(latest) if latest.run == record.run => record = succeed(latest, orders)?,
+            Some(latest) if latest.run == record.run => record = take_over(latest, orders)?,
             // The job has held the lease before. Another run may have changed the table since, so
             // the claims in the job's log no longer hold.
             Some(_) if orders.first_epoch.is_some() => return Err(WriteError::TakenOver),
@@ -85,7 +89,7 @@ impl Admission {
                 check_tags(&contents.parts, &record.settings)?;
                 // This comes last, so that a job does not wait for the lease only to be refused.
                 if let Some(held) = latest.filter(|latest| !latest.is_released)
-                    && !self.has_expired(now, &held)?
+                    && !self.poll_expiry(now, &held)?
                 {
                     return Ok(Decision::Wait(held.job));
                 }
@@ -95,8 +99,9 @@ impl Admission {
         Ok(Decision::Undecided)
     }
 
-    /// Uses only this node's clock. Fails if the lease is certainly in use.
-    fn has_expired(&mut self, now: Time, held: &LeaseRecord) -> Result<bool, WriteError> {
+    /// Returns whether another run's lease has stayed unchanged for [`LEASE_TIME`] on this node's
+    /// clock. Starts the timer at the first call, and fails if the lease is certainly in use.
+    fn poll_expiry(&mut self, now: Time, held: &LeaseRecord) -> Result<bool, WriteError> {
         let (first, since) = self.watched.get_or_insert_with(|| (held.clone(), now));
         if first != held {
             if held.is_confirmed {
@@ -127,11 +132,14 @@ fn list_destination(
     Ok(Contents::list(storage, "", IfForeign::Stop)?)
 }
 
-/// Fails if the destination is inside another one.
+/// Fails if the destination is inside the directory of another table.
 fn check_ancestors(environment: &dyn Environment) -> Result<(), WriteError> {
-    let mut outer = environment.read_outer_manifests().into_iter();
-    let table = outer.find(|(_, manifest)| Manifest::parse(manifest).is_some());
-    table.map_or(Ok(()), |(path, _)| Err(WriteError::Nested(path)))
+    for (path, manifest) in environment.read_outer_manifests() {
+        if Manifest::parse(&manifest).is_some() {
+            return Err(WriteError::Nested(path));
+        }
+    }
+    Ok(())
 }
 
 fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
@@ -150,9 +158,10 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
     }
 }
 
-/// Continues the lease of the job's previous writer. The log has deposed it, so nothing must expire.
-fn succeed(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord, WriteError> {
-    // This node's log is behind: the lease is that of its own successor.
+/// Returns the lease record with which this writer takes over from the job's `previous` writer. The
+/// log has deposed that writer, so there is no need to wait for its lease to expire.
+fn take_over(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord, WriteError> {
+    // This node's log is behind: the lease belongs to this writer's own successor.
     if previous.generation > orders.generation {
         return Err(WriteError::Deposed);
     }
@@ -210,6 +219,8 @@ pub fn recorded_commits(
 /// Fails if one of `parts` belongs to a table with other settings.
 pub(crate) fn check_tags(parts: &[PartFile], settings: &Settings) -> Result<(), WriteError> {
     let tag = settings.tag();
-    let other = parts.iter().find(|part| part.name.tag != tag);
-    other.map_or(Ok(()), |part| Err(WriteError::UnknownPart(part.name)))
+    match parts.iter().find(|part| part.name.tag != tag) {
+        Some(part) => Err(WriteError::UnknownPart(part.name)),
+        None => Ok(()),
+    }
 }

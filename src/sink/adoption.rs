@@ -1,8 +1,9 @@
 //! Puts the parts that the job's log has committed into the table.
 //!
-//! The writer reads only the index of a part, and never decodes its rows. It renames a staged part,
-//! and copies a part from SDFS. The log fixes the name of each part, so a new writer adopts no part
-//! a second time. Its new lease has deleted the other staged parts, whose rows are computed again.
+//! The writer reads only the index of a part, and never decodes its rows. It renames a part that a
+//! worker has *staged* (stored in the destination under a temporary name), and copies a part that
+//! is in SDFS. The log fixes the name of each part, so a new writer adopts no part a second time. A
+//! new writer deletes the parts that are still staged, and their rows are computed again.
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartFile, PartName};
@@ -25,12 +26,13 @@ pub(crate) struct Adopted {
     pub(crate) written: Vec<BlobId>,
     /// The staged parts that are gone, or cannot be read.
     pub(crate) lost: Vec<BlobId>,
-    /// Whether no new lease explains such a loss. The writer may then be unable to read any
-    /// worker's files, for example because the workers run as another user.
+    /// Whether a part was lost that was staged under the current lease, so that no takeover
+    /// explains the loss. The writer may then be unable to read any worker's files, for example
+    /// because the workers run as another user.
     pub(crate) is_staging_broken: bool,
 }
 
-/// A pending part in the destination.
+/// A committed part that is in the destination, but still has its temporary name.
 struct StagedPart<'a> {
     blob: &'a Blob,
     epoch: u32,
@@ -44,7 +46,8 @@ impl StagedPart<'_> {
     }
 }
 
-/// Queues the changes for some of the `pending` parts. Returns `None` if none can be read now.
+/// Queues the changes that add the next `pending` parts to the table. Returns `None` if no part is
+/// pending, or none can be read now.
 pub(crate) fn adopt(
     editor: &mut Editor,
     earlier: &EarlierRows,
@@ -68,7 +71,7 @@ pub(crate) fn adopt(
             && let Some(content) = editor.environment.read_stored(&part.file)
         {
             match part.kind {
-                PartKind::Deferred => write_notes(editor, earlier, name, &content)?,
+                PartKind::Deferred => write_deferred(editor, earlier, name, &content)?,
                 _ => copy(editor, name, content)?,
             }
             return Ok(Some(written));
@@ -81,6 +84,8 @@ pub(crate) fn adopt(
     rename(editor, &staged).map(Some)
 }
 
+/// Verifies the header and index of each staged part, and queues its rename. A part that is
+/// missing, inaccessible or changed is reported as lost.
 fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteError> {
     let ranges =
         parts.iter().map(|part| (part.file(), ByteRange { offset: 0, length: part.head_bytes }));
@@ -109,6 +114,7 @@ fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteErr
     Ok(adopted)
 }
 
+/// Queues the writing of a part whose `content` was read from SDFS.
 fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), WriteError> {
     let index = PartIndex::of_file(&content).map_err(|cause| WriteError::Damaged(name, cause))?;
     editor.destination.insert(PartFile { name, bytes: content.len() as u64 }, index)?;
@@ -116,8 +122,9 @@ fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), Wri
     Ok(())
 }
 
-/// Divides the rows of a [`PartKind::Deferred`] into notes and error rows.
-fn write_notes(
+/// Splits the rows of a [`PartKind::Deferred`] into a file of deferred rows, which may keep an
+/// earlier result, and a part with the remaining error rows. Queues the writing of both.
+fn write_deferred(
     editor: &mut Editor,
     earlier: &EarlierRows,
     name: PartName,
@@ -125,12 +132,17 @@ fn write_notes(
 ) -> Result<(), WriteError> {
     let rows =
         Vec::<Row>::from_stored(content).map_err(|cause| WriteError::Encode(cause.into()))?;
-    let mut notes = DeferredRows::default();
-    let errors = Vec::from_iter(rows.into_iter().filter_map(|row| notes.sift(row, earlier)));
-    if notes.rows().next().is_some() {
-        editor.publish_notes(name, &notes);
+    let mut deferred = DeferredRows::default();
+    let mut errors = Vec::new();
+    for row in rows {
+        if let Some(error_row) = deferred.defer_or_return(row, earlier) {
+            errors.push(error_row);
+        }
     }
-    // The part comes last, because a successor that finds it does not look for the notes.
+    if deferred.rows().next().is_some() {
+        editor.publish_deferred(name, &deferred);
+    }
+    // The part comes last, because a successor that finds it does not write the deferred rows.
     if !errors.is_empty() {
         editor.publish(name, editor.orders.columns.clone(), &errors)?;
     }

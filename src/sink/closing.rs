@@ -12,10 +12,14 @@ use crate::pruning::Pruning;
 use crate::reconciling::Reconciling;
 use crate::table::count_results;
 
+/// The current stage of a writer that is ending its run.
 pub(crate) enum Closing {
-    /// Only replaced rows go: the run has not completed, or a previous writer has died while merging.
+    /// Removes only the rows that newer rows replace. Closing starts here if the job has not
+    /// completed, or if a previous writer has already reconciled the table.
     Pruning(Pruning),
+    /// Makes the table match the dataset of a completed job.
     Reconciling(Box<Reconciling>),
+    /// Joins small parts.
     Merging(Merging),
 }
 
@@ -49,11 +53,12 @@ impl Closing {
     }
 }
 
-/// Records that the table follows the dataset. Merging mixes the rows of this run with earlier rows,
-/// so a successor could not reconcile them again.
+/// Records in the lease that the table now matches the dataset. This must precede merging, which
+/// mixes the rows of this run with earlier rows, so that a successor could not reconcile them.
 fn record_summary(editor: &mut Editor, summary: RunSummary) {
     let Destination { lease, table, .. } = editor.destination;
-    // Stale results may be in the earlier format, whose files are only missing tonight.
+    // The format is recorded only if no result is stale. Stale results may come from files in the
+    // earlier format that are only temporarily missing.
     let has_results = summary.computed + summary.unchanged > summary.errors.total();
     if has_results && summary.stale.total() == 0 {
         lease.record.settings.dataset_format = Some(editor.orders.format);
@@ -67,18 +72,22 @@ fn record_summary(editor: &mut Editor, summary: RunSummary) {
     lease.save_record();
 }
 
+/// Queues the last changes of a run: deletes the deferred rows, writes the manifest if the job has
+/// completed, and releases the lease.
 fn finish(Editor { destination, orders, environment }: &mut Editor) -> Result<(), WriteError> {
-    let Destination { lease, table, notes, .. } = destination;
-    // No successor needs the notes: either the lease has the summary, or the run is abandoned.
-    notes.drain(..).for_each(|file| lease.delete(file));
+    let Destination { lease, table, deferred, .. } = destination;
+    // No successor needs these files: either the lease has the summary, or the run is abandoned.
+    for file in deferred.drain(..) {
+        lease.delete(file);
+    }
     let (Goal::Complete(completion), Some(run)) = (&orders.goal, lease.record.summary.clone())
     else {
         // The parts stay for the next run, but no new manifest may call them complete.
         lease.release(Some(table.summary(None)));
         return Ok(());
     };
-    // Someone may have deleted a part. The listing shows what this writer has lost, and the counts
-    // what its predecessors have.
+    // Someone may have deleted a part. The listing reveals a deletion since this writer opened the
+    // table, and the row count reveals a deletion under a previous writer.
     let rows_min = run.current_rows();
     let summary = table.summary(Some(run));
     let stored = list_parts(environment.storage())?;

@@ -1,4 +1,4 @@
-//! Sorts the files of a destination by what they are.
+//! Lists the files of a destination, and groups them by kind.
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartFile};
@@ -6,10 +6,11 @@ use serde::de::DeserializeOwned;
 
 use crate::environment::{Storage, StorageError, StoredFile};
 
-/// No lease or manifest of ours is larger, in bytes.
+/// The maximum number of bytes that are read of a lease or a manifest.
 const JSON_BYTES_MAX: u64 = 64 << 20;
 
-/// Whether a listing ends at the first foreign file, as there may be millions.
+/// Whether a listing ends at the first *foreign* file, which dlc has not written. A wrong directory
+/// may have millions of them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfForeign {
     Stop,
@@ -20,13 +21,14 @@ pub(crate) enum IfForeign {
 #[derive(Default)]
 pub(crate) struct Contents {
     pub(crate) parts: Vec<PartFile>,
+    /// The epochs of the lease files.
     pub(crate) leases: Vec<u32>,
-    /// Each with the epoch of its writer.
+    /// The temporary files that wait for a rename, each with the lease epoch of its writer.
     pub(crate) staged: Vec<(u32, DestinationFile)>,
-    /// Likewise.
-    pub(crate) notes: Vec<(u32, DestinationFile)>,
+    /// The files of deferred rows, each with the first lease epoch of its run.
+    pub(crate) deferred: Vec<(u32, DestinationFile)>,
     pub(crate) has_manifest: bool,
-    /// The name of a foreign file.
+    /// The name of a file that dlc has not written, if the listing has found any.
     pub(crate) foreign: Option<String>,
 }
 
@@ -48,29 +50,30 @@ impl Contents {
         contents.parts.dedup();
         contents.leases.sort();
         contents.staged.sort();
-        contents.notes.sort();
+        contents.deferred.sort();
         Ok(contents)
     }
 
     fn add(&mut self, StoredFile { name, bytes }: StoredFile) {
-        match DestinationFile::parse(&name).zip(bytes) {
-            Some((DestinationFile::Part(name), bytes)) => self.parts.push(PartFile { name, bytes }),
-            Some((DestinationFile::Manifest, _)) => self.has_manifest = true,
-            Some((DestinationFile::Lease(epoch), _)) => self.leases.push(epoch),
-            Some((
-                file @ (DestinationFile::Staged { epoch, .. }
-                | DestinationFile::StagedPart { epoch, .. }),
-                _,
-            )) => self.staged.push((epoch, file)),
-            Some((file @ DestinationFile::Deferred { epoch, .. }, _)) => {
-                self.notes.push((epoch, file))
-            }
-            // That directory belongs to the user, whatever is in it.
-            Some((DestinationFile::Removed { .. }, _)) => {}
-            None if name.split('/').next() == Some(DestinationFile::REMOVED_DIRECTORY) => {}
+        let (Some(file), Some(bytes)) = (DestinationFile::parse(&name), bytes) else {
+            // `_removed/` belongs to the user, whatever is in it.
+            let is_in_removed = name.split('/').next() == Some(DestinationFile::REMOVED_DIRECTORY);
             // File systems, file managers and schedulers make these. No reader takes them for rows.
-            None if name.starts_with('.') || name == "lost+found" || name == "_SUCCESS" => {}
-            None => self.foreign = Some(name),
+            let is_harmless = name.starts_with('.') || name == "lost+found" || name == "_SUCCESS";
+            if !is_in_removed && !is_harmless {
+                self.foreign = Some(name);
+            }
+            return;
+        };
+        match file {
+            DestinationFile::Part(name) => self.parts.push(PartFile { name, bytes }),
+            DestinationFile::Manifest => self.has_manifest = true,
+            DestinationFile::Lease(epoch) => self.leases.push(epoch),
+            DestinationFile::Staged { epoch, .. } | DestinationFile::StagedPart { epoch, .. } => {
+                self.staged.push((epoch, file));
+            }
+            DestinationFile::Deferred { epoch, .. } => self.deferred.push((epoch, file)),
+            DestinationFile::Removed { .. } => {}
         }
     }
 

@@ -1,6 +1,8 @@
-//! Rows that may leave an earlier result in place, and so must not enter a part.
+//! *Deferred rows*: the rows of inputs that may keep their result from an earlier run, because the
+//! image is unchanged or could not be read.
 //!
-//! They wait in files of their own until the run completes. A run that does not complete drops them.
+//! In a part, such a row would replace the earlier result. So deferred rows wait in files of their
+//! own until the run completes. A run that does not complete drops them.
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::outcome::Outcome;
@@ -12,13 +14,16 @@ use serde::{Deserialize, Serialize};
 use crate::earlier::EarlierRows;
 use crate::index::identity_of;
 
-/// The rows of a run that are [`Outcome::Retained`] or [`Outcome::Unavailable`].
+/// The rows of a run that may keep an earlier result, and so wait until the run completes. Their
+/// outcome is [`Outcome::Retained`] or [`Outcome::Unavailable`].
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct DeferredRows {
-    /// Files and entries, each with the serial of the result that it gets.
+    /// The rows of image files and list entries, each with the serial of the earlier row whose
+    /// result is carried over to it.
     pub(crate) carried: Vec<(u64, Row)>,
-    /// Paths that were not examined or read. The results at and below them stay.
-    pub(crate) doubts: Vec<Row>,
+    /// The rows of paths that were not examined or read. The earlier results at and below these
+    /// paths stay in the table.
+    pub(crate) unread_paths: Vec<Row>,
 }
 
 impl Stored for DeferredRows {
@@ -27,11 +32,12 @@ impl Stored for DeferredRows {
 
 impl DeferredRows {
     pub(crate) fn rows(&self) -> impl Iterator<Item = &Row> {
-        self.carried.iter().map(|(_, row)| row).chain(&self.doubts)
+        self.carried.iter().map(|(_, row)| row).chain(&self.unread_paths)
     }
 
-    /// Keeps `row` if it is a note, and otherwise returns it as an error row for a part.
-    pub(crate) fn sift(&mut self, row: Row, earlier: &EarlierRows) -> Option<Row> {
+    /// Stores `row` if its input may keep an earlier result. Otherwise returns it as an error row
+    /// that belongs in a part.
+    pub(crate) fn defer_or_return(&mut self, row: Row, earlier: &EarlierRows) -> Option<Row> {
         let identity = identity_of(&row);
         let is_retained = row.outcome == Outcome::Retained;
         let is_unread = matches!(row.outcome, Outcome::Unavailable(_))
@@ -43,22 +49,25 @@ impl DeferredRows {
             return Some(into_table_row(row));
         }
         if !matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
-            // Which results it concerns shows only in the names of the rows that nothing claims.
-            self.doubts.push(row);
+            // The affected results are found at the end of the run, by comparing this path with the
+            // names of the earlier rows that no input has claimed.
+            self.unread_paths.push(row);
         } else if earlier.results.contains(&identity.serial()) {
             self.carried.push((identity.serial(), row));
         } else if is_retained {
-            // If its donor's part has been deleted, the run fails when it misses this row.
-            self.carried.push((earlier.find_donor(&identity).unwrap_or(identity.serial()), row));
+            // The result is copied from another row for the same image. If that row's part has been
+            // deleted, reconciling finds no result for this serial, and fails the run.
+            self.carried
+                .push((earlier.find_reusable_result(&identity).unwrap_or(identity.serial()), row));
         } else {
-            // It has never had a result.
+            // The input has no earlier result to keep.
             return Some(into_table_row(row));
         }
         None
     }
 }
 
-/// Makes an error row of an input that was not read.
+/// Turns an [`Outcome::Unavailable`] into an [`Outcome::Error`], and leaves other rows unchanged.
 pub(crate) fn into_table_row(row: Row) -> Row {
     match row.outcome {
         Outcome::Unavailable(reason) => Row { outcome: Outcome::Error(reason), ..row },
@@ -66,17 +75,20 @@ pub(crate) fn into_table_row(row: Row) -> Row {
     }
 }
 
-/// Returns the row of `note` with the result of `donor`, unless the table has that row already.
-pub(crate) fn carry(donor: &Row, note: Row) -> Option<Row> {
-    let mut identity = identity_of(&note);
-    if note.outcome != Outcome::Retained {
+/// Returns the `deferred` row with the result of the earlier row `source`. Returns `None` if the
+/// input could not be read, and `source` has the same name, true label and kept values.
+pub(crate) fn carry(source: &Row, deferred: Row) -> Option<Row> {
+    let mut identity = identity_of(&deferred);
+    if deferred.outcome != Outcome::Retained {
         // An outage must not rewrite the table, unless the dataset has changed these values.
-        if (&note.file, &note.truth, &note.kept) == (&donor.file, &donor.truth, &donor.kept) {
+        if (&deferred.file, &deferred.truth, &deferred.kept)
+            == (&source.file, &source.truth, &source.kept)
+        {
             return None;
         }
-        // The result is still that of the old image, so the next run must compare with that.
-        identity.content = identity_of(donor).content;
+        // The result comes from the old image, so the next run must compare with the old version.
+        identity.content = identity_of(source).content;
         identity.revision = Identity::UNKNOWN;
     }
-    Some(Row { outcome: donor.outcome.clone(), identity: Some(identity), ..note })
+    Some(Row { outcome: source.outcome.clone(), identity: Some(identity), ..deferred })
 }

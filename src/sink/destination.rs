@@ -23,21 +23,22 @@ use crate::table::{Part, Table, common_columns, widen};
 pub(crate) struct Destination {
     pub(crate) lease: Lease,
     pub(crate) table: Table,
-    /// The files with the notes of this run, oldest first.
-    pub(crate) notes: Vec<DestinationFile>,
+    /// The files with the deferred rows of this run, oldest first.
+    pub(crate) deferred: Vec<DestinationFile>,
     /// Whether there is a manifest that a change of the parts would make untrue.
     pub(crate) has_manifest: bool,
-    /// No part and no notes of this lease have this number in their names, or a higher number.
+    /// The next unused sequence number for the name of a part or of a file of deferred rows.
     file_count: u32,
 }
 
 impl Destination {
     pub(crate) fn new(lease: Lease) -> Destination {
         let table = Table::default();
-        Destination { lease, table, notes: Vec::new(), has_manifest: false, file_count: 0 }
+        Destination { lease, table, deferred: Vec::new(), has_manifest: false, file_count: 0 }
     }
 
-    /// Returns the name of the part that the job's log has committed with this `sequence`.
+    /// Returns the name of the part that the job's log has committed with this `sequence`, and
+    /// reserves all sequence numbers up to it.
     pub(crate) fn committed_name(&mut self, sequence: u32) -> PartName {
         // The parts that the writer makes while it closes the table must be newer.
         self.file_count = self.file_count.max(sequence + 1);
@@ -45,10 +46,10 @@ impl Destination {
         PartName { epoch: record.first_epoch, sequence, tag: record.settings.tag() }
     }
 
-    /// Records a part whose publication the caller queues next.
+    /// Adds a part to the in-memory table. The caller must then queue the part's write or rename.
     pub(crate) fn insert(&mut self, file: PartFile, index: PartIndex) -> Result<(), WriteError> {
-        // If a new model declares no length, only its first rows show it. The table then returns to
-        // its earlier model.
+        // If a new model declares no embedding length, only its first rows reveal a mismatch. The
+        // run then fails, and the settings revert to the earlier model.
         let settings = &mut self.lease.record.settings;
         if !settings.earlier_models.is_empty()
             && let (Lengths::Equal(old), Lengths::Equal(new)) =
@@ -80,6 +81,7 @@ pub(crate) struct Editor<'a> {
 }
 
 impl Editor<'_> {
+    /// Reads, verifies and decodes the part `name`.
     pub(crate) fn read_rows(&mut self, name: PartName) -> Result<Vec<Row>, WriteError> {
         let range = ByteRange { offset: 0, length: self.destination.table.part(name).file.bytes };
         let file = self.environment.storage().read(DestinationFile::Part(name), range)?;
@@ -89,21 +91,23 @@ impl Editor<'_> {
         index.complete(rows.map_err(|cause| WriteError::Decode(name, cause))?).map_err(damaged)
     }
 
-    pub(crate) fn read_notes(&self, file: DestinationFile) -> Result<DeferredRows, WriteError> {
+    /// Reads a file of deferred rows, and checks that each row has a valid serial.
+    pub(crate) fn read_deferred(&self, file: DestinationFile) -> Result<DeferredRows, WriteError> {
         let range = ByteRange { offset: 0, length: PART_BYTES_MAX };
         let has_serial = |row: &Row| row.identity.is_some_and(|input| input.serial() < u64::MAX);
         match DeferredRows::from_stored(&self.environment.storage().read(file, range)?) {
-            Ok(notes) if notes.rows().all(has_serial) => Ok(notes),
+            Ok(deferred) if deferred.rows().all(has_serial) => Ok(deferred),
             _ => Err(WriteError::PartsChanged),
         }
     }
 
-    /// Writes the `notes` of the committed part `name`, unless a previous writer has done that.
-    pub(crate) fn publish_notes(&mut self, name: PartName, notes: &DeferredRows) {
+    /// Queues the writing of the `deferred` rows that the log has committed as the part `name`,
+    /// unless a previous writer has written them.
+    pub(crate) fn publish_deferred(&mut self, name: PartName, deferred: &DeferredRows) {
         let file = DestinationFile::Deferred { epoch: name.epoch, sequence: name.sequence };
-        if !self.destination.notes.contains(&file) {
-            self.destination.lease.publish(file, notes.to_stored());
-            self.destination.notes.push(file);
+        if !self.destination.deferred.contains(&file) {
+            self.destination.lease.publish(file, deferred.to_stored());
+            self.destination.deferred.push(file);
         }
     }
 
@@ -115,7 +119,7 @@ impl Editor<'_> {
         }
     }
 
-    /// Adds a part that is newer than all others.
+    /// Queues the writing of `rows` as a part that is newer than all other parts.
     pub(crate) fn append(&mut self, rows: &[Row]) -> Result<(), WriteError> {
         let sequence = self.destination.next_sequence();
         let lease = &self.destination.lease;
@@ -125,8 +129,8 @@ impl Editor<'_> {
 
     /// Replaces the rows of a part, and deletes it if there are none.
     pub(crate) fn rewrite(&mut self, name: PartName, rows: &[Row]) -> Result<(), WriteError> {
-        // A deletion is not fenced, and a successor may need these rows again. So the part is emptied
-        // first, which is fenced.
+        // A deletion is not fenced, and a successor may need these rows again. So the part is
+        // emptied first, which is fenced.
         self.publish(name, self.columns(), rows)?;
         if rows.is_empty() {
             self.delete(name);
@@ -134,13 +138,14 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Deletes a part that any successor would delete too.
+    /// Queues the deletion of a part. Deletions are not fenced, so no successor may need its rows.
     pub(crate) fn delete(&mut self, name: PartName) {
         self.destination.lease.delete(DestinationFile::Part(name));
         self.destination.table.parts.retain(|part| part.file.name != name);
     }
 
-    /// Copies the `results` that are about to leave the part `name` to `_removed/`, and counts them.
+    /// Copies the `results` that are about to leave the part `name` to `_removed/`, and counts
+    /// them.
     pub(crate) fn save_removed(
         &mut self,
         name: PartName,
@@ -164,13 +169,13 @@ impl Editor<'_> {
         removed.results += results.len() as u64;
         removed.last_part = Some(name);
         removed.last_part_rows = part_rows;
-        // If the writer dies between these two, its successor overwrites the same file.
+        // If the writer dies between these two changes, its successor overwrites the same file.
         lease.publish(file, content);
         lease.save_record();
         Ok(())
     }
 
-    /// Encodes `rows` as the part `name`.
+    /// Encodes `rows`, and queues their writing as the part `name`.
     pub(crate) fn publish(
         &mut self,
         name: PartName,
@@ -199,7 +204,8 @@ impl Editor<'_> {
         Ok((index, content))
     }
 
-    /// The orders have the types of the kept columns only once the table is open.
+    /// Returns the job's output specification with the kept columns of `columns`. The orders have
+    /// the types of those columns only once the table is open.
     fn output(&self, columns: &SourceColumns) -> OutputSpec {
         OutputSpec { kept: columns.kept.clone(), ..self.orders.spec.output.clone() }
     }

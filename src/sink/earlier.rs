@@ -1,5 +1,8 @@
-//! Looks up inputs among the rows of earlier runs. It takes 66 bytes for each file or entry of a list,
-//! and a few ranges for each shard.
+//! Looks up inputs among the rows of earlier runs, to decide which inputs must be computed.
+//!
+//! An input *claims* the earlier row that it keeps or replaces, by the row's number (its *serial*).
+//! A *result* is a row that is not an error, an *entry* is an address in a list, and a *member* is
+//! an image in a shard. The index takes 66 bytes per file or entry, and a few ranges per shard.
 //!
 //! With `--append`, an input that has no row under its own name is also looked up under the names
 //! that other datasets may have given it: see [`roots`](crate::roots).
@@ -17,15 +20,16 @@ use crate::table::{Table, covers, range_set, result_serials};
 
 /// The average number of rows per bucket.
 const BUCKET_ROWS: usize = 4;
-/// An entry looks for a result to copy among this many rows with its address.
-const DONORS_MAX: usize = 64;
+/// The maximum number of rows with a list entry's address that are searched for a result to copy.
+const REUSE_CANDIDATES_MAX: usize = 64;
 
-/// The rows that a table had when a run began.
+/// An in-memory index of the rows that a table had when a run began.
 pub struct EarlierRows {
-    /// Those of files and entries, sorted by key and [`class`].
+    /// The rows of image files and list entries, sorted by key and [`class`].
     rows: Vec<Span>,
-    /// Where each bucket begins, and where the last one ends. Keys are hashes, so equal ranges of
-    /// them have about as many rows, and a search in one misses the processor's cache only twice.
+    /// The position in `rows` at which each bucket begins, followed by the end of the last bucket.
+    /// Keys are hashes, so all buckets have about the same size, and a lookup costs only two CPU
+    /// cache misses.
     starts: Vec<usize>,
     /// The serials of all rows with a result.
     pub(crate) results: RangeSet<u64>,
@@ -47,33 +51,38 @@ impl fmt::Debug for EarlierRows {
     }
 }
 
+/// Maps `key` to a bucket, such that sorted keys have ascending buckets.
 fn bucket_of(key: [u64; 2], buckets: usize) -> usize {
     ((u128::from(key[0]) * buckets as u128) >> u64::BITS) as usize
 }
 
+/// Returns the sort key among rows with the same identity key, which puts results before errors.
 /// Rows with the same key and class are interchangeable.
 fn class(row: &Span) -> (bool, u64, u64) {
     (row.is_error, row.first.variant, row.first.revision)
 }
 
-/// Returns those of `rows` whose `sort_key` equals `wanted`.
+/// Returns the rows whose `sort_key` equals `wanted`. `rows` must be sorted by that key.
 fn equal_range<K: Ord>(rows: &[Span], wanted: K, sort_key: impl Fn(&Span) -> K) -> &[Span] {
     let rest = &rows[rows.partition_point(|row| sort_key(row) < wanted)..];
     &rest[..rest.partition_point(|row| sort_key(row) == wanted)]
 }
 
+/// Returns a verdict that claims no earlier row.
 fn unclaimed(state: InputState) -> Verdict {
     Verdict { state, claimed: Identity::NO_SERIAL..Identity::NO_SERIAL, known_as: None }
 }
 
 impl EarlierRows {
-    /// No part before `first_epoch` may have a row that another one of them replaces.
+    /// Indexes the parts of `table` from before `first_epoch`. They must have been pruned, so that
+    /// none of their rows replaces another.
     pub(crate) fn new(table: &Table, first_epoch: u32, settings: &Settings) -> EarlierRows {
         let (earlier, _) = table.split(first_epoch);
         let spans = || earlier.iter().flat_map(|part| &part.index.spans);
         let mut rows = Vec::new();
         let mut shards: BTreeMap<ShardId, BTreeSet<u64>> = BTreeMap::new();
-        // No input claims the error row of a fault, because each run finds its faults anew.
+        // No input claims the error row of an invalid record, or of an unread or missing path,
+        // because each run writes those rows anew.
         for span in spans().filter(|span| !span.first.kind.is_fault()) {
             match span.shard() {
                 Some(shard) => {
@@ -109,13 +118,16 @@ impl EarlierRows {
         self.results.is_empty() && self.errors.is_empty()
     }
 
-    /// Judges the inputs of one page. `claimed` has the serials that earlier pages have claimed.
+    /// Compares each input of one page of the listing with its earlier row, and returns the
+    /// verdicts in order. `claimed` has the serials of the rows that earlier pages have claimed.
     pub fn lookup(&self, inputs: &[NamedIdentity], claimed: &RangeSet<u64>) -> Vec<Verdict> {
         let mut claims = Claims { earlier: claimed, own: BTreeSet::new(), taken: BTreeMap::new() };
-        // An occurrence with new kept values must not take the row of a later one that has its own.
-        let own_rows = Vec::from_iter(
-            inputs.iter().map(|input| self.claim_own_result(&input.identity, &mut claims)),
-        );
+        // A list may repeat an address. Entries with unchanged kept values claim their rows first,
+        // so that an entry with new values cannot take the row of a later entry.
+        let mut own_rows = Vec::with_capacity(inputs.len());
+        for input in inputs {
+            own_rows.push(self.claim_own_result(&input.identity, &mut claims));
+        }
         let mut verdicts = Vec::with_capacity(inputs.len());
         for (NamedIdentity { identity, name }, own_row) in inputs.iter().zip(own_rows) {
             let (input, other_name) = self.as_known(*identity, name);
@@ -135,7 +147,8 @@ impl EarlierRows {
         verdicts
     }
 
-    /// Judges a file, which a dataset has only once. `name` is its path below the dataset's root.
+    /// Compares an image file with its earlier row. `name` is its path below the dataset's root. A
+    /// dataset has each file only once, so no other input competes for the row.
     pub fn lookup_file(&self, file: Identity, name: &str) -> Verdict {
         if let Some(row) = self.file_row(&Alias { key: file.key, root: self.roots.current }) {
             return compare(&file, row);
@@ -143,6 +156,7 @@ impl EarlierRows {
         if !self.is_appending {
             return unclaimed(InputState::New);
         }
+        // With `--append`, another dataset may have had the file: below another root, or in a list.
         let aliases = self.roots.aliases(&file, name);
         if let Some(row) = aliases.iter().find_map(|alias| self.file_row(alias)) {
             return compare_image(&file, row);
@@ -154,16 +168,16 @@ impl EarlierRows {
         }
     }
 
-    /// Returns the identity that an input with this `name` has in the table, and the name of its row
-    /// if that is another name.
+    /// Returns the identity that an input with this `name` has in the table, and the name of its
+    /// row if that is another name.
     ///
-    /// A shard keeps the name under which the table knows it. The serials of its members follow from
-    /// that name, and so do the rows that they replace.
+    /// A shard keeps the name under which the table knows it. The serials of its members follow
+    /// from that name, and so do the rows that they replace.
     fn as_known(&self, input: Identity, name: &str) -> (Identity, Option<String>) {
         let own = input.below_root(self.roots.current);
         let belongs_to_shard = input.kind.is_member()
             || matches!(input.kind, IdentityKind::Shard | IdentityKind::Invalid);
-        if !belongs_to_shard || self.shards.contains_key(&(own.key, own.variant)) {
+        if !belongs_to_shard || self.shards.contains_key(&(own.key, own.root_index())) {
             return (own, None);
         }
         for alias in self.roots.aliases(&input, name) {
@@ -176,12 +190,12 @@ impl EarlierRows {
     }
 
     fn file_row(&self, name: &Alias) -> Option<&Span> {
-        self.with_key(name.key).iter().find(|row| row.first.variant == name.root)
+        self.with_key(name.key).iter().find(|row| row.first.root_index() == name.root)
     }
 
-    /// Returns the serial of a result for the same image as that of `entry`.
-    pub(crate) fn find_donor(&self, entry: &Identity) -> Option<u64> {
-        let mut rows = self.with_key(entry.key).iter().take(DONORS_MAX);
+    /// Returns the serial of an earlier result for the same image, which `entry` can copy.
+    pub(crate) fn find_reusable_result(&self, entry: &Identity) -> Option<u64> {
+        let mut rows = self.with_key(entry.key).iter().take(REUSE_CANDIDATES_MAX);
         let row = rows.find(|row| compare(entry, row).state == InputState::Retained)?;
         Some(row.first.serial())
     }
@@ -192,28 +206,32 @@ impl EarlierRows {
         equal_range(bucket, key, |row| row.first.key)
     }
 
-    /// Claims a result with the address and the kept values of an entry, and if possible its revision.
+    /// Claims an earlier result with the address and the kept values of a list entry, preferably
+    /// with the same revision too. Returns `None` for other kinds of input.
     fn claim_own_result(&self, entry: &Identity, claims: &mut Claims) -> Option<&Span> {
         if entry.kind != IdentityKind::Entry {
             return None;
         }
-        let results = equal_range(self.with_key(entry.key), (false, entry.variant), |row| {
-            (row.is_error, row.first.variant)
+        let wanted = (false, entry.kept_hash());
+        let results = equal_range(self.with_key(entry.key), wanted, |row| {
+            (row.is_error, row.first.kept_hash())
         });
         let identical = equal_range(results, entry.revision, |row| row.first.revision);
         claims.take(identical).or_else(|| claims.take(results))
     }
 
-    /// Judges an entry that has no result with its kept values.
+    /// Returns the verdict for a list entry that has no unclaimed result with the same kept values.
     fn lookup_entry(&self, entry: &Identity, address: &str, claims: &mut Claims) -> Verdict {
         let all = self.with_key(entry.key);
         let (results, errors) = all.split_at(all.partition_point(|row| !row.is_error));
-        let candidates = [
-            // With `--append`, other kept values add a row instead of changing one.
-            if self.is_appending { &[] } else { results },
-            equal_range(errors, entry.variant, |row| row.first.variant),
-        ];
-        if let Some(row) = candidates.into_iter().find_map(|rows| claims.take(rows)) {
+        // With `--append`, other kept values add a row instead of changing an earlier row.
+        if !self.is_appending
+            && let Some(row) = claims.take(results)
+        {
+            return compare(entry, row);
+        }
+        let own_errors = equal_range(errors, entry.kept_hash(), |row| row.first.kept_hash());
+        if let Some(row) = claims.take(own_errors) {
             return compare(entry, row);
         }
         if !self.is_appending {
@@ -221,12 +239,13 @@ impl EarlierRows {
         }
         // A directory that the table has read may have had the same file.
         for alias in self.roots.aliases_of_address(address.as_bytes()) {
-            if let Some(row) = claims.take(self.file_row(&alias).map_or(&[], std::slice::from_ref))
+            if let Some(file_row) = self.file_row(&alias)
+                && let Some(row) = claims.take(std::slice::from_ref(file_row))
             {
                 return compare_image(entry, row);
             }
         }
-        match self.find_donor(entry) {
+        match self.find_reusable_result(entry) {
             // The entry needs a row of its own, but can copy the result of the same image.
             Some(_) => unclaimed(InputState::Retained),
             None => unclaimed(InputState::New),
@@ -237,7 +256,8 @@ impl EarlierRows {
         // The serial depends on the shard's revision, so a member finds only rows of the same
         // bytes. Pruning replaces the rows of other revisions by name, without a claim.
         let serial = member.serial();
-        let mut revisions = self.shards.get(&(member.key, member.variant)).into_iter().flatten();
+        let mut revisions =
+            self.shards.get(&(member.key, member.root_index())).into_iter().flatten();
         if self.lasting.contains(&serial) {
             Verdict { state: InputState::Unchanged, claimed: serial..serial + 1, known_as: None }
         } else if self.errors.contains(&serial) {
@@ -249,9 +269,10 @@ impl EarlierRows {
         }
     }
 
-    /// A shard need not be read if it has a lasting row at every position up to its last member.
+    /// Returns the verdict for a whole shard. The shard need not be read if every member up to the
+    /// last has a result, or an error row that a new attempt would only repeat.
     fn lookup_shard(&self, shard: &Identity) -> Verdict {
-        let Some(revisions) = self.shards.get(&(shard.key, shard.variant)) else {
+        let Some(revisions) = self.shards.get(&(shard.key, shard.root_index())) else {
             return unclaimed(InputState::New);
         };
         if !revisions.contains(&shard.revision) {
@@ -287,8 +308,8 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
         // The result still holds, and only the name, the true label or the kept values are new.
         InputState::Retained
     } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
-        // The input is read again. If that fails too, as in an outage, `DeferredRows::sift` keeps the
-        // result (guarantee P20).
+        // The input is read again. If that fails too, as in an outage, its row is deferred, because
+        // a failure to read never replaces a result (guarantee P20).
         InputState::Unknown
     } else {
         InputState::Changed
@@ -307,19 +328,20 @@ fn compare_image(input: &Identity, row: &Span) -> Verdict {
     }
 }
 
-/// The rows that the entries of a run have claimed.
+/// The earlier rows that the list entries of a run have claimed. A list may repeat an address, and
+/// each occurrence needs a row of its own.
 struct Claims<'a> {
-    /// By earlier pages.
+    /// The serials that earlier pages of the listing have claimed.
     earlier: &'a RangeSet<u64>,
-    /// By this page.
+    /// The serials that the current page has claimed.
     own: BTreeSet<u64>,
-    /// For each slice of rows, by its first serial and its length, how many are known to be claimed.
-    /// A list may name one placeholder image a million times.
+    /// The position at which the search resumes in each slice of rows, by the slice's first serial
+    /// and length. This avoids quadratic time if a list names one image a million times.
     taken: BTreeMap<(u64, usize), usize>,
 }
 
 impl Claims<'_> {
-    /// Claims the first free one of `rows`.
+    /// Claims and returns the first unclaimed row in `rows`.
     fn take<'a>(&mut self, rows: &'a [Span]) -> Option<&'a Span> {
         let taken = self.taken.entry((rows.first()?.first.serial(), rows.len())).or_default();
         while let Some(row) = rows.get(*taken) {

@@ -1,4 +1,4 @@
-//! What a writer needs from its driver.
+//! The I/O interfaces that a writer needs from its driver, which is the daemon or the simulator.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
@@ -13,16 +13,16 @@ pub type Cause = Box<dyn std::error::Error + Send + Sync>;
 /// Why an access to a destination has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// [`Storage::create`] has found the file.
+    /// The file that [`Storage::create`] should write exists already.
     #[error("the file exists already")]
     Exists,
     /// The file, or the whole destination, is not there.
     #[error("it is missing, or a file in it was deleted")]
     Missing,
-    /// It will fail until someone changes the permissions or the configuration.
+    /// The access will fail until someone changes the permissions or the configuration.
     #[error(transparent)]
     Denied(Cause),
-    /// It may succeed later.
+    /// The access has failed, but a retry may succeed.
     #[error(transparent)]
     Failed(Cause),
 }
@@ -30,17 +30,17 @@ pub enum StorageError {
 /// An entry of a destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredFile {
-    /// Its path below the destination.
+    /// The entry's path below the destination.
     pub name: String,
-    /// Its size in bytes. `None` unless it is a regular file.
+    /// The size in bytes, or `None` if the entry is not a regular file.
     pub bytes: Option<u64>,
 }
 
 /// The entries of a destination, in any order.
 pub type Listing<'a> = Box<dyn Iterator<Item = Result<StoredFile, StorageError>> + 'a>;
 
-/// A destination: a directory, or a prefix in a bucket. All methods may block, and fail with a
-/// [`StorageError`]. Only a writer's own names can be changed through it.
+/// Access to a destination: a directory, or a prefix in a bucket. All methods may block, and fail
+/// with a [`StorageError`]. Only files that a [`DestinationFile`] can name can be changed.
 pub trait Storage {
     /// Creates the destination if it does not exist.
     fn prepare(&self) -> Result<(), StorageError>;
@@ -60,7 +60,8 @@ pub trait Storage {
     /// Durably deletes a file, if it exists.
     fn delete(&self, file: DestinationFile) -> Result<(), StorageError>;
 
-    /// Returns how many accesses the next two methods make at the same time. Callers pass no more.
+    /// Returns how many accesses [`Storage::read_all`] and [`Storage::rename_all`] make at the same
+    /// time. Callers pass no more than this number.
     fn concurrency(&self) -> usize {
         1
     }
@@ -84,18 +85,18 @@ pub trait Storage {
 pub struct Rename {
     /// A staged file.
     pub from: DestinationFile,
-    /// The name under which readers see it.
+    /// The final name, under which readers see the file.
     pub to: DestinationFile,
 }
 
-/// What decides the columns of a part.
+/// The parameters that determine the Parquet schema and metadata of a part.
 #[derive(Clone, Copy)]
 pub struct TableLayout<'a> {
     /// The model that has computed the rows.
     pub model: &'a ModelKey,
-    /// Their columns.
+    /// The columns of the rows.
     pub output: &'a OutputSpec,
-    /// The length of all embeddings in the table, if they have one.
+    /// The length of the table's embeddings, if all have the same length.
     pub embedding_length: Option<u32>,
 }
 
@@ -111,7 +112,7 @@ pub trait Encoder {
     fn encode(&self, layout: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause>;
 }
 
-/// The outside of a writer. All methods may block.
+/// The storage, the SDFS access and the Parquet codec that a writer uses. All methods may block.
 pub trait Environment {
     /// Returns the encoder for the parts that the writer makes itself.
     fn encoder(&self) -> &dyn Encoder;

@@ -6,7 +6,7 @@ use dlc_protocol::parts::{PartName, WriterActivity};
 use crate::environment::{Cause, StorageError};
 use crate::part::DamagedPart;
 
-/// Each message can follow "cannot write to DESTINATION: ".
+/// Why a writer's step has failed. Each message can follow "cannot write to DESTINATION: ".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
     #[error(transparent)]
@@ -99,8 +99,10 @@ pub(crate) enum WriteError {
 }
 
 impl WriteError {
+    /// Returns the status that reports this error for the destination `root`. The variant decides
+    /// whether the write is retried or the job fails.
     pub(crate) fn to_activity(&self, root: &str) -> WriterActivity {
-        // Parts of the message come from the files in the destination.
+        // The message is truncated, because some of it comes from untrusted files.
         let reason = format!("cannot write to {root}: {:.TEXT_MAX$}", self.to_string());
         match self {
             // Permissions and mounts differ between nodes, so another node may succeed.

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::environment::Encoder;
 
-/// No part of ours has more rows.
+/// The maximum number of rows in a valid part.
 const ROWS_MAX: u64 = 1 << 20;
 
-/// The lengths of some embeddings.
+/// Whether a set of rows has no embeddings, embeddings of one length, or of several lengths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Lengths {
     #[default]
@@ -44,12 +44,13 @@ impl Lengths {
     }
 }
 
-/// Identifies a shard in a table, of whatever revision: its key and its variant.
+/// Identifies a shard in a table across its revisions: the hash of its path, and its root's index.
 pub(crate) type ShardId = ([u64; 2], u64);
 
 /// One row, or the rows of consecutive members of a shard (run-length encoding).
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Span {
+    /// The identity of the span's first row.
     pub(crate) first: Identity,
     pub(crate) rows: u32,
     pub(crate) is_error: bool,
@@ -82,10 +83,15 @@ impl Span {
         Identity { number: self.first.number + u64::from(offset), ..self.first }
     }
 
-    /// Returns the shard whose records the rows are.
+    /// Returns the shard that the rows come from, if they are members or invalid records of a
+    /// shard.
     pub(crate) fn shard(&self) -> Option<ShardId> {
-        let Identity { kind, key, variant, .. } = self.first;
-        (kind.is_member() || kind == IdentityKind::Invalid).then_some((key, variant))
+        match self.first.kind {
+            IdentityKind::Member | IdentityKind::LastMember | IdentityKind::Invalid => {
+                Some((self.first.key, self.first.root_index()))
+            }
+            _ => None,
+        }
     }
 
     fn is_continued_by(&self, next: &Span) -> bool {
@@ -96,15 +102,17 @@ impl Span {
     }
 }
 
-/// What a part has beside its columns.
+/// The metadata at the start of a part: the input and the true label of each row, and statistics
+/// that a writer can read without decoding Parquet.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct PartIndex {
     pub(crate) columns: SourceColumns,
-    /// Those of its own embeddings.
+    /// The lengths of the embeddings in this part.
     pub(crate) lengths: Lengths,
-    /// See [`TableLayout::embedding_length`](crate::TableLayout::embedding_length).
+    /// The embedding length that the part's schema declares. See
+    /// [`TableLayout::embedding_length`](crate::TableLayout::embedding_length).
     pub(crate) declared_length: Option<u32>,
-    /// The size of its rows in memory.
+    /// The size of the part's rows in memory, in bytes.
     pub(crate) row_bytes: u32,
     pub(crate) errors: Tally,
     pub(crate) spans: Vec<Span>,
@@ -114,7 +122,7 @@ pub struct PartIndex {
     pub(crate) truths: Vec<Option<String>>,
 }
 
-/// Returns the identity of a row that a job with a table has made.
+/// Returns the identity of `row`, which must come from a job with `--out DIR/`.
 pub(crate) fn identity_of(row: &Row) -> Identity {
     row.identity.expect("the rows of a job with a table have identities")
 }
@@ -128,7 +136,7 @@ impl PartIndex {
             index.names.extend(span.shard().map(|shard| hash(&(shard, &row.file))));
             index.row_bytes = index.row_bytes.saturating_add(row.bytes() as u32);
             if let Err(cause) = row.outcome.row() {
-                // The examples appear in messages, and the signature of a URL is a credential.
+                // `Tally::add` redacts the name: it appears in messages, and a URL may be signed.
                 index.errors.add(cause, &row.file);
             }
             match index.spans.last_mut() {
@@ -158,8 +166,8 @@ impl PartIndex {
         })
     }
 
-    /// Returns whether we could have written it. A forged index must not overflow a serial, or put
-    /// arbitrary amounts into the log or into later parts.
+    /// Returns whether dlc could have written this index. A forged index must not overflow a
+    /// serial, or put arbitrary amounts of data into the log or into later parts.
     pub(crate) fn is_plausible(&self) -> bool {
         let is_valid = |Span { first, rows, .. }: &Span| match first.kind {
             IdentityKind::Member | IdentityKind::LastMember => *rows > 0 && first.number < 1 << 60,

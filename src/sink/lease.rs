@@ -1,7 +1,7 @@
 //! The right to change a destination, and the fence that keeps earlier writers out.
 //!
-//! A writer acquires the lease by creating the file with the next epoch, which only one can. It
-//! changes a file in three steps, and its successor begins with two:
+//! A writer acquires the lease by creating the lease file with the next number (*epoch*), which
+//! only one writer can do. It changes a file in three steps, and its successor begins with two:
 //!
 //! | the writer | its successor |
 //! |---|---|
@@ -9,17 +9,18 @@
 //! | 2. checks that its lease is the highest | 2. deletes all staged files |
 //! | 3. renames the staged file | |
 //!
-//! Whenever the writer is paused, either its check fails, or the successor has deleted what it would
-//! rename. So safety needs no clock: the lease's time only decides when a successor may begin.
+//! Whenever the writer is paused, either its check fails, or the successor has deleted what it
+//! would rename. So safety needs no clock: the lease's time only decides when a successor may
+//! begin.
 //!
 //! For a new part, a worker makes the first step. The same fence holds, because the writer checks
 //! its lease only after it has read the staged file.
 //!
-//! A writer may record more progress in its lease until that fence stands. So its successor reads the
-//! lease again afterwards, and deletes it only once its own lease has that progress.
+//! A writer may record more progress in its lease until that fence stands. So its successor reads
+//! the lease again afterwards, and deletes it only once its own lease has that progress.
 //!
-//! Deletions are not fenced. Their names are never used again, and what they delete is never needed
-//! again.
+//! Deletions are not fenced. That is safe because the name of a deleted file is never used again,
+//! and its content is never needed again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -44,37 +45,42 @@ pub(crate) const LEASE_TIME: Duration = Duration::from_secs(30);
 pub(crate) struct LeaseRecord {
     pub(crate) run: String,
     pub(crate) job: u64,
+    /// The number of the holder among the writers that the log has assigned to the job.
     pub(crate) generation: u32,
+    /// The epoch of the run's first lease. The parts of earlier runs have lower epochs.
     pub(crate) first_epoch: u32,
     pub(crate) renewals: u64,
     /// Whether the job's log has this lease. Otherwise the job may have ended without its writer
     /// knowing.
     pub(crate) is_confirmed: bool,
     pub(crate) is_released: bool,
-    /// Set once the run has ended, so that none of its writers starts again.
+    /// The totals of the final table. Set once the run has ended, so that none of its writers
+    /// starts again.
     pub(crate) table: Option<PartsSummary>,
     pub(crate) settings: Settings,
     pub(crate) removed: Removals,
-    /// Set once a completed run has made the table follow its dataset.
+    /// The counts of a completed run. Set once the run has made the table match its dataset.
     pub(crate) summary: Option<RunSummary>,
 }
 
-/// What a run has copied to `_removed/` so far. A successor neither repeats nor forgets that.
+/// What a run has copied to `_removed/` so far. The lease records this, so that a successor neither
+/// copies results twice nor loses their count.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Removals {
     pub(crate) results: u64,
     pub(crate) files: u32,
-    /// The part from which the last file has its results.
+    /// The part whose results were most recently copied to `_removed/`.
     pub(crate) last_part: Option<PartName>,
-    /// The number of rows that this part had then. With `--append`, a run may take results from a
-    /// part twice: what a killed run has replaced, and later what it has replaced itself.
+    /// The number of rows that `last_part` had when its results were copied. This tells two copies
+    /// from one part apart: with `--append`, a run first copies what a killed run has replaced, and
+    /// later what it has replaced itself.
     #[serde(default)]
     pub(crate) last_part_rows: u64,
 }
 
 impl LeaseRecord {
-    /// Returns the highest of `leases` that is valid. A writer has done nothing under
-    /// a lease that it has not written completely.
+    /// Reads the newest valid lease among the sorted epochs `leases`. An incomplete file is safe to
+    /// skip, because its writer has done nothing under that lease.
     pub(crate) fn read_latest(
         storage: &dyn Storage,
         leases: &[u32],
@@ -87,7 +93,7 @@ impl LeaseRecord {
         Ok(None)
     }
 
-    /// Orders the records of one run by how far it has come.
+    /// Returns a key that orders the lease records of one run by how far the run has come.
     fn progress(&self) -> impl Ord + use<> {
         let has_baseline = self.settings.baseline_results.is_some();
         (self.table.is_some(), self.summary.is_some(), self.removed.files, has_baseline)
@@ -100,9 +106,11 @@ impl LeaseRecord {
 
 /// One access to the destination.
 enum Action {
+    /// Writes content under a temporary name.
     Stage(DestinationFile, Vec<u8>),
+    /// Fails unless this lease has the highest epoch.
     Check,
-    /// The renames do not depend on each other, and may happen in any order.
+    /// Gives staged files their final names. The renames are independent, and may have any order.
     Rename(Vec<Rename>),
     Delete(DestinationFile),
     /// Queues the deletion of the files that earlier writers have staged.
@@ -125,7 +133,8 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Creates the lease `epoch`, and queues the fencing. Returns `None` if another writer was faster.
+    /// Creates the lease `epoch`, and queues the fencing. Returns `None` if another writer was
+    /// faster.
     pub(crate) fn acquire(
         storage: &dyn Storage,
         epoch: u32,
@@ -168,7 +177,7 @@ impl Lease {
         self.publish(DestinationFile::Lease(self.epoch), self.record.encode());
     }
 
-    /// Queues a renewal if it is due, and returns when the next one is.
+    /// Queues a renewal if it is due, and returns the time of the next renewal.
     pub(crate) fn renew(&mut self, now: Time) -> Time {
         if self.renew_at <= now {
             self.renew_at = now + RENEWAL_INTERVAL;
@@ -179,7 +188,7 @@ impl Lease {
         self.renew_at
     }
 
-    /// Queues the end of the run. Another one may then begin at once.
+    /// Queues the release of the lease, after which another run may begin at once.
     pub(crate) fn release(&mut self, table: Option<PartsSummary>) {
         self.record.is_released = true;
         self.record.table = table;
@@ -193,7 +202,7 @@ impl Lease {
         self.actions.is_empty()
     }
 
-    /// Makes the next access. After an error, the lease must not be used any more.
+    /// Performs the next queued action. After an error, the lease must not be used any more.
     pub(crate) fn step(&mut self, storage: &dyn Storage) -> Result<(), WriteError> {
         let is_fenced = !failpoints::is_active(Failpoint::DeposedWriterPublishes);
         let result = match self.actions.pop_front() {
@@ -229,7 +238,8 @@ impl Lease {
 
     fn sweep(&mut self, storage: &dyn Storage) -> Result<(), StorageError> {
         let Contents { staged, leases, .. } = Contents::list(storage, "_", IfForeign::Continue)?;
-        // The staged files go first, because one may be a renewal.
+        // The staged files are deleted before the old leases are read, because a paused writer
+        // could still rename a staged file over its lease.
         let older = staged.into_iter().filter(|(epoch, _)| *epoch < self.epoch);
         self.actions.extend(older.map(|(_, file)| Action::Delete(file)));
         let epochs = leases.into_iter().filter(|epoch| *epoch < self.epoch).collect();

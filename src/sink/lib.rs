@@ -1,31 +1,34 @@
-//! Writes the rows of a job as parts into a destination, and finds the rows of earlier runs.
+//! Writes the rows of a job as Parquet files (*parts*) into a *destination*, which is a directory
+//! or a prefix in a bucket, and finds the rows that earlier jobs (*runs*) have left there.
 //!
-//! See [`dlc_protocol::parts`] for the part of the cluster. A destination holds everything that a
-//! later run needs:
+//! [`dlc_protocol::parts`] describes the roles of the workers, the coordinator and the writer. A
+//! destination holds everything that a later run needs:
 //!
 //! | file | content | module |
 //! |---|---|---|
 //! | `part-EPOCH-NUMBER-TAG.parquet` | rows, after an index with their identities | [`part`] |
 //! | `_staged-EPOCH-….tmp` | a worker's part, or the next content of another file | `staging`, `lease` |
 //! | `_lease-EPOCH.json` | who writes, or has written last | `lease` |
-//! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `notes` |
+//! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `deferred` |
 //! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
 //!
 //! # One table (guarantee P20)
 //!
 //! A completed run leaves the table that a first run would write, with two exceptions. A failure to
-//! read never replaces a result, and a table loses more than a tenth of its results only if the user
-//! allows it (`shrinking`). Each row has a *serial*, and a newer row replaces an older one with the same.
+//! read never replaces a *result* (a row that is not an error), and a table loses more than a tenth
+//! of its results only if the user allows it (`shrinking`). Each row has a number, its *serial*,
+//! and a newer row replaces an older row with the same serial.
 //!
-//! 1. `admission` compares the `settings`, and acquires the `lease`. No earlier writer can add anything
-//!    after that.
+//! 1. `admission` compares the `settings`, and acquires the `lease`. No earlier writer can add
+//!    anything after that.
 //! 2. `opening` reads the indexes. Each listed input then *claims* the serial of its `earlier` row,
 //!    and the job's log keeps these claims.
-//! 3. The workers encode the new parts (`staging`), and the writer renames them (`adoption`). It only
-//!    appends parts and `notes`, so a failure leaves too many rows and never too few.
-//! 4. `closing` removes the replaced rows (`pruning`). If the job has completed, it also applies the
-//!    notes, judges the `unclaimed` rows (`reconciling`), and joins small parts (`merging`).
+//! 3. The workers encode the new parts (`staging`), and the writer renames them (`adoption`). The
+//!    writer only adds parts and `deferred` rows, so a failure leaves too many rows, never too few.
+//! 4. `closing` removes the replaced rows (`pruning`). If the job has completed, it also applies
+//!    the deferred rows, decides which `unclaimed` rows stay (`reconciling`), and joins small parts
+//!    (`merging`).
 //!
 //! # Driving a writer
 //!

@@ -1,7 +1,7 @@
 //! `_manifest.json`, which tells people and scripts that a table is complete, and what it is.
 //!
-//! A writer reads whether it is ours, its settings if the lease is lost, and its version, which covers
-//! the whole destination. In particular it never follows its names.
+//! A writer reads only whether dlc has written the manifest, its version, which covers the whole
+//! destination, and its settings if the lease is lost. It never uses the manifest's list of parts.
 
 use dlc_protocol::parts::DestinationFile;
 use serde::Deserialize;
@@ -26,13 +26,13 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// Returns `None` if the file is not ours.
+    /// Reads the destination's manifest. Returns `None` if the file is not a valid manifest of dlc.
     pub(crate) fn read(storage: &dyn Storage) -> Result<Option<Manifest>, StorageError> {
         let manifest: Option<Manifest> = read_json(storage, DestinationFile::Manifest)?;
         Ok(manifest.filter(|manifest| manifest.format == FORMAT))
     }
 
-    /// Returns `None` if `content` is not ours.
+    /// Parses a manifest. Returns `None` if `content` is not a valid manifest of dlc.
     pub(crate) fn parse(content: &[u8]) -> Option<Manifest> {
         serde_json::from_slice(content).ok().filter(|manifest: &Manifest| manifest.format == FORMAT)
     }
@@ -60,8 +60,9 @@ pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec
     encode(record, fields)
 }
 
-/// Encodes what replaces a complete manifest before a run changes the table. A deposed writer could
-/// still delete a manifest, but cannot replace one.
+/// Encodes the manifest with `"complete": false` that a run writes before it changes the table. The
+/// old manifest is replaced rather than deleted, because only a replacement is fenced against
+/// deposed writers.
 pub(crate) fn incomplete(record: &LeaseRecord) -> Vec<u8> {
     encode(record, json!({ "complete": false }))
 }

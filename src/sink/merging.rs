@@ -1,7 +1,7 @@
-//! Merges small parts, so that a table does not gain a file every night.
+//! Merges small parts, so that a table does not gain a file with every run.
 //!
-//! The newest part of a group gets the rows of all, and then the others are deleted. If the writer
-//! dies in between, their rows are replaced ones, which the next writer removes.
+//! The newest part of a group gets the rows of the whole group, and then the other parts are
+//! deleted. If the writer dies in between, the next writer prunes the older copies of the rows.
 
 use std::collections::VecDeque;
 
@@ -13,14 +13,15 @@ use crate::destination::Editor;
 use crate::error::WriteError;
 use crate::table::Part;
 
-/// A table may have this many parts that are less than half full, for each node of the cluster.
-/// Merging them more often would rewrite the same rows every night. It would also pass the rows of
-/// all nodes through the writer, because each node ends a run with a small part.
+/// The number of parts less than half full that a table may have per node before they are merged.
+/// Merging more often would rewrite the same rows in every run. It would also pass the rows of all
+/// nodes through the writer, because each node ends a run with a small part.
 const SMALL_PARTS_PER_NODE: usize = 10;
 
+/// A pass that joins the small parts of a table into full parts.
 #[derive(Default)]
 pub(crate) struct Merging {
-    /// Oldest first.
+    /// The small parts that are not read yet, oldest first.
     unread: VecDeque<PartName>,
     /// The parts whose rows are in `rows`.
     group: Vec<PartName>,
@@ -28,13 +29,17 @@ pub(crate) struct Merging {
 }
 
 impl Merging {
-    /// The table must have no replaced rows, because merging changes which row is newer.
+    /// Selects the small parts for merging, if there are too many. The table must have no replaced
+    /// rows, because merging changes which row is newer.
     pub(crate) fn new(editor: &Editor) -> Merging {
         let table = &editor.destination.table;
-        let is_small =
-            |part: &&Part| !is_full(2 * part.index.rows(), 2 * u64::from(part.index.row_bytes));
-        let small = table.parts.iter().filter(is_small);
-        let mut unread = VecDeque::from_iter(small.map(|part| part.file.name));
+        let mut unread = VecDeque::new();
+        for Part { file, index, .. } in &table.parts {
+            let is_half_full = is_full(2 * index.rows(), 2 * u64::from(index.row_bytes));
+            if !is_half_full {
+                unread.push_back(file.name);
+            }
+        }
         if unread.len() <= SMALL_PARTS_PER_NODE * editor.orders.node_count.max(1) {
             unread.clear();
         }
@@ -45,7 +50,7 @@ impl Merging {
         self.unread.is_empty()
     }
 
-    /// Reads one part, and writes its group if that is complete.
+    /// Reads one small part. Writes the collected rows once they fill a part, or no part is left.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         let Some(name) = self.unread.pop_front() else { return Ok(()) };
         self.rows.extend(editor.read_rows(name)?);
@@ -55,7 +60,9 @@ impl Merging {
             return Ok(());
         }
         editor.rewrite(name, &std::mem::take(&mut self.rows))?;
-        self.group.drain(..).for_each(|merged| editor.delete(merged));
+        for merged in self.group.drain(..) {
+            editor.delete(merged);
+        }
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! Begins the work under a lease: reads the indexes, and removes what a killed run has left twice.
+//! Opens a table under a new lease: reads the index of each part, and removes the replaced rows
+//! that a killed run has left behind.
 
 use dlc_protocol::parts::{PartFile, SourceColumns};
 
@@ -11,9 +12,10 @@ use crate::part::DamagedPart;
 use crate::pruning::Pruning;
 use crate::table::Part;
 
+/// The current stage of a writer that is opening its table.
 pub(crate) enum Opening {
     Listing,
-    /// With the parts whose indexes are not read yet, newest first.
+    /// Reads one index per step. Holds the parts that are not read yet, newest first.
     Loading(Vec<PartFile>),
     Pruning(Pruning),
 }
@@ -32,7 +34,8 @@ impl Opening {
                 }
                 let first_epoch = editor.destination.lease.record.first_epoch;
                 let (earlier, _) = editor.destination.table.split(first_epoch);
-                // A run that could read no shard has only guessed the columns.
+                // A run that could read no shard has only guessed the columns. Its parts are
+                // deleted, so that the guess does not bind this run.
                 if editor.orders.first_epoch.is_none()
                     && !earlier.iter().any(Part::has_inputs)
                     && let Some(part) = earlier.first()
@@ -49,24 +52,26 @@ impl Opening {
     }
 }
 
-/// Lists the parts, newest first. No earlier writer can add one any more.
+/// Lists the parts, newest first, and queues the deletion of earlier runs' deferred rows. Earlier
+/// writers are fenced by now, and cannot add a part.
 fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<PartFile>, WriteError> {
     let mut contents = Contents::list(environment.storage(), "", IfForeign::Continue)?;
     check_tags(&contents.parts, &destination.lease.record.settings)?;
     destination.has_manifest = contents.has_manifest;
-    for (epoch, file) in contents.notes {
-        // DeferredRows hold only for the listing of their own run. Those of this run's previous writers
+    for (epoch, file) in contents.deferred {
+        // Deferred rows are valid only for their own run. The files of this run's previous writers
         // are still needed, because the log counts their rows as written.
         if epoch < destination.lease.record.first_epoch {
             destination.lease.delete(file);
         } else {
-            destination.notes.push(file);
+            destination.deferred.push(file);
         }
     }
     contents.parts.reverse();
     Ok(contents.parts)
 }
 
+/// Reads the index of a part, and adds the part to the in-memory table.
 fn load(editor: &mut Editor, file: PartFile) -> Result<(), WriteError> {
     let index = PartIndex::read(editor.environment.storage(), file)?;
     let names =

@@ -1,4 +1,4 @@
-//! What the log asks of a writer.
+//! The instructions that a node derives from the replicated log for the writer of a job's table.
 
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::parts::{PartsSpec, SourceColumns};
@@ -8,12 +8,14 @@ use dlc_protocol::selection::Format;
 use dlc_protocol::types::JobId;
 use rangemap::RangeSet;
 
-/// The complete instructions of a writer. Newer ones replace older ones, which may be skipped.
+/// The complete instructions of a writer. Each value supersedes the previous value, so a driver may
+/// deliver only the newest.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WriterOrders {
-    /// The job whose parts it writes.
+    /// The job whose table is written.
     pub job: JobId,
-    /// Counts the assignments of its writers. A writer never takes the lease of a later one.
+    /// The number of this writer among the writers that the log has assigned to the job. A writer
+    /// never takes the lease from a later generation.
     pub generation: u32,
     /// The job's model, dataset and columns.
     pub spec: JobSpec,
@@ -23,9 +25,10 @@ pub struct WriterOrders {
     pub sdfs_prefix: String,
     /// The format of the job's dataset, as far as the listing knows.
     pub format: Format,
-    /// What its listing has resolved so far.
+    /// The input column and the kept columns, as far as the job's listing has resolved them.
     pub columns: SourceColumns,
-    /// Set once the log has [`Opened::first_epoch`](dlc_protocol::parts::Opened::first_epoch).
+    /// The epoch of the run's first lease. Set once the log has
+    /// [`Opened::first_epoch`](dlc_protocol::parts::Opened::first_epoch).
     pub first_epoch: Option<u32>,
     /// The committed parts that are not known to be in the table, oldest first.
     pub pending: Vec<PendingPart>,
@@ -51,23 +54,25 @@ pub struct PendingPart {
 /// What a writer works toward.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// More parts may come.
+    /// The job is running, so the writer waits for more parts.
     Collect,
-    /// All rows of the job are in parts. It makes the table follow the dataset, and writes the manifest.
+    /// All rows of the job are in parts. The writer makes the table match the dataset, and writes
+    /// the manifest.
     Complete(Completion),
-    /// The job was cancelled or has failed. It keeps what it can, and writes no manifest.
+    /// The job was cancelled or has failed. The writer keeps the parts that it can read, and does
+    /// not mark the table complete.
     Abandon,
 }
 
 /// What a completed job has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Completion {
-    /// The number of its rows, including those that only keep an earlier result.
+    /// The number of the job's rows, including the rows that only keep an earlier result.
     pub rows: u64,
-    /// The serials of the earlier rows whose inputs it has listed.
+    /// The serials of the earlier rows whose inputs are still in the dataset.
     pub claimed: RangeSet<u64>,
     /// The number of inputs that had a row already.
     pub unchanged: u64,
-    /// The number of listed entries that are no inputs.
+    /// The number of listed directory entries that are not inputs.
     pub skipped: u64,
 }

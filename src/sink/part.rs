@@ -1,7 +1,7 @@
-//! The file of a part, and the place of its [`PartIndex`] in it.
+//! The file format of a *part*: a Parquet file with some rows of a job, and their [`PartIndex`].
 //!
-//! The index lies between the magic number and the first row group, where Parquet readers do not look. So a
-//! part and its index appear together, and reading the index needs no Parquet decoder.
+//! The index lies between the magic number and the first row group, where Parquet readers do not
+//! look. So a part and its index appear atomically, and reading the index needs no Parquet decoder.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -13,8 +13,8 @@
 //! | 32 | the BLAKE3 digest of the index |
 //! | any | the index, and then the rest of the Parquet file |
 //!
-//! The *head* of a part ends with its index. The digest of the head therefore covers the whole
-//! file.
+//! The *head* of a part is everything up to the end of its index. The head contains the digest of
+//! the rest, so the digest of the head covers the whole file.
 
 use dlc_protocol::held::PartFormat;
 use dlc_protocol::job::OutputSpec;
@@ -34,14 +34,14 @@ use crate::index::Lengths;
 pub use crate::index::PartIndex;
 pub use crate::stored_index::StoredIndex;
 
-/// No part of ours is larger, in bytes.
+/// The maximum size of a part, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
 const MAGIC: [u8; 8] = *b"dlcpart3";
-/// What a part with a [`StoredIndex`] has in place of [`MAGIC`].
+/// The magic number of a part in SDFS, which has a [`StoredIndex`].
 const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
-/// What release 0.2 has in place of [`MAGIC`]. Such a part stays as it is until its rows change.
+/// The magic number of a part of release 0.2. Such a part stays as it is until its rows change.
 const PREVIOUS_MAGIC: [u8; 8] = *b"dlcpart2";
-/// What release 0.1 has in place of [`MAGIC`].
+/// The magic number of a part of release 0.1, which this release refuses.
 const OUTDATED_MAGIC: [u8; 8] = *b"dlcpart1";
 const HEADER_START: usize = 4;
 const INDEX_START: usize = HEADER_START + 88;
@@ -49,10 +49,10 @@ const INDEX_START: usize = HEADER_START + 88;
 /// Why a file is not the part that was written. Each message can follow "because".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DamagedPart {
-    /// It does not begin like a part.
+    /// The file does not begin with the header of a part.
     #[error("it has no index, as if another program or version had rewritten it")]
     NoIndex,
-    /// Its size or its content is not what its header says.
+    /// The file's size or content does not match its header.
     #[error("it was truncated or changed")]
     Changed,
 }
@@ -67,7 +67,7 @@ struct Header {
 }
 
 impl Header {
-    /// Parses the `start` of a file with `file_bytes`.
+    /// Parses the header in `start`, the first bytes of a file whose size is `file_bytes`.
     fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
@@ -81,7 +81,8 @@ impl Header {
         if is_valid { Ok(header) } else { Err(DamagedPart::Changed) }
     }
 
-    /// Parses the header of a whole `file`, and returns it with the bytes of the index.
+    /// Parses the header of a whole `file`, and verifies the data after the index. Returns the
+    /// header and the bytes of the index.
     fn of_file(file: &[u8]) -> Result<(Header, &[u8]), DamagedPart> {
         let header = Header::parse(file, file.len() as u64)?;
         let (index, rest) = file[INDEX_START..].split_at(header.index_bytes as usize);
@@ -154,7 +155,7 @@ pub fn decode_part<E: From<DamagedPart>>(
     Ok(index.complete(decode_parquet(output, file)?)?)
 }
 
-/// Returns the head of a `file` that [`encode_part`] has made.
+/// Returns the bytes up to the end of the index, of a `file` that [`encode_part`] has made.
 pub(crate) fn head_of(file: &[u8]) -> Result<&[u8], DamagedPart> {
     let header = Header::parse(file, file.len() as u64)?;
     Ok(&file[..INDEX_START + header.index_bytes as usize])
@@ -199,13 +200,13 @@ impl PartIndex {
     /// Returns the index of a whole `file`.
     ///
     /// # Errors
-    /// Any byte of it is not as it was written.
+    /// The file is not a part of a table, or was changed after it was written.
     pub fn of_file(file: &[u8]) -> Result<PartIndex, DamagedPart> {
         let (header, index) = Header::of_file(file)?;
         header.parse_index(index)
     }
 
-    /// Returns the index in the `head` of a file with `file_bytes`.
+    /// Parses the index in `head`, the bytes up to the end of the index in a file of `file_bytes`.
     pub(crate) fn of_head(head: &[u8], file_bytes: u64) -> Result<PartIndex, DamagedPart> {
         Header::parse(head, file_bytes)?.parse_index(&head[INDEX_START..])
     }
@@ -213,7 +214,7 @@ impl PartIndex {
     /// Adds the identities and the true labels to the decoded `rows` of its part.
     ///
     /// # Errors
-    /// They are not as many as it knows.
+    /// The number of `rows` differs from the number in the index.
     pub fn complete(self, mut rows: Vec<Row>) -> Result<Vec<Row>, DamagedPart> {
         if rows.len() as u64 != self.rows() {
             return Err(DamagedPart::Changed);
@@ -221,7 +222,8 @@ impl PartIndex {
         let mut truths = self.truths.into_iter();
         let places = self.spans.iter().flat_map(|span| (0..span.rows).map(move |at| (span, at)));
         for (row, (span, offset)) in rows.iter_mut().zip(places) {
-            // A row that is written again must not lose what Parquet does not say about its error.
+            // Only the index records that an error is a decoding failure. Restore that, in case the
+            // row is written again.
             if span.is_undecodable()
                 && let Outcome::Error(reason) = &mut row.outcome
             {

@@ -1,11 +1,12 @@
-//! One pass over some parts, which removes the rows that newer ones replace.
+//! Removes the rows that newer rows replace, in one pass over the parts of a table.
 //!
-//! A newer row replaces an older one with the same serial. A record of a shard also replaces those
-//! with its name in other revisions of the shard. Both follow from the parts alone. The pass begins
-//! with the oldest part, so whoever repeats it after a failure comes to the same result.
+//! A newer row replaces an older row with the same serial (row number). A record of a shard also
+//! replaces the records with its name in other revisions of the shard. Both rules depend only on
+//! the parts. The pass begins with the oldest part, so repeating it after a failure gives the same
+//! result.
 //!
-//! A table with `--append` collects results. If a new image has reused the path of an earlier image,
-//! the earlier result is therefore copied to `_removed/` before it leaves the table.
+//! A table with `--append` collects results. If a new image has reused the path of an earlier
+//! image, the earlier result is therefore copied to `_removed/` before it leaves the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,31 +21,35 @@ use crate::index::{PartIndex, ShardId, ShardRecord, identity_of};
 use crate::table::{Part, Table, count, covers, range_set, result_serials};
 use crate::unclaimed::{Fate, Unclaimed};
 
-/// One pass over some parts.
+/// A pass over the parts of a table that removes the rows that newer rows replace.
 pub(crate) struct Pruning {
     /// The parts that the pass has not finished, with the oldest part last.
     candidates: Vec<Candidate>,
-    /// Finding the schema visits all parts, so it is kept until a part changes.
+    /// The cached schema of the table. Computing it visits all parts, so it is kept until a part
+    /// changes.
     schema: Option<CommonSchema>,
 }
 
-/// What all parts must declare, or Arrow cannot read them as one table.
+/// The column types that all parts must declare, or Arrow cannot read them as one table.
 struct CommonSchema {
     kept: Vec<KeptColumn>,
     embedding_length: Option<u32>,
 }
 
+/// A part that may have rows to remove.
 struct Candidate {
     file: PartFile,
-    /// The serials of its rows that are known to be replaced.
+    /// The serials that newer parts are known to replace. The ranges may extend beyond this part.
     replaced: RangeSet<u64>,
-    /// The newer parts with other revisions of its shards, whose names are not compared yet.
-    rivals: BTreeSet<PartName>,
-    /// Its records by name. They are in memory for only one part at a time.
+    /// The newer parts that have other revisions of this part's shards, and whose record names are
+    /// not compared with this part's yet.
+    newer_parts: BTreeSet<PartName>,
+    /// The part's shard records, by the hash of their names. Only one part at a time loads them.
     records: BTreeMap<u64, Vec<ShardRecord>>,
 }
 
 impl Pruning {
+    /// Plans a pass over `parts`, which are sorted oldest first.
     pub(crate) fn new(parts: &[Part]) -> Pruning {
         let mut candidates = Vec::new();
         let mut newer_serials = RangeSet::new();
@@ -57,19 +62,22 @@ impl Pruning {
 
             let spans = part.index.spans.iter();
             let shards = spans.filter_map(|span| Some((span.shard()?, span.first.revision)));
-            let mut rivals = BTreeSet::new();
+            let mut newer_parts = BTreeSet::new();
             for (shard, revision) in BTreeSet::from_iter(shards) {
                 let revisions = newer_shards.entry(shard).or_default();
-                let others = revisions.iter().filter(|(other, _)| **other != revision);
-                rivals.extend(others.flat_map(|(_, names)| names));
+                for (other_revision, names) in revisions.iter() {
+                    if *other_revision != revision {
+                        newer_parts.extend(names);
+                    }
+                }
                 revisions.entry(revision).or_default().push(part.file.name);
             }
             // Within one part, no row is newer than another.
-            rivals.remove(&part.file.name);
+            newer_parts.remove(&part.file.name);
             candidates.push(Candidate {
                 file: part.file,
                 replaced,
-                rivals,
+                newer_parts,
                 records: BTreeMap::new(),
             });
         }
@@ -80,42 +88,44 @@ impl Pruning {
         self.candidates.is_empty()
     }
 
-    /// Compares the next part with one rival, or else rewrites it. `unclaimed` judges the rows that
-    /// are not replaced, which otherwise all stay.
+    /// Compares the oldest remaining part with one newer part, or rewrites it once all comparisons
+    /// are done. `unclaimed` decides about the rows that are not replaced; without it they all
+    /// stay.
     pub(crate) fn step(
         &mut self,
         editor: &mut Editor,
         unclaimed: Option<&mut Unclaimed>,
     ) -> Result<(), WriteError> {
         let Some(mut candidate) = self.candidates.pop() else { return Ok(()) };
-        let Some(rival) = candidate.rivals.pop_first() else {
+        let Some(newer) = candidate.newer_parts.pop_first() else {
             return candidate.rewrite(editor, unclaimed, &mut self.schema);
         };
-        candidate.compare(editor, rival)?;
+        candidate.compare(editor, newer)?;
         self.candidates.push(candidate);
         Ok(())
     }
 }
 
 impl Candidate {
-    fn compare(&mut self, editor: &Editor, rival: PartName) -> Result<(), WriteError> {
+    /// Marks as replaced the shard records that the part `newer` has in another revision.
+    fn compare(&mut self, editor: &Editor, newer: PartName) -> Result<(), WriteError> {
         let storage = editor.environment.storage();
         if self.records.is_empty() {
             for record in PartIndex::read(storage, self.file)?.records() {
                 self.records.entry(record.name).or_default().push(record);
             }
         }
-        let rival = PartIndex::read(storage, editor.destination.table.part(rival).file)?;
-        let replaced = rival.records().flat_map(|new| {
-            let namesakes = self.records.get(&new.name).into_iter().flatten();
-            namesakes.filter(move |old| old.revision != new.revision)
+        let newer = PartIndex::read(storage, editor.destination.table.part(newer).file)?;
+        let replaced = newer.records().flat_map(|new| {
+            let same_name = self.records.get(&new.name).into_iter().flatten();
+            same_name.filter(move |old| old.revision != new.revision)
         });
         self.replaced.extend(range_set(replaced.map(|old| old.serial..old.serial + 1)));
         Ok(())
     }
 
-    /// Returns the serials of the replaced results for whose image no newer part has a result. A row
-    /// that has only got a new name or label, or was written twice, loses nothing.
+    /// Returns the serials of the replaced results for whose image no newer part has a result. A
+    /// row that has only got a new name or label, or was written twice, loses nothing.
     fn overwritten_results(&self, table: &Table) -> RangeSet<u64> {
         let part = table.part(self.file.name);
         if self.replaced.is_empty() {
@@ -142,6 +152,7 @@ impl Candidate {
         overwritten
     }
 
+    /// Rewrites the part if it loses rows, or if its schema differs from the table's.
     fn rewrite(
         mut self,
         editor: &mut Editor,
@@ -192,7 +203,11 @@ impl Candidate {
                 }
                 continue;
             }
-            match unclaimed.as_mut().map_or(Fate::Stays, |unclaimed| unclaimed.judge(&row)) {
+            let fate = match &mut unclaimed {
+                Some(unclaimed) => unclaimed.judge(&row),
+                None => Fate::Stays,
+            };
+            match fate {
                 Fate::Stays => staying.push(row),
                 Fate::Removed => removed.push(row),
                 Fate::Dropped => {}

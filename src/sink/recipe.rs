@@ -1,4 +1,4 @@
-//! The model and the options of a run, and how two of them differ.
+//! The *recipe* of a run, which is its model and its options, and how two recipes differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,23 @@ use dlc_protocol::parts::PartsSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// How rows are computed.
+/// The model and the options with which the rows of a run are computed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Recipe {
-    /// The name of the model, for people.
+    /// The name of the model, for display only.
     model: String,
-    /// The digest of the model's files, for people too. Only `identity` is compared.
+    /// The digest of the model's files, for display only. Models are compared by `identity`.
     digest: String,
-    /// See [`ModelIdentity::aspects`](dlc_protocol::model::ModelIdentity::aspects).
+    /// The properties of the model that determine its rows. See
+    /// [`ModelIdentity::aspects`](dlc_protocol::model::ModelIdentity::aspects).
     pub(crate) identity: BTreeMap<String, String>,
     pub(crate) commit: Option<HubCommit>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) each_box_commit: Option<HubCommit>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) also_commits: BTreeMap<String, HubCommit>,
-    /// An option with its default is left out, so that adding one to the program changes no recipe.
+    /// The job's options by name. Defaults are left out, so that a new option in a later release
+    /// changes no recipe.
     pub(crate) options: BTreeMap<String, Value>,
     embedding_length: Option<u32>,
     /// The types of the columns of the task `raw`.
@@ -72,12 +74,14 @@ impl Recipe {
         }
     }
 
-    /// Says why `wanted` would read or write other columns, after the words "computed with".
+    /// Describes a difference from `wanted` that changes which columns are read or written, if
+    /// there is any. The text follows the words "computed with" in an error message.
     pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
         // Another task implies other options, so it comes first.
         let mut names =
             vec!["task", "each-box", "also", "metadata", "embeddings", "keep", "column"];
         if self.is_classifier() && wanted.is_classifier() {
+            // All classification tasks have the same columns, so "task" is not compared.
             names.remove(0);
         }
         // These options change the schema only by adding or removing the column `top`.
@@ -109,11 +113,14 @@ impl Recipe {
                 return Some(format!("a model for --also {} that has other outputs", old.name));
             }
         }
-        let has_other_types = self.raw_outputs.is_some() && self.raw_outputs != wanted.raw_outputs;
-        has_other_types.then(|| "a model whose outputs have other types".into())
+        if self.raw_outputs.is_some() && self.raw_outputs != wanted.raw_outputs {
+            return Some("a model whose outputs have other types".into());
+        }
+        None
     }
 
-    /// Says why `wanted` may give other values, after the words "computed with".
+    /// Describes a difference from `wanted` that may change the values in the rows, if there is
+    /// any. The text follows the words "computed with" in an error message.
     pub(crate) fn describe_other_values(&self, wanted: &Recipe) -> Option<String> {
         if self.identity != wanted.identity {
             let model = &self.model;
@@ -143,7 +150,8 @@ impl Recipe {
             Some(_) if name == "labels" => "other --labels".into(),
             Some(pixels) if name == "tile overlap" => format!("an --overlap of {pixels} pixels"),
             Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
-            // These tasks now imply the option, so no command could give the same options as before.
+            // These tasks now imply the option, so no command could give the same options as
+            // before.
             None if name == "full-decode" && self.task().is_some_and(OutputKind::has_map) => {
                 "release 0.2, which decoded large JPEGs at a reduced scale for this task".into()
             }

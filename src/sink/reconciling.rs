@@ -1,7 +1,10 @@
-//! Makes the table follow the dataset, once a run has listed all of it and written all its rows.
+//! Makes the table match the dataset, once a run has listed all inputs and written all its rows.
 //!
-//! Each stage leaves its notes in place, and only appends rows that replace their own copies. So a
-//! successor simply begins again.
+//! Inputs with [deferred rows](crate::deferred) get their earlier results, and the rows of vanished
+//! inputs are removed. Rows are identified by their numbers in the table (*serials*).
+//!
+//! Reconciling is idempotent: no stage deletes the deferred rows, and a row that is appended twice
+//! replaces its first copy. So the successor of a failed writer simply begins again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,33 +24,39 @@ use crate::shrinking::{count_confirmed_results, is_too_few};
 use crate::table::{count, count_results, covers, serials_of};
 use crate::unclaimed::{Unclaimed, VanishedResults};
 
+/// The stages of reconciling, in the order in which they run.
 enum Stage {
-    /// With the files of notes that are not read yet.
-    ReadingNotes(Vec<DestinationFile>),
-    /// Appends earlier results with their new names, true labels and kept values. With the parts that
-    /// are not searched for them yet. Those of this run come first, because their rows are newer.
+    /// Loads the run's deferred rows. Holds the files that are not read yet.
+    ReadingDeferred(Vec<DestinationFile>),
+    /// Appends earlier results with their new names, true labels and kept values. Holds the parts
+    /// that are not searched yet. This run's parts come first, because their rows are newer.
     Carrying(VecDeque<PartName>),
     /// Removes the rows that are replaced, and those whose inputs have vanished.
     Removing(Pruning, Box<Unclaimed>),
-    /// Removes the rows that the error rows of doubts have replaced.
+    /// Removes the rows that the new error rows of unread paths have replaced. Holds `None` until
+    /// those error rows are written.
     Tidying(Option<Pruning>),
-    /// Counts the undecodable images that have kept their error rows. With the earlier parts that
-    /// have errors, and are not counted yet.
+    /// Counts the undecodable images that have kept their error rows. Holds the earlier parts that
+    /// have errors and are not counted yet.
     CountingErrors(Vec<PartName>),
 }
 
+/// The state of a writer that makes its table match the dataset of a completed run.
 pub(crate) struct Reconciling {
     stage: Stage,
+    /// The serials of the earlier rows whose inputs are still in the dataset.
     claimed: RangeSet<u64>,
     /// The serials of the rows that the run has written.
     written: RangeSet<u64>,
-    /// The serials of the run's notes. After a takeover, an input may have several rows and notes.
-    noted: RangeSet<u64>,
-    /// The number of inputs that must have one of the two.
+    /// The serials of the run's deferred rows. After a takeover, an input may have several written
+    /// and deferred rows.
+    deferred_serials: RangeSet<u64>,
+    /// The number of inputs that must have a written row or a deferred row.
     input_count: u64,
-    /// The notes that wait for a result, by its serial.
+    /// The deferred rows that wait for an earlier result, by the serial of that result.
     carried: BTreeMap<u64, Vec<Row>>,
-    doubts: Vec<Row>,
+    /// The deferred rows of the paths that the run could not examine or read.
+    unread_paths: Vec<Row>,
     /// Rows to append before the next step of the stage.
     unwritten: VecDeque<Row>,
     summary: RunSummary,
@@ -57,13 +66,13 @@ impl Reconciling {
     pub(crate) fn new(destination: &Destination, completion: &Completion) -> Reconciling {
         let (_, own) = destination.table.split(destination.lease.record.first_epoch);
         Reconciling {
-            stage: Stage::ReadingNotes(destination.notes.clone()),
+            stage: Stage::ReadingDeferred(destination.deferred.clone()),
             claimed: completion.claimed.clone(),
             written: serials_of(own),
-            noted: RangeSet::new(),
+            deferred_serials: RangeSet::new(),
             input_count: completion.rows,
             carried: BTreeMap::new(),
-            doubts: Vec::new(),
+            unread_paths: Vec::new(),
             unwritten: VecDeque::new(),
             summary: RunSummary {
                 computed: completion.rows,
@@ -81,8 +90,8 @@ impl Reconciling {
         }
         let parts = &editor.destination.table.parts;
         match &mut self.stage {
-            Stage::ReadingNotes(files) => match files.pop() {
-                Some(file) => self.add_notes(editor.read_notes(file)?),
+            Stage::ReadingDeferred(files) => match files.pop() {
+                Some(file) => self.add_deferred(editor.read_deferred(file)?),
                 None => {
                     self.check_rows(editor.destination)?;
                     let Destination { lease, table, .. } = &editor.destination;
@@ -93,7 +102,7 @@ impl Reconciling {
             },
             Stage::Carrying(names) => match names.pop_front() {
                 Some(name) => self.carry_from(editor, name)?,
-                // A note has relied on a result that no part has any more.
+                // A deferred row needs a result that no part has any more.
                 None if !self.carried.is_empty() => return Err(WriteError::PartsChanged),
                 None if is_too_few(editor, count_confirmed_results(editor, &self.claimed)) => {
                     self.begin_removing(editor, VanishedResults::Protect);
@@ -101,7 +110,7 @@ impl Reconciling {
                 None => self.begin_removing(editor, VanishedResults::Remove),
             },
             Stage::Removing(pruning, unclaimed) if pruning.is_done() => {
-                // With the results that doubts have kept, the table may be large enough after all.
+                // With the results below unread paths, the table may be large enough after all.
                 let others = count_results(parts).saturating_sub(unclaimed.protected);
                 if unclaimed.protected > 0 && !is_too_few(editor, others) {
                     self.begin_removing(editor, VanishedResults::Remove);
@@ -109,7 +118,7 @@ impl Reconciling {
                 }
                 self.summary.protected = unclaimed.protected;
                 self.summary.stale.merge(&unclaimed.stale);
-                // Only now is it known which doubts have kept no result.
+                // Only now is it known which unread paths have kept no result, and need error rows.
                 self.unwritten.extend(unclaimed.error_rows());
                 self.summary.computed += self.unwritten.len() as u64;
                 self.stage = Stage::Tidying(None);
@@ -130,7 +139,8 @@ impl Reconciling {
     }
 
     fn begin_removing(&mut self, editor: &Editor, vanished: VanishedResults) {
-        let unclaimed = Unclaimed::new(editor, self.claimed.clone(), self.doubts.clone(), vanished);
+        let unclaimed =
+            Unclaimed::new(editor, self.claimed.clone(), self.unread_paths.clone(), vanished);
         let pruning = Pruning::new(&editor.destination.table.parts);
         self.stage = Stage::Removing(pruning, unclaimed.into());
     }
@@ -166,60 +176,66 @@ impl Reconciling {
         Ok(())
     }
 
-    fn add_notes(&mut self, DeferredRows { carried, doubts }: DeferredRows) {
-        for (donor, note) in carried {
-            if self.record_note(&note) {
-                self.carried.entry(donor).or_default().push(note);
+    fn add_deferred(&mut self, DeferredRows { carried, unread_paths }: DeferredRows) {
+        for (source, deferred) in carried {
+            if !self.is_recorded(&deferred) {
+                self.record_deferred(&deferred);
+                self.carried.entry(source).or_default().push(deferred);
             }
         }
-        for doubt in doubts {
-            // A row settles the doubt: another task has read the input, or a previous writer has
-            // written the error row.
-            if !self.written.contains(&identity_of(&doubt).serial()) && self.record_note(&doubt) {
-                self.doubts.push(doubt);
+        for unread in unread_paths {
+            // A written row takes precedence: another task has read the input, or a previous writer
+            // has written the error row.
+            if !self.written.contains(&identity_of(&unread).serial()) && !self.is_recorded(&unread)
+            {
+                self.record_deferred(&unread);
+                self.unread_paths.push(unread);
             }
         }
     }
 
-    /// Returns whether `note` is the first one of its input.
-    fn record_note(&mut self, note: &Row) -> bool {
-        let serial = identity_of(note).serial();
-        if self.noted.contains(&serial) {
-            return false;
-        }
-        self.noted.insert(serial..serial + 1);
-        // The job has counted the note among its rows, but no model has run for it.
+    /// Returns whether a deferred row for the same input as `row` has been recorded.
+    fn is_recorded(&self, row: &Row) -> bool {
+        self.deferred_serials.contains(&identity_of(row).serial())
+    }
+
+    /// Records the first deferred `row` of an input.
+    fn record_deferred(&mut self, row: &Row) {
+        let serial = identity_of(row).serial();
+        self.deferred_serials.insert(serial..serial + 1);
+        // The job has counted the row as computed, but no model has run for it.
         self.summary.computed = self.summary.computed.saturating_sub(1);
-        true
     }
 
-    /// Fails if someone has deleted a part or notes, before anything is removed for the lack of them.
+    /// Fails if someone has deleted a part or a file of deferred rows. Without this check, the
+    /// inputs of the lost rows could be mistaken for vanished inputs.
     fn check_rows(&self, destination: &Destination) -> Result<(), WriteError> {
         let all = serials_of(&destination.table.parts);
-        let is_intact = count(&(&self.written | &self.noted)) >= self.input_count
+        let is_intact = count(&(&self.written | &self.deferred_serials)) >= self.input_count
             && self.claimed.iter().all(|serials| covers(&all, serials));
         if is_intact { Ok(()) } else { Err(WriteError::PartsChanged) }
     }
 
+    /// Copies results from the part `name` to the deferred rows that wait for them.
     fn carry_from(&mut self, editor: &mut Editor, name: PartName) -> Result<(), WriteError> {
         let mut serials = editor.destination.table.part(name).serials.iter();
         if serials.all(|serials| self.carried.range(serials.clone()).next().is_none()) {
             return Ok(());
         }
-        for donor in editor.read_rows(name)? {
-            let old = identity_of(&donor);
-            for note in self.carried.remove(&old.serial()).unwrap_or_default() {
+        for source in editor.read_rows(name)? {
+            let old = identity_of(&source);
+            for deferred in self.carried.remove(&old.serial()).unwrap_or_default() {
                 // A task whose rows were thought to be lost may have read the input after all.
-                let is_computed = donor.outcome.is_error()
-                    || old.revision != Identity::UNKNOWN && old == identity_of(&note);
-                match &note.outcome {
+                let is_computed = source.outcome.is_error()
+                    || old.revision != Identity::UNKNOWN && old == identity_of(&deferred);
+                match &deferred.outcome {
                     Outcome::Unavailable(_) if is_computed => self.summary.computed += 1,
-                    Outcome::Unavailable(reason) => self.summary.stale.add(reason, &note.file),
+                    Outcome::Unavailable(reason) => self.summary.stale.add(reason, &deferred.file),
                     _ => self.summary.unchanged += 1,
                 }
                 // A writer that keeps failing in a later stage must not add these rows each time.
-                if !self.written.contains(&identity_of(&note).serial()) {
-                    self.unwritten.extend(carry(&donor, note));
+                if !self.written.contains(&identity_of(&deferred).serial()) {
+                    self.unwritten.extend(carry(&source, deferred));
                 }
             }
         }
@@ -229,7 +245,9 @@ impl Reconciling {
     fn finish(&mut self, Destination { lease, table, .. }: &Destination) -> RunSummary {
         let mut summary = std::mem::take(&mut self.summary);
         let (_, own) = table.split(lease.record.first_epoch);
-        own.iter().for_each(|part| summary.errors.merge(&part.index.errors));
+        for part in own {
+            summary.errors.merge(&part.index.errors);
+        }
         let is_appending = lease.record.settings.append;
         RunSummary { removed: lease.record.removed.results, is_appending, ..summary }
     }

@@ -1,18 +1,18 @@
 //! The directories to which the column `file` of a table is relative.
 //!
-//! An identity has the hash of a path below a *root*, and the index of that root in the table. When a
-//! directory moves, only its root changes, and no row is rewritten. With `--append` a table has
-//! several roots, which may contain each other. A file then has a name below each root that contains
-//! it, and all of these names stand for one absolute address.
+//! An identity has the hash of a path below a *root*, and the index of that root in the table. When
+//! a directory moves, only its root changes, and no row is rewritten. With `--append` a table has
+//! several roots, which may contain each other. A file then has a name below each root that
+//! contains it, and all of these names stand for one absolute address.
 
 use std::collections::BTreeMap;
 
 use dlc_protocol::parts::{Identity, IdentityKind};
 
-/// The path of a shard has at most this many names, as far as its aliases are concerned.
+/// The maximum number of separators in a row's name that are tried as the end of its shard's path.
 const SHARD_DEPTH_MAX: usize = 64;
 
-/// The roots of a table.
+/// The dataset directories (*roots*) to which the column `file` of a table is relative.
 pub(crate) struct Roots {
     /// Each root with its final slash, by its index. The root of SDFS patterns is empty.
     prefixes: Vec<String>,
@@ -22,7 +22,7 @@ pub(crate) struct Roots {
     pub(crate) current: u64,
 }
 
-/// One of the names of a file or a shard.
+/// The name of a file or a shard relative to one of the table's roots.
 pub(crate) struct Alias {
     /// The [`Identity::key`] of the name.
     pub(crate) key: [u64; 2],
@@ -82,7 +82,8 @@ impl Roots {
         self.aliases_of_address(&[self.prefix(self.current).as_bytes(), &path].concat())
     }
 
-    /// A part that someone has forged may name a root that the table does not have.
+    /// Returns the root with this index and its final slash. An unknown index, which a forged part
+    /// may contain, gives an empty string.
     fn prefix(&self, root: u64) -> &str {
         self.prefixes.get(root as usize).map_or("", String::as_str)
     }
@@ -92,8 +93,8 @@ fn key_of(path: &[u8]) -> [u64; 2] {
     Identity::new(IdentityKind::File, path).key
 }
 
-/// Returns the path whose hash is the key of `input`. That is the `file` of its row, or for a member
-/// of a shard the start of that `file`.
+/// Returns the path whose hash is the key of `input`. That is the `file` of its row, or for a
+/// member of a shard the start of that `file`.
 fn find_path(input: &Identity, file: &str) -> Option<Vec<u8>> {
     // Only the hash shows whether `\xe9` is part of the name, or stands for a byte.
     for name in [file.as_bytes().to_vec(), unescape(file)] {
@@ -110,15 +111,15 @@ fn find_path(input: &Identity, file: &str) -> Option<Vec<u8>> {
 
 /// Restores the bytes of a name that are not valid UTF-8, which a row shows as in `\xe9`.
 fn unescape(file: &str) -> Vec<u8> {
-    let mut pieces = file.split("\\x");
-    let mut name = pieces.next().unwrap_or_default().as_bytes().to_vec();
-    for piece in pieces {
-        match piece.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+    let mut segments = file.split("\\x");
+    let mut name = segments.next().unwrap_or_default().as_bytes().to_vec();
+    for segment in segments {
+        match segment.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
             Some(byte) if !byte.is_ascii() => {
                 name.push(byte);
-                name.extend(piece[2..].bytes());
+                name.extend(segment[2..].bytes());
             }
-            _ => name.extend(format!("\\x{piece}").bytes()),
+            _ => name.extend(format!("\\x{segment}").bytes()),
         }
     }
     name

@@ -22,10 +22,10 @@ use crate::table::{common_columns, count_results};
 /// The pause after a part could not be read from SDFS.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What a step has achieved.
+/// The result of one [`Session::step`].
 pub(crate) enum Progress {
     Busy,
-    /// Nothing is to do before this time, or before new orders.
+    /// There is nothing to do until this time, or until new orders arrive.
     Idle(Time),
     Opened(Opened, Arc<EarlierRows>),
     Adopted(Adopted),
@@ -38,11 +38,12 @@ enum Phase {
     Closing(Closing),
 }
 
+/// The state of a writer while it holds one lease. Any failure ends the session.
 pub(crate) struct Session {
     pub(crate) destination: Destination,
     phase: Phase,
-    /// It becomes true when the queued changes are made.
-    promised: Option<Progress>,
+    /// The progress to report once the queued changes are durable.
+    pending_progress: Option<Progress>,
 }
 
 impl Session {
@@ -50,16 +51,20 @@ impl Session {
         Session {
             destination: Destination::new(lease),
             phase: Phase::Opening(Opening::Listing),
-            promised: None,
+            pending_progress: None,
         }
     }
 
     /// Returns the epoch of the lease, if the session is ready to rename the parts of workers.
     pub(crate) fn staging_epoch(&self) -> Option<u32> {
-        matches!(self.phase, Phase::Appending(_)).then_some(self.destination.lease.epoch)
+        match self.phase {
+            Phase::Appending(_) => Some(self.destination.lease.epoch),
+            Phase::Opening(_) | Phase::Closing(_) => None,
+        }
     }
 
-    /// `pending` are the parts of `orders` that this writer has neither adopted nor found lost.
+    /// Makes one queued change, or plans the next changes. `pending` are the parts of `orders` that
+    /// this writer has neither added to the table nor found lost.
     pub(crate) fn step(
         &mut self,
         now: Time,
@@ -73,7 +78,7 @@ impl Session {
             lease.step(environment.storage())?;
             return Ok(Progress::Busy);
         }
-        if let Some(progress) = self.promised.take() {
+        if let Some(progress) = self.pending_progress.take() {
             return Ok(progress);
         }
         if lease.record.is_released {
@@ -99,8 +104,9 @@ impl Session {
             Phase::Appending(earlier) => {
                 plant_early_manifest(&mut editor, pending);
                 if let Some(adopted) = adopt(&mut editor, earlier, pending)? {
-                    // The rows are final once they are reported, and the changes are only queued.
-                    self.promised = Some(Progress::Adopted(adopted));
+                    // Reported rows are final, so the report waits until the queued changes are
+                    // made.
+                    self.pending_progress = Some(Progress::Adopted(adopted));
                 } else if orders.goal != Goal::Collect {
                     // An abandoned job does not wait for unreadable parts: the next run computes
                     // their rows.
@@ -116,6 +122,7 @@ impl Session {
         Ok(Progress::Busy)
     }
 
+    /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept parts.
     fn open(&mut self) -> Progress {
         let Destination { lease, table, .. } = &mut self.destination;
         let first_epoch = lease.record.first_epoch;
@@ -145,7 +152,7 @@ impl Session {
     }
 }
 
-/// See [`Failpoint::ManifestBeforeParts`].
+/// Injects the bug [`Failpoint::ManifestBeforeParts`], if the simulator has activated it.
 fn plant_early_manifest(editor: &mut Editor, pending: &[&PendingPart]) {
     if !pending.is_empty() && failpoints::is_active(Failpoint::ManifestBeforeParts) {
         let Destination { lease, table, .. } = editor.destination;

@@ -16,25 +16,29 @@ use crate::roots::Roots;
 pub(crate) struct Settings {
     #[serde(flatten)]
     pub(crate) recipe: Recipe,
-    /// What `--allow-change model` has replaced, oldest first. Their rows may still be in the table.
+    /// The recipes that `--allow-change model` has replaced, oldest first. Their rows may still be
+    /// in the table.
     pub(crate) earlier_models: Vec<Recipe>,
-    /// In hexadecimal, because JSON tools round large numbers.
+    /// The [`SettingsTag`] in the names of all parts. It is hexadecimal text, because JSON tools
+    /// round large numbers.
     tag: String,
     /// The dataset of the latest run.
     dataset: String,
-    /// The format in which that dataset was read. It is unknown until a run of this release has
-    /// completed.
+    /// The format in which the latest dataset was read. It is unknown until a run of this release
+    /// has completed.
     pub(crate) dataset_format: Option<Format>,
+    /// Whether any run has used `--append`, so that the rows of vanished inputs stay.
     pub(crate) append: bool,
     /// Whether `--append` has added the rows of another dataset.
     pub(crate) has_several_datasets: bool,
-    /// What the column `file` is relative to. With `--append`, two roots may have the same names.
+    /// The directories to which the column `file` is relative. With `--append`, two roots may
+    /// contain files with the same names.
     roots: Vec<String>,
-    /// The index of the latest run's root among them.
+    /// The index of the latest run's root in `roots`.
     root_index: usize,
-    /// The number of results with which [`shrinking`](crate::shrinking) compares a run. It is the number
-    /// that the last completed run has left, unless that run had to protect results. It is unknown in
-    /// a table of release 0.2.
+    /// The number of results with which [`shrinking`](crate::shrinking) compares a run. It is the
+    /// number that the last completed run has left, unless that run had to protect results. It is
+    /// unknown in a table of release 0.2.
     pub(crate) baseline_results: Option<u64>,
 }
 
@@ -73,7 +77,7 @@ impl Settings {
     /// Returns the settings with which a further run continues the table.
     pub(crate) fn continued(mut self, orders: &WriterOrders) -> Result<Settings, WriteError> {
         let WriterOrders { spec, parts, .. } = orders;
-        // The option sticks. Otherwise one run without it would remove all that it has collected.
+        // `--append` is permanent. Otherwise one run without it would remove the collected rows.
         self.append |= parts.is_appending;
         self.change_recipe(Recipe::new(spec, parts), parts)?;
 
@@ -112,6 +116,8 @@ impl Settings {
         Ok(self)
     }
 
+    /// Makes `root` the current root. An unknown root replaces the table's only root if the dataset
+    /// `has_moved`, and is added otherwise.
     fn change_root(&mut self, root: String, has_moved: bool) -> Result<(), WriteError> {
         if has_moved && !self.roots.contains(&root) {
             // A wrong guess would replace the results of another directory with the same names.
@@ -121,13 +127,17 @@ impl Settings {
             // The new path gets the index of the old path, so its files find their earlier rows.
             self.roots.clear();
         }
-        self.root_index = self.roots.iter().take_while(|known| **known != root).count();
-        if self.root_index == self.roots.len() {
+        if let Some(index) = self.roots.iter().position(|known| *known == root) {
+            self.root_index = index;
+        } else {
+            self.root_index = self.roots.len();
             self.roots.push(root);
         }
         Ok(())
     }
 
+    /// Switches to the model and options of a new run. Fails if they give other columns, or give
+    /// other values without `--allow-change model`.
     fn change_recipe(&mut self, mut new: Recipe, parts: &PartsSpec) -> Result<(), WriteError> {
         // No option overrides this, because readers need one schema for all parts.
         if let Some(difference) = self.recipe.describe_other_columns(&new) {
@@ -152,7 +162,7 @@ impl Settings {
     }
 }
 
-/// Returns the root of the job's dataset, and the dataset in the one spelling that is compared.
+/// Returns the root of the job's dataset, and the canonical name by which datasets are compared.
 fn normalize(orders: &WriterOrders) -> (String, String) {
     let spec = &orders.spec;
     let name = spec.dataset.trim_end_matches('/').to_string();

@@ -1,9 +1,9 @@
 //! Keeps a table from losing many of its results by accident.
 //!
-//! An emptied list, a truncated shard or a missing mount can look exactly like a deliberate deletion.
-//! No rule recognizes all such accidents, but each of them makes the table much smaller. So the
-//! results of vanished inputs are *protected* if the table would shrink by more than a tenth: they
-//! stay as stale, until the user gives `--allow-change size`.
+//! An emptied list, a truncated shard or a missing mount can look exactly like a deliberate
+//! deletion. No rule recognizes all such accidents, but each of them makes the table much smaller.
+//! So the results of vanished inputs are *protected* if the table would shrink by more than a
+//! tenth: they stay as stale, until the user gives `--allow-change size`.
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::parts::TableChange;
@@ -27,7 +27,7 @@ pub(crate) fn is_too_few(editor: &Editor, results: u64) -> bool {
 }
 
 /// Counts the results that the run has written, or has `claimed` and left in place. It reads no
-/// part, and so does not count the results that a doubt will keep.
+/// part, and so does not count the earlier results that stay because their path was not read.
 pub(crate) fn count_confirmed_results(editor: &Editor, claimed: &RangeSet<u64>) -> u64 {
     let first_epoch = editor.destination.lease.record.first_epoch;
     let (earlier, own) = editor.destination.table.split(first_epoch);

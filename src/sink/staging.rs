@@ -1,4 +1,5 @@
-//! A worker's side of adding a part to a table: it stores the part under a staged name.
+//! A worker's side of adding a part to a table: it *stages* the part, by storing it in the
+//! destination under a temporary name.
 //!
 //! A worker needs no lease, because readers ignore staged files, and only the writer renames them.
 //! So a worker that is paused at any step can leave only a staged file, which the next lease
@@ -29,14 +30,14 @@ pub enum StagingError {
 /// The next access to the destination.
 #[derive(Clone, Copy)]
 enum Step {
-    /// Shows that this node has the same directory as the writer.
+    /// Reads the lease, to check that this node sees the same directory as the writer.
     CheckBefore,
     Create,
-    /// Shows that a writer will still rename the file or delete it.
+    /// Reads the lease again, to check that a writer will still rename or delete the file.
     CheckAfter,
 }
 
-/// One part on its way into a destination.
+/// The state machine with which a worker stores one part in a destination, under a temporary name.
 pub struct Staging {
     area: StagingArea,
     blob: Blob,

@@ -4,22 +4,23 @@ use dlc_protocol::outcome::RowBytes;
 use dlc_protocol::results::Row;
 use serde::{Deserialize, Serialize};
 
-/// What the rows of a part in SDFS have beside its columns.
+/// The index of a part in SDFS: the input index, the true label and the kept values of each row.
 #[derive(Serialize, Deserialize)]
 pub struct StoredIndex(Vec<IndexEntry>);
 
 #[derive(Serialize, Deserialize)]
 struct IndexEntry {
-    /// Readers merge the parts of a job by this.
+    /// The index of the row's input in the job, by which readers merge the job's parts.
     index: u32,
     truth: Option<String>,
-    /// The types of the kept columns are final only once the whole dataset is listed, and nothing
-    /// rewrites this part then. So their values stay as the listing has found them.
+    /// The encoded values of the columns that the job copies from its dataset. They are not Parquet
+    /// columns, because their types are final only once the whole dataset is listed, and nothing
+    /// rewrites this part then.
     kept: Option<RowBytes>,
 }
 
 impl StoredIndex {
-    /// Indexes `rows`, and takes away their kept values.
+    /// Indexes `rows`, and moves their true labels and kept values into the index.
     pub(crate) fn take_from(rows: &mut [Row]) -> StoredIndex {
         let entries = rows.iter_mut().map(|row| IndexEntry {
             index: row.index,
@@ -29,7 +30,8 @@ impl StoredIndex {
         StoredIndex(entries.collect())
     }
 
-    /// Completes the decoded `rows` of the part. Returns `None` unless the index has as many.
+    /// Restores the indexed fields of the part's decoded `rows`. Returns `None` if the index has a
+    /// different number of rows.
     pub(crate) fn complete(self, mut rows: Vec<Row>) -> Option<Vec<Row>> {
         if rows.len() != self.0.len() {
             return None;

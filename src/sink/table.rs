@@ -8,7 +8,8 @@ use rangemap::RangeSet;
 
 use crate::index::{Lengths, PartIndex, Span};
 
-/// A part, with as much of its index as does not grow with the rows of shards.
+/// A part of the table and its index. To save memory, the index lacks the name hashes and the true
+/// labels, which have an element per row.
 pub(crate) struct Part {
     pub(crate) file: PartFile,
     pub(crate) index: PartIndex,
@@ -21,7 +22,8 @@ impl Part {
         Part { file, serials, index: PartIndex { names: Vec::new(), truths: Vec::new(), ..index } }
     }
 
-    /// Returns whether some row belongs to an input, and not to a fault of the listing.
+    /// Returns whether some row belongs to an input, rather than to an invalid record or to an
+    /// unread or missing path.
     pub(crate) fn has_inputs(&self) -> bool {
         self.index.spans.iter().any(|span| !span.first.kind.is_fault())
     }
@@ -34,7 +36,8 @@ pub(crate) fn common_columns(parts: &[Part]) -> Option<SourceColumns> {
     Some(parts.iter().fold(newest, |common, part| widen(common, &part.index.columns)))
 }
 
-/// Widens `columns` by `other`. The listing admits no conflict, and encoding would report one.
+/// Widens the types of `columns` so that they also hold the values of `other`. A conflict leaves
+/// them unchanged: the listing refuses conflicts, and encoding would report them.
 pub(crate) fn widen(columns: SourceColumns, other: &SourceColumns) -> SourceColumns {
     if columns.kept == other.kept {
         return columns;
@@ -43,7 +46,7 @@ pub(crate) fn widen(columns: SourceColumns, other: &SourceColumns) -> SourceColu
     SourceColumns { kept, ..columns }
 }
 
-/// Collects `ranges`. Most continue the previous one, and joining those first is much faster.
+/// Collects `ranges` into a set. Most ranges are adjacent, and joining them first is much faster.
 pub(crate) fn range_set(ranges: impl Iterator<Item = Range<u64>>) -> RangeSet<u64> {
     let mut joined: Vec<Range<u64>> = Vec::new();
     for range in ranges {
@@ -117,13 +120,15 @@ impl Table {
         self.position(name).is_ok()
     }
 
+    /// Returns the part with this `name`.
+    ///
     /// # Panics
     /// If there is no such part.
     pub(crate) fn part(&self, name: PartName) -> &Part {
         &self.parts[self.position(name).expect("the part exists")]
     }
 
-    /// Adds `part`, or replaces the one with its name.
+    /// Adds `part`, or replaces the part with the same name.
     pub(crate) fn insert(&mut self, part: Part) {
         match self.position(part.file.name) {
             Ok(at) => self.parts[at] = part,

@@ -1,6 +1,8 @@
-//! Decides about the earlier rows that no input of a completed run has claimed or replaced.
+//! Decides what becomes of the *unclaimed* rows: the rows of earlier runs that no input of a
+//! completed run has matched or replaced.
 //!
-//! Their inputs have vanished, unless the listing is in doubt about the place where they were.
+//! Their inputs have vanished, unless they lie at or below an *unread path*, which the run could
+//! not examine or read. Such results stay in the table, and are counted as *stale*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,36 +31,43 @@ const TOO_MANY_VANISHED: &str = "the dataset no longer has the input, and the ta
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VanishedResults {
     Remove,
-    /// They stay as stale: see [`shrinking`](crate::shrinking).
+    /// The results stay, and count as stale: see [`shrinking`](crate::shrinking).
     Protect,
 }
 
 /// What becomes of a row.
 pub(crate) enum Fate {
     Stays,
-    /// It moves to `_removed/`.
+    /// The row moves to `_removed/`.
     Removed,
+    /// The row is an obsolete error, and is deleted without a copy.
     Dropped,
 }
 
-/// The evidence of a completed listing.
+/// Decides, from what a completed run has listed, which rows of earlier runs stay in the table.
 pub(crate) struct Unclaimed {
+    /// The serials of the earlier rows whose inputs are still in the dataset.
     claimed: RangeSet<u64>,
     first_epoch: u32,
     is_appending: bool,
     vanished: VanishedResults,
     roots: Roots,
-    /// Whether the listing has found nothing but faults.
+    /// Whether the listing has found no input, but at most invalid records and unread or missing
+    /// paths.
     is_dataset_empty: bool,
-    doubts: Vec<Row>,
-    /// The indexes of `doubts`, by their absolute addresses, or for a gap by the start of its addresses.
+    /// The deferred rows of the paths that the run could not examine or read.
+    unread_paths: Vec<Row>,
+    /// The positions in `unread_paths`, by absolute address. For a glob that matches nothing, the
+    /// key is the glob's literal prefix.
     by_address: BTreeMap<String, usize>,
-    /// A doubt that may hide a list. A row does not know its list, so that concerns all entries.
-    hidden_list: Option<usize>,
-    /// The paths of the doubts that have kept a result.
+    /// The position in `unread_paths` of a path that may be or contain a list. A row does not
+    /// record its list, so this path keeps the results of all list entries.
+    unread_list: Option<usize>,
+    /// The unread paths that have kept an earlier result, and so get no error row.
     used: BTreeSet<String>,
+    /// The results that stay although the run has not confirmed them, by reason.
     pub(crate) stale: Tally,
-    /// The number of stale results that stay only because they are protected.
+    /// The number of stale results that stay only because the table would shrink too much.
     pub(crate) protected: u64,
 }
 
@@ -66,27 +75,28 @@ impl Unclaimed {
     pub(crate) fn new(
         editor: &Editor,
         claimed: RangeSet<u64>,
-        mut doubts: Vec<Row>,
+        mut unread_paths: Vec<Row>,
         vanished: VanishedResults,
     ) -> Unclaimed {
         let record = &editor.destination.lease.record;
         let settings = &record.settings;
         if settings.append {
             // Inputs may be deleted after their job, so an empty directory is no sign of a fault.
-            doubts.retain(|doubt| doubt.outcome != Outcome::Retained);
+            unread_paths.retain(|unread| unread.outcome != Outcome::Retained);
         }
         let roots = settings.roots();
         let mut by_address = BTreeMap::new();
-        for (index, doubt) in doubts.iter().enumerate() {
-            let identity = identity_of(doubt);
+        for (index, unread) in unread_paths.iter().enumerate() {
+            let identity = identity_of(unread);
             let path = match identity.kind {
-                IdentityKind::Missing => literal_start(&doubt.file),
-                _ => doubt.file.clone(),
+                IdentityKind::Missing => literal_start(&unread.file),
+                _ => unread.file.clone(),
             };
-            by_address.insert(roots.address(identity.variant, &path), index);
+            by_address.insert(roots.address(identity.root_index(), &path), index);
         }
-        let is_fault = |doubt: &Row| identity_of(doubt).kind.is_fault();
-        // The entries of yesterday's list are not stale if today's list is damaged.
+        let is_fault = |unread: &Row| identity_of(unread).kind.is_fault();
+        // If the table has several datasets, its entries may come from another list than this
+        // run's. They do not become stale because this run's list is damaged.
         let has_own_lists =
             editor.orders.format != Format::Images && !settings.has_several_datasets;
         let (_, own) = editor.destination.table.split(record.first_epoch);
@@ -97,52 +107,56 @@ impl Unclaimed {
             roots,
             is_dataset_empty: claimed.is_empty()
                 && !own.iter().any(Part::has_inputs)
-                && doubts.iter().all(is_fault),
+                && unread_paths.iter().all(is_fault),
             by_address,
-            hidden_list: if has_own_lists { doubts.iter().position(is_fault) } else { None },
+            unread_list: if has_own_lists { unread_paths.iter().position(is_fault) } else { None },
             used: BTreeSet::new(),
             stale: Tally::default(),
             protected: 0,
             claimed,
-            doubts,
+            unread_paths,
         }
     }
 
-    /// Returns whether some rows of `part` must be judged, apart from the `replaced` ones.
+    /// Returns whether `part` may have rows, apart from the `replaced` rows, that need
+    /// [`Unclaimed::judge`].
     pub(crate) fn concerns(&self, part: &Part, replaced: &RangeSet<u64>) -> bool {
         if part.file.name.epoch >= self.first_epoch {
             return false;
         }
         // No result can leave or become stale, so most parts need not be read.
-        if self.is_appending && self.doubts.is_empty() {
+        if self.is_appending && self.unread_paths.is_empty() {
             return part.index.spans.iter().any(|span| span.first.kind.is_fault());
         }
         let mut unclaimed = part.serials.iter().flat_map(|serials| self.claimed.gaps(serials));
         unclaimed.any(|serials| !covers(replaced, &serials))
     }
 
-    /// Judges a row of an earlier run that is not replaced.
+    /// Decides what becomes of an earlier row that no newer row replaces, and counts it if it is
+    /// stale.
     pub(crate) fn judge(&mut self, row: &Row) -> Fate {
         let identity = identity_of(row);
         if self.claimed.contains(&identity.serial()) {
             return Fate::Stays;
         }
         if row.outcome.is_error() {
-            // This run has met every fault of the listing that still exists, and writes a new error row
-            // for a file that it could not examine.
-            let is_doubted = identity.kind != IdentityKind::Entry
-                && self.by_address.contains_key(&self.roots.address(identity.variant, &row.file));
-            let is_renewed = identity.kind.is_fault() || is_doubted;
+            // This run has met every fault of the listing that still exists, and writes a new error
+            // row for a file that it could not examine.
+            let is_unread = identity.kind != IdentityKind::Entry
+                && self
+                    .by_address
+                    .contains_key(&self.roots.address(identity.root_index(), &row.file));
+            let is_renewed = identity.kind.is_fault() || is_unread;
             let stays = self.is_appending && !is_renewed;
             return if stays { Fate::Stays } else { Fate::Dropped };
         }
-        if let Some(index) = self.find_doubt(row) {
+        if let Some(index) = self.find_unread_path(row) {
             // The listing could not look where this input was, so the input may still exist.
-            let doubt = &self.doubts[index];
-            self.used.insert(doubt.file.clone());
-            match &doubt.outcome {
-                Outcome::Unavailable(reason) => self.stale.add(reason, &doubt.file),
-                _ => self.stale.add(EMPTY_DIRECTORY, &doubt.file),
+            let unread = &self.unread_paths[index];
+            self.used.insert(unread.file.clone());
+            match &unread.outcome {
+                Outcome::Unavailable(reason) => self.stale.add(reason, &unread.file),
+                _ => self.stale.add(EMPTY_DIRECTORY, &unread.file),
             }
             Fate::Stays
         } else if self.is_appending {
@@ -160,32 +174,37 @@ impl Unclaimed {
         }
     }
 
-    /// Returns the doubt with the longest path that covers `row`.
-    fn find_doubt(&self, row: &Row) -> Option<usize> {
+    /// Returns the position in `unread_paths` of the longest path that covers the input of `row`.
+    fn find_unread_path(&self, row: &Row) -> Option<usize> {
         let identity = identity_of(row);
         if identity.kind == IdentityKind::Entry {
-            return self.hidden_list;
+            return self.unread_list;
         }
-        if self.doubts.is_empty() || failpoints::is_active(Failpoint::UnreadPathIgnored) {
+        if self.unread_paths.is_empty() || failpoints::is_active(Failpoint::UnreadPathIgnored) {
             return None;
         }
-        let address = self.roots.address(identity.variant, &row.file);
-        (0..=address.len()).rev().find_map(|end| {
-            let (path, rest) = address.split_at_checked(end)?;
-            let index = *self.by_address.get(path)?;
-            // `a` covers `a/1.jpg` and the member `a#1`, but not `ab.jpg`. The path of a gap is the
-            // start of a glob, and may end within a name.
+        let address = self.roots.address(identity.root_index(), &row.file);
+        for end in (0..=address.len()).rev() {
+            let Some((path, rest)) = address.split_at_checked(end) else { continue };
+            let Some(&index) = self.by_address.get(path) else { continue };
+            // `a` covers `a/1.jpg` and the member `a#1`, but not `ab.jpg`.
             let is_below = rest.is_empty()
                 || rest.starts_with('/')
                 || rest.starts_with('#') && identity.kind.is_member();
-            let is_gap = identity_of(&self.doubts[index]).kind == IdentityKind::Missing;
-            (is_below || is_gap).then_some(index)
-        })
+            // The literal prefix of a glob may end within a name.
+            let is_glob_prefix =
+                identity_of(&self.unread_paths[index]).kind == IdentityKind::Missing;
+            if is_below || is_glob_prefix {
+                return Some(index);
+            }
+        }
+        None
     }
 
-    /// Returns the error rows of the doubts that have kept no result, as a first run writes them.
+    /// Returns an error row for each unread path that has kept no result, as a first run would.
     pub(crate) fn error_rows(&self) -> impl Iterator<Item = Row> {
-        let failures = self.doubts.iter().filter(|doubt| doubt.outcome != Outcome::Retained);
-        failures.filter(|doubt| !self.used.contains(&doubt.file)).cloned().map(into_table_row)
+        let failures =
+            self.unread_paths.iter().filter(|unread| unread.outcome != Outcome::Retained);
+        failures.filter(|unread| !self.used.contains(&unread.file)).cloned().map(into_table_row)
     }
 }

@@ -1,6 +1,7 @@
-//! The writer of one job on one node.
+//! The *writer* of a job: the state machine, on one node at a time, that changes the job's table.
 //!
-//! After any failure it forgets everything and acquires the next lease, as a successor would.
+//! After a failure that a retry may fix, the writer drops what it knows about the files and
+//! acquires the next lease, as a successor would.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,11 +28,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// What a writer tells its node.
 #[derive(Clone, Debug)]
 pub struct WriterReport {
-    /// The job whose parts it writes.
+    /// The job whose table is written.
     pub job: JobId,
     /// What the coordinator needs to know.
     pub status: WriterStatus,
-    /// Sent once, when the destination is opened.
+    /// The index of the rows of earlier runs. It is sent once, when the destination is opened.
     pub earlier: Option<Arc<EarlierRows>>,
 }
 
@@ -41,17 +42,20 @@ enum State {
     Ended,
 }
 
-/// Carries out [`WriterOrders`]. The crate documentation describes how to drive it.
+/// The state machine that writes a job's table according to its [`WriterOrders`]. The crate
+/// documentation describes how to drive it.
 pub struct Writer {
     orders: WriterOrders,
     state: State,
     status: WriterStatus,
+    /// Whether this writer has failed to read a staged part, so that workers must use SDFS instead.
     /// See [`Adopted::is_staging_broken`](crate::adoption::Adopted::is_staging_broken).
     is_staging_broken: bool,
+    /// The index of the rows of earlier runs, until a report takes it.
     earlier: Option<Arc<EarlierRows>>,
-    /// No step is made before this time, even with new orders.
+    /// The end of the pause after a failure. No step is made before then, even with new orders.
     retry_at: Time,
-    /// The last reported status, and when.
+    /// The last reported status, and the time of that report.
     reported: Option<(WriterStatus, Time)>,
 }
 
@@ -69,7 +73,7 @@ impl Writer {
         }
     }
 
-    /// Replaces the orders with newer ones of the same generation. Make a step afterwards.
+    /// Replaces the orders with newer orders of the same generation. Call [`Writer::step`] next.
     pub fn handle_orders(&mut self, orders: WriterOrders) {
         // A part leaves the orders once the log knows what has become of it. Until then it must be
         // reported, and not be adopted again.
@@ -79,31 +83,34 @@ impl Writer {
         self.orders = orders;
     }
 
-    /// Does the next piece of work, which may block. Returns when to call it again: `now` unless it
-    /// is idle.
+    /// Makes one step, which may block and changes at most one file or one group of staged parts.
+    /// Returns the time of the next step, which is `now` unless the writer is waiting.
     pub fn step(&mut self, now: Time, environment: &mut dyn Environment) -> Time {
         if now < self.retry_at {
             return self.retry_at;
         }
-        let next = self.try_step(now, environment).unwrap_or_else(|error| {
-            self.handle_error(&error, environment);
-            self.retry_at = now + RETRY_DELAY;
-            self.retry_at
-        });
+        let next = match self.try_step(now, environment) {
+            Ok(next) => next,
+            Err(error) => {
+                self.handle_error(&error, environment);
+                self.retry_at = now + RETRY_DELAY;
+                self.retry_at
+            }
+        };
         // The node takes a silent writer for stuck, so even an idle writer must be called.
         next.min(now + REPORT_INTERVAL)
     }
 
-    /// Returns a report if the status has changed, or as a sign of life. Call it after each step.
+    /// Returns a report if the status has changed, or as a heartbeat. Call it after each step.
     pub fn poll_report(&mut self, now: Time) -> Option<WriterReport> {
         self.status.staging_epoch = match &self.state {
             State::Session(session) if !self.is_staging_broken => session.staging_epoch(),
             _ => None,
         };
-        let is_known = |(status, at): &(WriterStatus, Time)| {
-            *status == self.status && now < *at + REPORT_INTERVAL
-        };
-        if self.reported.as_ref().is_some_and(is_known) {
+        if let Some((status, reported_at)) = &self.reported
+            && *status == self.status
+            && now < *reported_at + REPORT_INTERVAL
+        {
             return None;
         }
         self.reported = Some((self.status.clone(), now));
@@ -147,8 +154,10 @@ impl Writer {
         Ok(now)
     }
 
-    /// A failure stays in the status until rows are written, because a full disk may have room for a
-    /// lease.
+    /// Updates the status with a session's `progress`, and returns the time of the next step.
+    ///
+    /// A failure stays in the status until rows are written. A new lease does not clear it, because
+    /// a full disk may still have room for a lease file.
     fn handle_progress(&mut self, now: Time, progress: Progress) -> Time {
         match progress {
             Progress::Busy => {}
@@ -186,6 +195,8 @@ impl Writer {
         self.state = State::Ended;
     }
 
+    /// Reports `error`, and starts over with admission. If no retry can help, releases the lease
+    /// and ends instead.
     fn handle_error(&mut self, error: &WriteError, environment: &dyn Environment) {
         let activity = error.to_activity(&self.orders.parts.root);
         // A failed access may still have taken effect, so the session no longer knows the files.
@@ -198,7 +209,11 @@ impl Writer {
             // If this fails, the next run waits for the lease to expire.
             let lease = &mut session.destination.lease;
             lease.release(None);
-            while !lease.is_idle() && lease.step(environment.storage()).is_ok() {}
+            while !lease.is_idle() {
+                if lease.step(environment.storage()).is_err() {
+                    break;
+                }
+            }
         }
         self.end(activity);
     }

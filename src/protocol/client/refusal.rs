@@ -98,10 +98,11 @@ pub enum Refusal {
         name: FileName,
         /// The number of replicas on live members.
         stored: u64,
-        /// The number of replicas that guarantee P3 requires.
+        /// The number of replicas that must be on disk before a `put` is acknowledged (guarantee
+        /// P3).
         wanted: u64,
     },
-    /// Fewer than half of the members accept replicas. Carries those that do not.
+    /// Fewer than half of the members accept replicas. Carries the members that do not.
     #[error(
         "fewer than half of the nodes can store files (disk full or stalled, or unreachable: {}). Run \
          `list_mem` for details, then fix these nodes or add one",
@@ -131,9 +132,9 @@ pub enum Refusal {
     ModelNotLoaded {
         /// The model that the job needs.
         model: ModelName,
-        /// One of the nodes.
+        /// One of the nodes that have rejected the model.
         node: NodeId,
-        /// Why that node has rejected it.
+        /// Why `node` has rejected the model.
         failure: LoadFailure,
     },
     /// The node could not load the model of a
@@ -172,7 +173,7 @@ pub enum Refusal {
     JobQueueFull {
         /// The maximum number of unfinished jobs.
         jobs_max: usize,
-        /// The maximum total number of their inputs.
+        /// The maximum total number of inputs of unfinished jobs.
         inputs_max: u64,
     },
     /// The batch size of a job is out of range.
@@ -180,7 +181,7 @@ pub enum Refusal {
     InvalidBatchSize {
         /// The requested batch size.
         value: u32,
-        /// The largest valid one.
+        /// The largest valid batch size.
         max: u32,
     },
     /// The weight of a job is out of range.
@@ -188,7 +189,7 @@ pub enum Refusal {
     InvalidWeight {
         /// The requested weight.
         value: u32,
-        /// The largest valid one.
+        /// The largest valid weight.
         max: u32,
     },
     /// The job does not exist.
@@ -262,15 +263,15 @@ pub enum Refusal {
         path = if is_in_bucket(.0) { "s3://BUCKET/PREFIX" } else { "DIR" }
     )]
     NotWritable(String),
-    /// An unfinished job writes to the same destination, or to one inside or around it.
+    /// An unfinished job writes to the same destination, or to a directory above or below it.
     #[error(
         "job {job} is writing to {root}: `wait {job}` waits for it, and `cancel {job}` ends it. Or \
          choose another directory for --out"
     )]
     DestinationBusy {
-        /// That job.
+        /// The unfinished job that writes to the destination.
         job: JobId,
-        /// That job's destination, which may be inside or around the requested one.
+        /// The unfinished job's destination, which may be above or below the requested directory.
         root: String,
     },
 }

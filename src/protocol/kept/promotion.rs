@@ -1,7 +1,7 @@
 //! Finds the type that holds the values of two types.
 //!
-//! The rules are those of pyarrow's `unify_schemas(promote_options="permissive")`, except that no
-//! value may be rounded, and that the representations of one type always go together.
+//! The rules follow pyarrow's `unify_schemas(promote_options="permissive")`, except that no value
+//! may be rounded, and that different Arrow layouts of one type are always compatible.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +46,7 @@ impl Extent {
         2_usize.saturating_pow(self.element_bits.into())
     }
 
-    /// Returns the extent of the values of both.
+    /// Returns the extent that covers the values of both extents.
     pub fn merge(self, other: Extent) -> Extent {
         Extent {
             integer_bits: self.integer_bits.max(other.integer_bits),
@@ -55,7 +55,7 @@ impl Extent {
         }
     }
 
-    /// Returns the finer unit, if 64 bits of it reach all times.
+    /// Returns the finer of two units, if all times still fit into 64 bits in that unit.
     fn finer(self, first: TimeUnit, second: TimeUnit) -> Option<TimeUnit> {
         let unit = first.max(second);
         (u32::from(self.time_bits) < i64::BITS + unit.nanoseconds().ilog2()).then_some(unit)
@@ -94,6 +94,7 @@ impl KeptType {
     }
 }
 
+/// Promotes nulls, nested types, and types with a [`Representation`].
 fn promote_containers(first: &KeptType, second: &KeptType, extent: Extent) -> Option<KeptType> {
     use KeptType::{List, Map, Null, Represented, Struct};
     use Representation::{Extension, Large};
@@ -104,7 +105,10 @@ fn promote_containers(first: &KeptType, second: &KeptType, extent: Extent) -> Op
         (Represented(Extension { .. }, _), Represented(Extension { .. }, _)) => return None,
         (Represented(Extension { .. }, storage), other)
         | (other, Represented(Extension { .. }, storage)) => {
-            (storage.plain() == other.plain()).then(|| other.clone())?
+            if storage.plain() != other.plain() {
+                return None;
+            }
+            other.clone()
         }
         (Represented(shared, first), Represented(other, second)) if shared == other => {
             Represented(shared.clone(), promote(first, second)?.into())
@@ -137,7 +141,7 @@ fn merge_fields(
     Some(fields)
 }
 
-/// Knows each pair of types in one order only.
+/// Promotes two scalar types. Each pair is matched in one order only, so callers must try both.
 fn promote_scalars(first: &KeptType, second: &KeptType, extent: Extent) -> Option<KeptType> {
     use KeptType::*;
     Some(match (first, second) {
@@ -149,9 +153,12 @@ fn promote_scalars(first: &KeptType, second: &KeptType, extent: Extent) -> Optio
         }
         (Double, ShortFloat(_)) => Double,
         (ShortFloat(first), ShortFloat(second)) => ShortFloat(*first.max(second)),
-        // The nearest float then prints as the same digits.
+        // A decimal of up to 15 digits is safe: the nearest double prints as the same digits.
         (Double | ShortFloat(_), Decimal { precision, .. }) => {
-            (u32::from(*precision) <= f64::DIGITS).then_some(Double)?
+            if u32::from(*precision) > f64::DIGITS {
+                return None;
+            }
+            Double
         }
         (Double, integer) => float_for(64, integer.integer_bits()?, extent)?,
         (ShortFloat(bits), integer) => float_for(*bits, integer.integer_bits()?, extent)?,
@@ -159,7 +166,9 @@ fn promote_scalars(first: &KeptType, second: &KeptType, extent: Extent) -> Optio
         (Unsigned(first), Unsigned(second)) => Unsigned(*first.max(second)),
         _ => match first.integer_bits()?.max(second.integer_bits()?) {
             bits @ ..32 => ShortInteger((bits + 1).next_power_of_two()),
-            bits => (bits.min(extent.integer_bits) < 64).then_some(Integer)?,
+            // An unsigned 64-bit type fits only if none of its values needs the highest bit.
+            bits if bits.min(extent.integer_bits) < 64 => Integer,
+            _ => return None,
         },
     })
 }
@@ -169,9 +178,9 @@ fn float_for(bits_min: u8, integer_bits: u8, extent: Extent) -> Option<KeptType>
     match FLOAT_BITS.iter().find(|(bits, exact)| *bits >= bits_min && *exact >= integer_bits) {
         Some((64, _)) => Some(KeptType::Double),
         Some((bits, _)) => Some(KeptType::ShortFloat(*bits)),
-        None => {
-            (u32::from(extent.integer_bits) <= f64::MANTISSA_DIGITS).then_some(KeptType::Double)
-        }
+        // No float holds the whole type, but a double may hold the values that occur.
+        None if u32::from(extent.integer_bits) <= f64::MANTISSA_DIGITS => Some(KeptType::Double),
+        None => None,
     }
 }
 

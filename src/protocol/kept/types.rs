@@ -1,5 +1,5 @@
-//! The types of kept columns. They mirror those of Arrow, whose own definition cannot be stored,
-//! because its layout changes between releases.
+//! The types of the columns that a job copies from its dataset. They mirror Arrow's types, whose
+//! own definition cannot be stored, because its layout changes between releases.
 
 use std::cell::Cell;
 use std::fmt;
@@ -14,7 +14,7 @@ const DEPTH_MAX: usize = 24;
 /// The encoding of a type has at most this many bytes, because the log carries it.
 const TYPE_BYTES_MAX: usize = 16 << 10;
 
-/// The type of a kept column. Any value may be null, at any depth.
+/// The type of a column that a job copies from its dataset. Any value may be null, at any depth.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeptType {
     /// UTF-8 text.
@@ -25,7 +25,7 @@ pub enum KeptType {
     Double,
     /// True or false.
     Boolean,
-    /// There are only nulls.
+    /// The type of a column that has only nulls.
     Null,
     /// A signed integer of 8, 16 or 32 bits.
     ShortInteger(u8),
@@ -52,7 +52,7 @@ pub enum KeptType {
     Duration(TimeUnit),
     /// Any number of bytes.
     Binary,
-    /// This many bytes.
+    /// A byte string of this fixed length.
     FixedBinary(u16),
     /// A list of this type.
     List(#[serde(deserialize_with = "nested")] Box<KeptType>),
@@ -60,7 +60,8 @@ pub enum KeptType {
     Struct(#[serde(deserialize_with = "nested")] Vec<KeptField>),
     /// Pairs of a key and a value.
     Map(#[serde(deserialize_with = "nested")] Box<[KeptType; 2]>),
-    /// A type that only Arrow tells apart from this one. Parquet stores both alike.
+    /// The inner type with a special Arrow layout or meaning. Parquet stores it like the inner
+    /// type.
     Represented(Representation, #[serde(deserialize_with = "nested")] Box<KeptType>),
 }
 
@@ -73,7 +74,7 @@ pub enum KeptType {
 pub struct Slots {
     /// The slots of a value whose lists are empty.
     per_value: usize,
-    /// The most slots that one element of any of its lists takes.
+    /// The maximum number of slots that one element of any list in the value takes.
     per_element: usize,
 }
 
@@ -100,9 +101,9 @@ pub enum Representation {
     FixedLength(u32),
     /// An extension type.
     Extension {
-        /// Such as `arrow.uuid`.
+        /// The name of the extension type, such as `arrow.uuid`.
         name: String,
-        /// Its parameters.
+        /// The serialized parameters of the extension type.
         metadata: String,
     },
 }
@@ -118,7 +119,7 @@ pub enum TimeUnit {
 }
 
 impl TimeUnit {
-    /// Returns its length in nanoseconds.
+    /// Returns the length of the unit in nanoseconds.
     pub fn nanoseconds(self) -> i128 {
         1_000_i128.pow(TimeUnit::Nanosecond as u32 - self as u32)
     }
@@ -130,7 +131,7 @@ impl KeptType {
         if let KeptType::Represented(_, inner) = self { inner.plain() } else { self }
     }
 
-    /// Returns whether it is text, an integer, a float or a boolean.
+    /// Returns whether the type is text, an integer, a float or a boolean.
     pub fn is_printable(&self) -> bool {
         use KeptType::{Boolean, Double, Integer, ShortFloat, ShortInteger, Text, Unsigned};
         matches!(
@@ -168,7 +169,7 @@ impl KeptType {
         slots
     }
 
-    /// Returns whether it is small and shallow enough for the log.
+    /// Returns whether the type's definition is small and shallow enough for the log.
     pub fn is_within_limits(&self) -> bool {
         let bytes = encode(self);
         bytes.len() <= TYPE_BYTES_MAX && decode::<KeptType>(&bytes).is_ok()

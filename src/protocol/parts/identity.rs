@@ -5,24 +5,35 @@ use serde::{Deserialize, Serialize};
 use crate::encode;
 use crate::types::Digest;
 
-/// Says which input a row belongs to, and which version of it.
+/// Identifies the input of a row, and the version of that input, across the runs of a table.
+///
+/// Parts store this struct, so its layout is fixed. Two fields depend on `kind`, and are best read
+/// through [`Identity::serial`], [`Identity::root_index`] and [`Identity::kept_hash`]:
+///
+/// | `kind` | `number` | `variant` |
+/// |---|---|---|
+/// | `File`, `Invalid`, `Unread`, `Missing` | the serial, or `NO_SERIAL` | the root's index |
+/// | `Entry` | the serial, or `NO_SERIAL` | a hash of the kept values |
+/// | `Member`, `LastMember` | the position in the shard | the root's index |
+/// | `Shard` | 0, the position of its first member | the root's index |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// A hash of the path of the file or the shard, or of the address in a list.
     pub key: [u64; 2],
-    /// What the key stands for.
+    /// The kind of input, which determines the meaning of `number` and `variant`.
     pub kind: IdentityKind,
     /// The stored form of [`Identity::serial`]. A member of a shard stores its position
-    /// ([`Identity::member`]), and any other input the serial itself ([`Identity::with_serial`]).
+    /// ([`Identity::member`]). Any other input stores the serial itself
+    /// ([`Identity::with_serial`]), or [`Identity::NO_SERIAL`] until it has a serial.
     pub number: u64,
     /// A hash of everything that the row is made from: the image, its name, its true label and its
     /// kept values.
     pub revision: u64,
-    /// For a file or an entry, a hash of the image's version alone. While that is the same, the model
-    /// need not run again.
+    /// For a file or an entry, a hash of the image's version alone. While that is the same, the
+    /// model need not run again.
     pub content: u64,
-    /// Tells apart the rows with one key that `--append` collects: a hash of the kept values of an
-    /// entry, or else the number of the dataset's root in the table.
+    /// The stored form of [`Identity::kept_hash`] for an entry of a list, and of
+    /// [`Identity::root_index`] for all other kinds. It tells apart rows with the same key.
     pub variant: u64,
 }
 
@@ -35,34 +46,37 @@ pub enum IdentityKind {
     Member,
     /// The last image of a shard.
     LastMember,
-    /// An entry of a list. It may be repeated, so each occurrence *claims* another row.
+    /// An entry of a list of addresses. An address may be repeated, and each occurrence has a row.
     Entry,
-    /// A record of a shard or a list that was read, and is no image or address.
+    /// A record of a shard or a list that was read, but is neither an image nor an address.
     Invalid,
     /// A whole shard, which has no row of its own.
     Shard,
     /// A path that the listing could not examine. The results at and below it stay.
     Unread,
-    /// A glob for one number of a range, which nothing matches. The results that it may match stay.
+    /// A glob that matches no file, made for one number of a numeric range in the dataset's
+    /// pattern. The earlier results that the glob may match stay.
     Missing,
 }
 
 impl IdentityKind {
-    /// Returns whether it is an image in a shard.
+    /// Returns whether the input is an image in a shard.
     pub fn is_member(self) -> bool {
         matches!(self, IdentityKind::Member | IdentityKind::LastMember)
     }
 
-    /// Returns whether it is a finding of the listing, whose error row each run writes anew.
+    /// Returns whether this kind is a problem that the listing has found, rather than an input.
+    /// Each run writes the error rows of such problems anew.
     pub fn is_fault(self) -> bool {
         matches!(self, IdentityKind::Invalid | IdentityKind::Unread | IdentityKind::Missing)
     }
 }
 
 impl Identity {
-    /// As a revision or a content, it matches nothing, not even itself.
+    /// The `revision` or `content` of an input whose version is unknown. Lookups treat it as
+    /// different from every version, including itself.
     pub const UNKNOWN: u64 = 0;
-    /// Stands for the serial of an input that has no row yet.
+    /// The placeholder for the serial of an input that has no row yet.
     pub const NO_SERIAL: u64 = 0;
 
     /// Identifies the input with this `name`, whose version is not known.
@@ -94,12 +108,14 @@ impl Identity {
         Identity { revision: hash(&stamp), ..Identity::new(IdentityKind::Shard, path) }
     }
 
-    /// Identifies the member at `position` in this shard. `kind` says whether it is the last one.
+    /// Identifies the member at `position` in this shard. `kind` says whether it is the last
+    /// member.
     pub fn member(self, kind: IdentityKind, position: u64) -> Identity {
         Identity { kind, number: position, ..self }
     }
 
-    /// Adds the `stamp` of the file that an entry names. It is `None` if that cannot be examined.
+    /// Adds to a list entry the version (`stamp`) of the file that it names. `None` means that the
+    /// file cannot be examined, and makes the version unknown.
     pub fn stamped(self, stamp: Option<impl Serialize>) -> Identity {
         let Some(stamp) = stamp else {
             return Identity { revision: Identity::UNKNOWN, content: Identity::UNKNOWN, ..self };
@@ -116,7 +132,20 @@ impl Identity {
         Identity { variant: root_index, ..self }
     }
 
-    /// Returns the number of its row in the table. A newer row with the same serial replaces it.
+    /// Returns the index, among the table's dataset directories, of the root to which the input's
+    /// path is relative. The value has no such meaning for an [`IdentityKind::Entry`].
+    pub fn root_index(&self) -> u64 {
+        self.variant
+    }
+
+    /// Returns the hash of the values that a list entry copies into its row. The value has this
+    /// meaning only for an [`IdentityKind::Entry`].
+    pub fn kept_hash(&self) -> u64 {
+        self.variant
+    }
+
+    /// Returns the *serial*: the number that identifies the input's row in the table. A newer row
+    /// with the same serial replaces that row.
     ///
     /// The members of one revision of a shard count up from a hash, so a single range describes all
     /// of them. That range lies above all results of [`Identity::new_serial`].
@@ -128,7 +157,8 @@ impl Identity {
         first.saturating_add(self.number)
     }
 
-    /// Returns whether it still needs [`Identity::with_serial`]. A member of a shard never does.
+    /// Returns whether the input still needs [`Identity::with_serial`]. A shard's member never
+    /// does.
     pub fn lacks_serial(&self) -> bool {
         !self.kind.is_member() && self.number == Identity::NO_SERIAL
     }

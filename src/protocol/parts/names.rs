@@ -7,21 +7,24 @@ use serde::{Deserialize, Serialize};
 use super::RunId;
 use crate::types::{BlobId, Term};
 
-/// A larger number in a name is not ours, so that no epoch overflows.
+/// The exclusive limit of the numbers in file names. A name with a larger number counts as a
+/// foreign file, so that no epoch overflows.
 const NUMBER_MAX: u32 = 1 << 30;
 
-/// A hash of the settings of a table's first run. All of its parts have the same one.
+/// A hash of the settings of a table's first run, which is in the name of each of its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SettingsTag(pub u64);
 
-/// The name of a part, which is never used for another one. Older parts sort first.
+/// The file name of a part, which is never reused. Older parts sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartName {
-    /// The first lease of its run, or the later lease under which the run's writer has made it.
+    /// The epoch of the run's first lease, or of the current lease if the writer has made the part
+    /// while closing the table.
     pub epoch: u32,
-    /// Counts the parts that the run's log has committed, and then the writer's own parts.
+    /// The number of the part. The parts that the log has committed come first, and then the parts
+    /// that the writer makes itself.
     pub sequence: u32,
-    /// That of its table.
+    /// The tag of the table to which the part belongs.
     pub tag: SettingsTag,
 }
 
@@ -30,38 +33,40 @@ pub struct PartName {
 pub enum DestinationFile {
     /// A part of the table.
     Part(PartName),
-    /// Describes the table.
+    /// `_manifest.json`, which describes the table.
     Manifest,
-    /// The lease with this epoch. Only the highest one counts, and it is never deleted.
+    /// The lease file with this epoch. Only the highest epoch counts, and its file is never
+    /// deleted.
     Lease(u32),
-    /// The next content of another file.
+    /// A temporary file, which the writer renames to create or replace another file atomically.
     Staged {
-        /// The lease of its writer.
+        /// The epoch of the writer's lease.
         epoch: u32,
-        /// Counts the staged files of that lease.
+        /// The number of the file among the files staged under this lease.
         sequence: u32,
     },
     /// A part that a worker has written, and that the writer has not renamed yet.
     StagedPart {
-        /// The lease that the writer had then.
+        /// The epoch of the writer's lease when the part was staged.
         epoch: u32,
         /// The id of the worker's order.
         id: BlobId,
     },
-    /// Rows that have no result of their own, and wait for the end of their run.
+    /// Deferred rows, which may keep the result of an earlier run, and wait for the end of their
+    /// run.
     Deferred {
-        /// The first lease of its run.
+        /// The epoch of the run's first lease.
         epoch: u32,
-        /// See [`PartName::sequence`].
+        /// The [`PartName::sequence`] with which the log has committed the rows.
         sequence: u32,
     },
-    /// Results that have left the table. It is the only file in a subdirectory.
+    /// Results that have left the table. Only these files are in a subdirectory, `_removed/`.
     Removed {
-        /// The first lease of its run.
+        /// The epoch of the first lease of the run that has removed the results.
         epoch: u32,
-        /// Counts these files in that run.
+        /// The number of the file among the run's files in `_removed/`.
         sequence: u32,
-        /// Keeps the name unique even if someone has deleted the leases.
+        /// The run's id, which keeps the name unique even if someone has deleted the leases.
         run: RunId,
     },
 }
@@ -72,7 +77,7 @@ impl DestinationFile {
     /// The subdirectory of [`DestinationFile::Removed`].
     pub const REMOVED_DIRECTORY: &str = "_removed";
 
-    /// Returns `None` for a foreign file.
+    /// Parses a path below a destination. Returns `None` if dlc never writes a file with this name.
     pub fn parse(name: &str) -> Option<DestinationFile> {
         if !name.starts_with('_') && !name.starts_with("part-") {
             return None;
@@ -103,10 +108,11 @@ impl DestinationFile {
             },
             _ => return None,
         };
-        (file.to_string() == name).then_some(file)
+        // Only the canonical spelling counts: `_lease-3.json` is a foreign file.
+        if file.to_string() == name { Some(file) } else { None }
     }
 
-    /// Returns whether a destination whose parts have `tag` can contain it.
+    /// Returns whether a destination whose parts have `tag` can contain this file.
     pub fn belongs_to(self, tag: SettingsTag) -> bool {
         !matches!(self, DestinationFile::Part(name) if name.tag != tag)
     }

@@ -1,14 +1,16 @@
-//! Presigned URLs name the same object, however often they are signed again.
+//! Strips the signature from a presigned URL, so that signing it again does not make it a new
+//! input.
 
 use crate::address::is_url;
 
-/// The query parameters of each way to sign, in lower case. The others count only beside the first,
-/// because a name such as `se` may select the image on another server. `*` ends a prefix.
+/// The query parameters of each signing scheme, in lower case. A scheme applies only if its first
+/// parameter is present, because a name such as `se` may select the image on another server. A
+/// final `*` matches any suffix.
 const SCHEMES: [&str; 6] = [
     // S3 and GCS, version 4.
     "x-amz-signature x-amz-* x-id",
     "x-goog-signature x-goog-*",
-    // Their version 2, and CloudFront.
+    // S3 and GCS, version 2, and CloudFront.
     "awsaccesskeyid signature expires x-amz-*",
     "googleaccessid signature expires",
     "key-pair-id signature expires policy",

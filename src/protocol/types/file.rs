@@ -12,8 +12,8 @@ use super::{JobId, NameError, Term};
 /// The replication factor of SDFS. Files have fewer replicas only while fewer members are live.
 pub const REPLICAS: usize = 4;
 
-/// A model file is named by this prefix, this many hexadecimal digits of its digest, and one of
-/// these extensions.
+/// The prefix of a model file's name. It is followed by [`MODEL_NAME_DIGITS`] hexadecimal digits of
+/// the file's digest, and one of [`MODEL_EXTENSIONS`].
 const MODELS_PREFIX: &str = "models/";
 const MODEL_NAME_DIGITS: usize = 16;
 const MODEL_EXTENSIONS: [&str; 4] = ["toml", "onnx", "safetensors", "list"];
@@ -32,7 +32,7 @@ pub enum FileRole {
     /// A manifest or weights, `models/DIGEST.EXTENSION`. Only a
     /// [publication](crate::publication) writes it, and it is deleted once nothing needs it.
     Model,
-    /// A [temporary dataset](crate::datasets), or a file below its name. It goes with that dataset.
+    /// A [temporary dataset](crate::datasets), or a file below its name, which is deleted with it.
     Temporary,
     /// No file may have this name, because it could be mistaken for a result file: `007.csv`.
     Reserved,
@@ -45,14 +45,14 @@ impl FileRole {
         if is_model_file(text) {
             return FileRole::Model;
         }
-        let is_number = |stem: &&str| !stem.is_empty() && stem.bytes().all(|b| b.is_ascii_digit());
         let first = text.split('/').next().unwrap_or_default();
         if is_temporary_dataset(first) {
             return FileRole::Temporary;
         }
-        let Some(number) = first.strip_suffix(".csv").filter(is_number) else {
+        let Some(number) = first.strip_suffix(".csv") else { return FileRole::User };
+        if number.is_empty() || !number.bytes().all(|byte| byte.is_ascii_digit()) {
             return FileRole::User;
-        };
+        }
         match number.parse().ok().map(JobId).filter(|job| job.to_string() == number) {
             Some(job) if first == text => FileRole::JobResult(job),
             Some(job) => FileRole::JobPart(job),
@@ -214,7 +214,7 @@ impl fmt::Debug for BlobId {
 pub struct Blob {
     /// The id that the coordinator assigned to the upload.
     pub id: BlobId,
-    /// The SDFS name that it was uploaded under.
+    /// The SDFS name that the blob was uploaded under.
     pub name: FileName,
     /// The size in bytes.
     #[serde(deserialize_with = "deserialize_file_size")]

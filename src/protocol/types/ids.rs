@@ -115,8 +115,8 @@ impl fmt::Debug for ServerId {
 pub struct Term(pub u64);
 
 impl Term {
-    /// A `rebuild` skips a random number of terms between this and twice this, so that two sides of
-    /// a partition that are both rebuilt do not end up in the same term.
+    /// The minimum number of terms that a `rebuild` skips. It skips up to twice as many at random,
+    /// so that two sides of a partition that are both rebuilt do not end up in the same term.
     pub const REBUILD_SKIP: u64 = 1 << 32;
 
     /// Returns whether a `rebuild` lies between the `earlier` term and this term.
@@ -155,7 +155,7 @@ impl fmt::Display for JobId {
 /// The idempotency key of a client request: a retry with the same id is not executed again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId {
-    /// Generated at random when the client starts.
+    /// The id of the client, generated at random when the client starts.
     pub client: u128,
     /// The sequence number of the request within that client.
     pub sequence: u64,

@@ -34,7 +34,7 @@ pub struct Identity {
     pub cluster: Option<ClusterId>,
     /// The addresses of the last known members, including this node.
     pub members: Vec<SocketAddr>,
-    /// See [`Member::is_worker`].
+    /// Whether the node never votes or holds a replica. See [`Member::is_worker`].
     pub is_worker: bool,
 }
 
@@ -58,26 +58,26 @@ pub enum MemberState {
 pub struct Member {
     /// The node's name.
     pub node: NodeId,
-    /// The id of its data directory.
+    /// The id of the member's data directory.
     pub storage: StorageId,
     /// The incarnation that this record describes.
     pub incarnation: Incarnation,
-    /// Its address, for both TCP and UDP.
+    /// The member's address, for both TCP and UDP.
     pub addr: SocketAddr,
-    /// When it joined, by its own clock.
+    /// When the member joined, by its own clock.
     pub joined: WallTime,
-    /// Its state according to the failure detector.
+    /// The member's state according to the failure detector.
     pub state: MemberState,
-    /// Its self-reported health.
+    /// The member's self-reported health.
     pub health: Health,
-    /// It runs tasks and receives the log, but never votes or holds a replica (`node --worker`).
-    /// All other members are *storage nodes*.
+    /// Whether the member only runs tasks and receives the log, and never votes or holds a replica
+    /// (`node --worker`). All other members are *storage nodes*.
     pub is_worker: bool,
 }
 
 impl Member {
-    /// Returns whether its replicas count towards the replication factor: it is a storage node,
-    /// it is not leaving, and its disk does not hang.
+    /// Returns whether the member's replicas count towards the replication factor: it is a storage
+    /// node, it is not leaving, and its disk does not hang.
     pub fn retains_replicas(&self) -> bool {
         !self.is_worker && !self.health.is_leaving && self.health.disk != DiskState::Hanging
     }
@@ -92,7 +92,8 @@ impl Member {
         address_scope(self) == address_scope(other)
     }
 
-    /// Returns its IP address. Members with the same IP address are assumed to share a machine.
+    /// Returns the member's IP address. Members with the same address are assumed to share a
+    /// machine.
     pub fn machine(&self) -> IpAddr {
         self.addr.ip().to_canonical()
     }
@@ -102,7 +103,7 @@ impl Member {
         format!("{}:{}", self.node, self.joined.format_time())
     }
 
-    /// Returns its name together with the id of its data directory.
+    /// Returns the member's name together with the id of its data directory.
     pub fn server_id(&self) -> ServerId {
         ServerId { node: self.node.clone(), storage: self.storage }
     }
@@ -111,7 +112,7 @@ impl Member {
 /// The live members (alive or suspect), as one node sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Increases with each change. Local to this node, so not comparable between nodes.
+    /// A counter of the view's changes. It is local, and so not comparable between nodes.
     pub revision: u64,
     /// Alive and suspect members, including the node itself.
     pub members: BTreeMap<NodeId, Member>,
@@ -132,7 +133,7 @@ impl View {
     }
 
     /// Returns whether new files should avoid `member`, because its link is slow or its disk is
-    /// failing (guarantee P17).
+    /// failing. A slow link may at most double the median latency of others' puts (guarantee P17).
     ///
     /// This applies only while fewer than half of the storage nodes are degraded. Otherwise
     /// `member` is no worse than the rest.
@@ -147,11 +148,11 @@ impl View {
 /// A member's self-reported health, which is gossiped to all views.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
-    /// The member was told to leave, and is handing off its replicas first.
+    /// Whether the member was told to leave, and is handing off its replicas first.
     pub is_leaving: bool,
-    /// The state of its disk.
+    /// The state of the member's disk.
     pub disk: DiskState,
-    /// It receives less than 1 MB/s from the other machines.
+    /// Whether the member receives less than 1 MB/s from the other machines.
     pub is_slow: bool,
 }
 

@@ -51,7 +51,7 @@ impl ModelName {
     /// Validates the name of an existing model, and resolves aliases.
     ///
     /// # Errors
-    /// `name` is malformed, or is that of a retired model.
+    /// `name` is malformed, or names a built-in model that was removed.
     pub fn resolve(name: &str) -> Result<ModelName, NameError> {
         if name == RETIRED {
             return Err(NameError::RetiredModel);
@@ -63,7 +63,7 @@ impl ModelName {
     /// Validates `name` as the name of a model that a user imports or trains.
     ///
     /// # Errors
-    /// As for [`ModelName::new`]; also if the name is that of a built-in model or ends in `.onnx`.
+    /// As for [`ModelName::new`]; also if `name` belongs to a built-in model or ends in `.onnx`.
     pub fn for_user_model(name: &str) -> Result<ModelName, NameError> {
         let model = ModelName::new(name)?;
         if model.is_builtin() {

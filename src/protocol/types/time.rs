@@ -84,10 +84,12 @@ impl SlidingWindowRate {
     /// Returns the events per second in the 10 s before `now`, or after `since` if that is later.
     /// A shorter window than 1 s counts as 1 s.
     pub fn rate(&self, since: u64, now: u64) -> f64 {
-        let recent = |(start, _): &&(u64, u64)| {
-            start + Self::WINDOW_MS > now && start + Self::BUCKET_MS > since
-        };
-        let count: u64 = self.buckets.iter().filter(recent).map(|b| b.1).sum();
+        let mut count: u64 = 0;
+        for &(start, events) in &self.buckets {
+            if start + Self::WINDOW_MS > now && start + Self::BUCKET_MS > since {
+                count += events;
+            }
+        }
         let window = now.saturating_sub(since).clamp(1_000, Self::WINDOW_MS);
         count as f64 * 1_000.0 / window as f64
     }
@@ -104,9 +106,13 @@ pub struct WallTime(pub u64);
 impl WallTime {
     /// Formats the date and time as `2026-12-31 23:59:59.999 UTC`.
     pub fn format_datetime(self) -> String {
-        let time = i64::try_from(self.0).ok().map(jiff::Timestamp::from_millisecond);
-        let text = |time: jiff::Timestamp| time.strftime("%F %T.%3f UTC").to_string();
-        time.and_then(Result::ok).map_or_else(|| self.format_time(), text)
+        if let Ok(millis) = i64::try_from(self.0)
+            && let Ok(time) = jiff::Timestamp::from_millisecond(millis)
+        {
+            return time.strftime("%F %T.%3f UTC").to_string();
+        }
+        // The value is beyond the range of the calendar.
+        self.format_time()
     }
 
     /// Formats the time of day as `HH:MM:SS`, in UTC.

@@ -1,4 +1,5 @@
-//! What the entries of a list mean. Resolving one grants nothing: [`Shares`](crate::Shares) decides.
+//! Resolves the entries of a list to absolute paths, S3 addresses or URLs. Resolving an entry
+//! grants no access to it: [`Shares`](crate::Shares) decides what may be read.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -23,7 +24,8 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
         let has_dots = entry.split('/').any(|name| matches!(name, "." | ".."));
         return if has_dots { Err(FileError::DotsInKey) } else { Ok(entry.into()) };
     }
-    // As a path, this would lose a slash, and nothing would tell its user from a directory's name.
+    // Resolved as a path, `//user:password@host` would lose a slash. The credentials would then
+    // look like a directory's name, and would not be redacted.
     let server = entry.strip_prefix("//").and_then(|rest| rest.split('/').next());
     if server.is_some_and(|server| server.contains('@')) {
         return Err(FileError::NoScheme);
@@ -41,8 +43,10 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
     resolve_path(list, path, &mut links_left)
 }
 
-/// Returns the path in a `file:` URI, which has one slash if it is from Hadoop. Python escapes its
-/// characters and Daft does not, so only the file system can tell what a `%` means.
+/// Returns the path in a `file:` URI, or `entry` itself if it is not such a URI.
+///
+/// Hadoop writes only one slash after `file:`. Python percent-encodes the path and Daft does not,
+/// so the path is decoded only if no file exists under the literal name.
 fn local_path(entry: &str) -> Cow<'_, str> {
     let Some(path) = entry.strip_prefix("file:").filter(|rest| rest.starts_with('/')) else {
         return entry.into();
@@ -71,8 +75,9 @@ fn resolve_path(file: &str, path: &str, links_left: &mut u32) -> Result<String, 
             resolved.extend(["/", name]);
             continue;
         }
-        // The parent of a link is that of its target, as for every program that opens the path.
-        // A broken link is followed too, so that an entry keeps its address while a mount is missing.
+        // The parent of a link is the parent of its target, as for every program that opens the
+        // path. A broken link is followed too, so that an entry keeps its address while a mount is
+        // missing.
         while top.is_empty()
             && let Ok(target) = std::fs::read_link(&resolved)
         {

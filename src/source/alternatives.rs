@@ -16,8 +16,8 @@ use crate::progress::record_progress;
 use crate::source::Source;
 use crate::store::{Entry, EntryKind};
 
-/// The first inputs of a dataset are compared with all alternatives at once: this many, and two for
-/// each alternative. So a long list of files takes one listing, and not one per file.
+/// [`scan`] compares the first inputs of a dataset with all alternatives at once: this many inputs,
+/// plus two per alternative. A glob that names many files thus needs only a single listing.
 const SCANNED_INPUTS_MIN: usize = 200;
 /// The globs of all alternatives have at most this many bytes together.
 const GLOB_BYTES_MAX: usize = 64 << 20;
@@ -29,8 +29,8 @@ struct Alternative {
     key: String,
 }
 
-/// Returns the globs of the first `count_max` alternatives of `glob` that match no input of `source`.
-/// Returns `None` if `source` has no input at all.
+/// Returns the globs of the first `count_max` alternatives of `glob` that match no input of
+/// `source`. Returns `None` if `source` has no input at all.
 pub(crate) fn find_unmatched(
     source: &Source,
     glob: &str,
@@ -49,9 +49,17 @@ pub(crate) fn find_unmatched(
             }
         }
     }
-    // Inserting the key leaves out the other extensions of the same alternative.
-    let unmatched = alternatives.iter().filter(|alternative| matched.insert(&alternative.key));
-    Ok(Some(unmatched.take(count_max).map(|alternative| alternative.glob.clone()).collect()))
+    let mut unmatched = Vec::new();
+    for Alternative { glob, key } in &alternatives {
+        if unmatched.len() == count_max {
+            break;
+        }
+        // Inserting the key leaves out the other extensions of the same alternative.
+        if matched.insert(key) {
+            unmatched.push(glob.clone());
+        }
+    }
+    Ok(Some(unmatched))
 }
 
 /// Returns the part of `source` that `glob` selects, in the same format.
@@ -61,6 +69,7 @@ pub(crate) fn narrow(source: &Source, glob: &str) -> Source {
     source.selecting(&Selection { glob, detected, ..(*source.selection).clone() })
 }
 
+/// Returns every alternative of every group in `glob`, including nested groups.
 fn each_alternative(glob: &str) -> Result<Vec<Alternative>, GlobError> {
     let mut alternatives = Vec::new();
     let mut bytes = 0;
@@ -88,7 +97,8 @@ fn each_alternative(glob: &str) -> Result<Vec<Alternative>, GlobError> {
     Ok(alternatives)
 }
 
-/// Tells `*.{jpg,svg}` from `data.{train,valid}`.
+/// Returns whether `glob` ends with the extension of an image or a shard. This distinguishes a
+/// choice of extensions, such as `*.{jpg,svg}`, from `data.{train,valid}`.
 fn has_known_extension(glob: &str) -> bool {
     has_image_extension(Path::new(glob))
         || Format::of(glob) != Format::Images
@@ -108,9 +118,9 @@ fn without_last_extension(glob: &str) -> &str {
     }
 }
 
-/// What the first inputs of a dataset have shown.
+/// The result of comparing the first inputs of a dataset with the alternatives.
 struct Scan<'a> {
-    /// The keys of the alternatives that match one of them.
+    /// The keys of the alternatives that match a scanned input.
     matched: BTreeSet<&'a str>,
     /// Whether no further input could add a key.
     is_complete: bool,
@@ -119,12 +129,13 @@ struct Scan<'a> {
 /// An alternative that no input has matched yet.
 struct Candidate<'a> {
     key: &'a str,
-    /// `None` if its glob is a plain path.
+    /// The compiled glob of the alternative, or `None` if the alternative is a plain path.
     glob: Option<Glob>,
 }
 
 impl Candidate<'_> {
-    /// `rest` follows the literal start of the alternative in the path of `entry`, with a final slash.
+    /// Returns whether the alternative matches `entry`. `rest` is the part of the entry's path
+    /// after the alternative's literal prefix, with a slash appended.
     fn matches(&self, entry: &Entry, rest: &[u8]) -> bool {
         let path = entry.path.as_path();
         match &self.glob {
@@ -138,7 +149,8 @@ impl Candidate<'_> {
     }
 }
 
-/// Returns `None` if `source` has no input.
+/// Compares the first inputs of `source` with all `alternatives`. Returns `None` if `source` has no
+/// input.
 fn scan<'a>(
     source: &Source,
     alternatives: &'a [Alternative],
@@ -146,8 +158,11 @@ fn scan<'a>(
     let mut by_start: BTreeMap<Vec<u8>, Vec<Candidate>> = BTreeMap::new();
     for Alternative { glob, key } in alternatives {
         record_progress();
-        let compiled = (!is_literal(glob)).then(|| Glob::new(glob)).transpose();
-        let compiled = compiled.map_err(|cause| RootError::Glob(glob.clone(), cause))?;
+        let compiled = if is_literal(glob) {
+            None
+        } else {
+            Some(Glob::new(glob).map_err(|cause| RootError::Glob(glob.clone(), cause))?)
+        };
         let candidates = by_start.entry(literal_start(glob).into()).or_default();
         candidates.push(Candidate { key, glob: compiled });
     }

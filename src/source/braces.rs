@@ -4,16 +4,16 @@ use std::ops::Range;
 
 /// A group in braces, by its offsets in the glob.
 pub(crate) struct Group {
-    /// It includes the braces.
+    /// The offsets of the whole group, including its braces.
     pub(crate) span: Range<usize>,
-    /// A range of numbers is a single alternative.
+    /// The offsets of each alternative. A range of numbers is a single alternative.
     pub(crate) alternatives: Vec<Range<usize>>,
 }
 
 /// A glob in which a group was replaced by one of its alternatives.
 pub(crate) struct Choice {
     pub(crate) glob: String,
-    /// Where the alternative is.
+    /// The offsets of the chosen alternative in `glob`.
     pub(crate) span: Range<usize>,
 }
 
@@ -42,23 +42,29 @@ pub(crate) fn groups(glob: &str) -> Vec<Group> {
             alternatives.push(alternative_start..offset);
             alternative_start = offset + 1;
         }
-        match (mark, depth) {
-            ('{', 0) => {
-                group_start = offset;
-                alternative_start = offset + 1;
+        match mark {
+            '{' => {
+                if depth == 0 {
+                    group_start = offset;
+                    alternative_start = offset + 1;
+                }
+                depth += 1;
             }
-            ('}', 1) => {
-                let alternatives = std::mem::take(&mut alternatives);
-                groups.push(Group { span: group_start..offset + 1, alternatives });
+            '}' => {
+                if depth == 1 {
+                    let alternatives = std::mem::take(&mut alternatives);
+                    groups.push(Group { span: group_start..offset + 1, alternatives });
+                }
+                depth = depth.saturating_sub(1);
             }
             _ => {}
         }
-        depth = (depth + usize::from(mark == '{')).saturating_sub(usize::from(mark == '}'));
     }
     groups
 }
 
-/// Returns whether the last name of `glob` has no wildcard other than groups, as in `*/{cats,dogs}`.
+/// Returns whether the last name of `glob` has no wildcard other than groups, as in
+/// `*/{cats,dogs}`.
 pub(crate) fn spells_out_last_name(glob: &str) -> bool {
     let mut has_wildcard = false;
     let mut depth = 0_usize;
@@ -74,8 +80,8 @@ pub(crate) fn spells_out_last_name(glob: &str) -> bool {
     !has_wildcard
 }
 
-/// Returns the characters of `glob` that have a meaning, with their offsets. Those that are escaped
-/// or inside a character class have none.
+/// Returns the metacharacters of `glob` with their offsets, except where they are escaped or inside
+/// a character class.
 fn marks(glob: &str) -> Vec<(usize, char)> {
     let mut marks = Vec::new();
     let mut letters = glob.char_indices().peekable();
@@ -96,7 +102,8 @@ fn marks(glob: &str) -> Vec<(usize, char)> {
     marks
 }
 
-/// Outside any group, a comma needs no escape, and the literal start of a glob would keep it.
+/// Unescapes the commas before the first group of `alternative`. A comma needs no escape there, and
+/// `literal_start` would keep the backslash.
 fn unescape_commas(alternative: &str) -> String {
     let end = groups(alternative).first().map_or(alternative.len(), |group| group.span.start);
     alternative[..end].replace(r"\,", ",") + &alternative[end..]

@@ -1,5 +1,5 @@
-//! What can be wrong with the content of a shard. It is below `shards`, whose formats all raise it,
-//! because the errors of a source contain it.
+//! Errors in the content of a shard. This module is outside `shards`, whose formats all raise these
+//! errors, because `error` depends on it too.
 
 use dlc_protocol::address::redact;
 use dlc_protocol::kept::TypeConflict;
@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 
 /// An error names at most this many columns.
 const NAMES_MAX: usize = 30;
-/// It quotes at most this many characters of a library's message.
+/// An error quotes at most this many characters of a library's message.
 const DETAIL_CHARS_MAX: usize = 200;
 
 /// What is wrong with the content of a shard. Each message can follow the shard's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ContentError {
-    /// Its first header is invalid.
+    /// The first header of an archive is invalid.
     #[error("it is not a tar archive: copy or write it again")]
     NotTar,
-    /// It ends within a member, or without the marker for the end.
+    /// The shard ends within a member, or without its end marker.
     #[error("it is truncated: copy or write it again")]
     Truncated,
     /// The header at this offset is invalid.
@@ -32,10 +32,10 @@ pub enum ContentError {
     /// The decoder of gzip or zstd has failed, with this message.
     #[error("it cannot be decompressed ({0}): copy it again, or compress it with default settings")]
     DamagedStream(String),
-    /// It is a decompression bomb.
+    /// The shard is a decompression bomb: it expands by more than this factor.
     #[error("it expands to more than {0} times its size: if that is intended, decompress it")]
     ExcessiveExpansion(u64),
-    /// The record of a list that begins in this line, from 1, is malformed.
+    /// A record of a text list is malformed. Contains the 1-based line on which the record begins.
     #[error("line {0} {1}")]
     Line(u64, LineError),
     /// A list begins like UTF-16 or UTF-32.
@@ -50,16 +50,16 @@ pub enum ContentError {
     /// A `.json` file is an array, or has an object on several lines.
     #[error("it is not JSON Lines: write one object per line, as `jq -c '.[]'` does")]
     JsonDocument,
-    /// The decoder has failed, with this message.
+    /// The Parquet decoder has failed, with this message.
     #[error("it is damaged, or no Parquet file ({0})")]
     DamagedParquet(String),
-    /// It would take work out of all proportion to its size.
+    /// Decoding the Parquet file would take work out of all proportion to its size.
     #[error("it has too many rows or pages for its size: write it again, in several files")]
     ParquetTooLarge,
-    /// Its pages have this compression.
+    /// The pages of a Parquet file use this unsupported codec.
     #[error("it is compressed with {0}, which dlc cannot read: write it with zstd or Snappy")]
     ParquetCodec(String),
-    /// It is empty, so its values cannot show which column has the inputs.
+    /// The shard has no rows, so there are no values from which to detect the input column.
     #[error("it has no rows")]
     NoRows,
     /// Several columns have this name.
@@ -86,15 +86,15 @@ pub enum ContentError {
     /// `--column` or `--keep` was given for a format without columns.
     #[error("it has no columns to name")]
     NoColumns,
-    /// These columns could all be meant.
+    /// The input column cannot be detected. Contains the candidates, which may be none.
     #[error("{}", describe_choice(.0))]
     AmbiguousColumn(Vec<String>),
     /// A column does not exist.
     #[error("it has no column `{name}`, only {}", quote(.found))]
     MissingColumn {
-        /// The column.
+        /// The name of the requested column.
         name: String,
-        /// Those that exist.
+        /// The names of the columns that exist.
         found: Vec<String>,
     },
     /// The first samples of an archive lack a member to keep.
@@ -114,7 +114,7 @@ pub enum ContentError {
          or too many fields or levels: convert it"
     )]
     UnsupportedType(String),
-    /// A kept column cannot be unified with that of the other shards.
+    /// The type of a column of `--keep` cannot be unified with its type in the other shards.
     #[error(transparent)]
     OtherType(#[from] TypeConflict),
 }
@@ -122,7 +122,7 @@ pub enum ContentError {
 /// What is wrong with a record of a text list. Each message can follow the number of its line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum LineError {
-    /// It has more or fewer fields than the first record.
+    /// The record has more or fewer fields than the first record.
     #[error(
         "has another number of fields ({found}) than the first line ({expected}): complete it, or \
          quote the values that contain the delimiter"
@@ -137,22 +137,22 @@ pub enum LineError {
     /// A quoted field does not end.
     #[error("opens a quote and never closes it: correct that line")]
     UnclosedQuote,
-    /// It has the zeros of a copy that has not finished.
+    /// The record contains zero bytes, as an unfinished copy of a file does.
     #[error("has zero bytes instead of text: copy or write the file again")]
     Zeros,
-    /// It exceeds one of these limits.
+    /// The record exceeds the limit on its bytes or on its fields.
     #[error("exceeds {} MiB or {fields} fields: remove the columns that you do not need", .bytes >> 20)]
     TooLarge { bytes: usize, fields: usize },
     /// No record ends within this many bytes.
     #[error("is reached after {} MiB without a complete record: check that the file is a list", .0 >> 20)]
     Endless(u64),
-    /// A value that the job needs is no text.
+    /// A value that the job needs is not valid UTF-8.
     #[error("is not valid UTF-8: save the file as UTF-8")]
     NotUtf8,
-    /// It has a syntax error, or is another value.
+    /// The line has a JSON syntax error, or its value is not an object.
     #[error("is not a valid JSON object: write exactly one per line")]
     NotJson,
-    /// Its arrays and objects have more than this many levels.
+    /// The record's arrays and objects have more than this many levels.
     #[error("is nested more than {0} levels deep: flatten it")]
     TooDeep(usize),
     /// The value of this kept column cannot be unified with the others.
@@ -164,16 +164,16 @@ pub enum LineError {
     /// With this line, a value of a kept column would be too large for a table.
     #[error("cannot be kept, because {0}")]
     KeptColumnTooLarge(TypeConflict),
-    /// Its kept values have more than this many bytes, for all its addresses together.
+    /// The record's kept values have more than this many bytes, for all its addresses together.
     #[error("has more than {0} bytes of kept values: keep less")]
     KeptTooLarge(usize),
-    /// Its array of addresses is longer than this.
+    /// The record's array of addresses is longer than this.
     #[error("has more than {0} addresses: split it into several lines")]
     TooManyEntries(usize),
 }
 
 impl ContentError {
-    /// Returns whether it says that the shard has nothing to keep under the name `column`.
+    /// Returns whether this error says that the shard has nothing to keep under the name `column`.
     pub(crate) fn is_lack_of(&self, column: &str) -> bool {
         match self {
             Self::MissingColumn { name, .. } | Self::MissingMember { name, .. } => name == column,

@@ -40,12 +40,12 @@ const COUNTED_IMAGES_MAX: usize = 100;
 const STRAY_IMAGES_MAX: usize = 10;
 /// Beside more images than this, a single shard is a backup or a description of them.
 const IMAGES_BESIDE_ONE_SHARD_MAX: usize = 2;
-/// Shards outweigh the images only if they have more than this many inputs per image.
+/// Shards are preferred to loose images only if they have more than this many inputs per image.
 const INPUTS_PER_IMAGE_MIN: u64 = 2;
-/// The inputs of a format's shards are estimated from this many of the largest.
+/// The number of shards per format that are sampled to estimate the number of inputs.
 const SAMPLED_SHARDS: usize = 3;
 
-/// The files of a dataset, as far as they decide its format.
+/// The images and shards that a listing has found, from which the dataset's format is detected.
 #[derive(Default)]
 struct Census {
     images: Vec<RelativePath>,
@@ -58,11 +58,12 @@ impl Census {
     }
 }
 
-/// The shards in one format.
+/// A summary of the shards that have the same format.
 struct Shards {
     first: RelativePath,
     count: usize,
     bytes: u64,
+    /// Up to [`SAMPLED_SHARDS`] shards, largest first.
     largest: Vec<FilePart>,
 }
 
@@ -78,7 +79,8 @@ impl Shards {
 }
 
 impl Source {
-    /// Selects the shards of a source that has no images, or only stray ones.
+    /// Detects the format of a source whose path does not name a format. The returned source
+    /// selects shards if the root has shards and at most a few stray images.
     ///
     /// # Errors
     /// The root has failed, or it is unclear which of its files are meant, or columns are selected
@@ -99,6 +101,7 @@ impl Source {
         self.with_shards(census.shards)
     }
 
+    /// Returns the format from which an earlier run computed the job's output table.
     fn earlier_format(&self) -> Option<Format> {
         self.selection.run?.earlier_format
     }
@@ -118,8 +121,9 @@ impl Source {
         Ok(false)
     }
 
+    /// Keeps the source as a dataset of images. Fails if the job selects columns.
     fn with_images(self) -> Result<Source, RootError> {
-        // In a repeated run, the column may be that of an earlier dataset.
+        // In a repeated run, the column may come from an earlier dataset.
         let has_column = self.selection.column.is_some() && !self.selection.is_repeated();
         if has_column || !self.selection.kept.is_empty() {
             return Err(RootError::NoColumns(self.store.path().into()));
@@ -127,6 +131,7 @@ impl Source {
         Ok(self)
     }
 
+    /// Selects the format of `shards`. Fails if it is unsupported, or if there are several formats.
     fn with_shards(self, mut shards: BTreeMap<Format, Shards>) -> Result<Source, RootError> {
         let root = self.store.path();
         // A spreadsheet or a ZIP file is mentioned only if there is nothing to read.
@@ -134,17 +139,16 @@ impl Source {
             shards.retain(|format, _| !is_attachment(format));
         }
         let mut examples = shards.into_iter().map(|(format, shards)| (format, shards.first));
-        match (examples.next(), examples.next()) {
-            (None, _) => Ok(self),
-            (Some((Format::Unsupported(cause), path)), _) => {
-                Err(RootError::Format(root.join(path.as_path()), cause))
-            }
-            (Some((format, _)), None) => self.with_format(format),
-            (Some((_, first)), Some((_, second))) => {
-                TableCheck::default().check(self.store(), Path::new(""))?;
-                Err(RootError::MixedShards(root.into(), first, second))
-            }
+        let Some((format, first)) = examples.next() else { return Ok(self) };
+        if let Format::Unsupported(cause) = format {
+            return Err(RootError::Format(root.join(first.as_path()), cause));
         }
+        if let Some((_, second)) = examples.next() {
+            // If the root is a Delta, Hudi or Iceberg table, report that instead.
+            TableCheck::default().check(self.store(), Path::new(""))?;
+            return Err(RootError::MixedShards(root.into(), first, second));
+        }
+        self.with_format(format)
     }
 
     /// Lists the directory until further files cannot change the decision.
@@ -171,7 +175,7 @@ impl Source {
                 EntryKind::Skipped(_) => {}
             }
             census.images.truncate(COUNTED_IMAGES_MAX + 1);
-            // The shards of the table may be listed after any number of images.
+            // The shards that an earlier run has read may be listed after any number of images.
             let awaits_shards =
                 earlier_shards.is_some_and(|format| !census.shards.contains_key(&format));
             if census.has_many_images() && !awaits_shards {
@@ -212,7 +216,7 @@ impl Source {
     }
 
     /// Returns whether `shards` have far more inputs than there are `images`, apart from the inputs
-    /// that are only copies or descriptions of those. At least `shards_min` shards must have
+    /// that are only copies or descriptions of the images. At least `shards_min` shards must have
     /// such inputs. Reads the first section of a few shards.
     fn shards_outweigh(
         &self,
@@ -271,13 +275,15 @@ impl Source {
     }
 }
 
-/// The number of inputs in about this many bytes of shards.
+/// The number of inputs found in a sample of shards, and the approximate size of the sample.
 #[derive(Default)]
 struct Sampled {
     inputs: u64,
     bytes: u64,
 }
 
+/// Returns whether `format` is an unsupported kind of file, such as a spreadsheet or a ZIP file,
+/// rather than a shard with an unsupported compression.
 fn is_attachment(format: &Format) -> bool {
     matches!(format, Format::Unsupported(cause) if *cause != UnsupportedFormat::Compression)
 }

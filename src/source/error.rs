@@ -1,5 +1,5 @@
-//! The errors that every [`Store`](crate::Store) raises: the faults of a file, and those of this
-//! machine's access to a share.
+//! The errors of a [`Store`](crate::Store). They concern either a single file, or this machine's
+//! access to a whole share (a location given with `--share`).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::web::WebError;
 /// Why a directory cannot be shared.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShareError {
-    /// It contains the cluster key or the data directory.
+    /// The directory contains the cluster key or the data directory.
     #[error(
         "cannot share {share}, which contains {private}: the cluster key and the data directory \
          must stay private. Share a subdirectory, or move them"
@@ -34,22 +34,23 @@ pub enum ShareError {
         /// The key file or the data directory.
         private: PathBuf,
     },
-    /// Its path cannot be sent to other nodes.
+    /// The path is not absolute, normalized UTF-8, so it cannot be sent to other nodes.
     #[error("cannot share {0:?}: use an absolute path in UTF-8, without `..`")]
     InvalidPath(PathBuf),
-    /// It begins like an S3 address, but is none. It is not repeated, as it may hold a password.
+    /// The share is a malformed S3 address. The message omits the address, which may hold a
+    /// password.
     #[error(
         "cannot share this S3 address: use s3://BUCKET or s3://BUCKET/PREFIX, and name your own \
          server in AWS_ENDPOINT_URL"
     )]
     InvalidAddress,
-    /// It begins like a URL, but is not a plain one. It is not repeated, as it may hold a password.
+    /// The share is not a plain URL prefix. The message omits the URL, which may hold a password.
     #[error(
         "cannot share this URL: use https://HOST or https://HOST/PREFIX, without a user, a query or a \
          wildcard, or 'https://*' for all public addresses"
     )]
     InvalidUrl,
-    /// It is the address of another kind of storage.
+    /// The share is an address with an unsupported scheme.
     #[error(transparent)]
     Scheme(#[from] SchemeError),
     /// The AWS variables or files are unusable.
@@ -66,25 +67,27 @@ pub enum FileError {
     /// Nothing is at the path, or at the end of its symbolic links.
     #[error("the file was deleted, or is a broken symbolic link")]
     Missing,
-    /// It exists, but cannot be opened or read.
+    /// The file or directory exists, but cannot be opened or read.
     #[error("the file or directory cannot be read: {0}")]
     Unreadable(Errno),
-    /// It is a pipe, a device or a directory.
+    /// The path names a pipe, a device or a directory.
     #[error("not a regular file")]
     NotRegular,
-    /// Its real path is outside all shares.
+    /// The file's real path is outside all shares.
     #[error("this symbolic link leaves the shared directories: name its target, or share that too")]
     LeavesShares,
-    /// See [`Walk`](crate::directory::Walk).
+    /// A link to a directory is inside another linked directory, so
+    /// [`Walk`](crate::directory::Walk) does not follow it.
     #[error(
         "this link to a directory is inside another linked directory, and is not followed: link to \
          its target directly"
     )]
     NestedLink,
-    /// It is not as it was found, or has changed while it was read.
+    /// The file has changed since it was listed, or while it was read.
     #[error("the file has changed since it was found: run the same command again")]
     Changed,
-    /// A server may resolve the dots, and send another object, even from outside the share.
+    /// An S3 key has a `.` or `..` component. A server may resolve the dots, and send another
+    /// object, even from outside the share.
     #[error(
         "the key contains `/./` or `/../`, which a URL cannot address safely: copy the object to a \
          key without them"
@@ -99,20 +102,20 @@ pub enum FileError {
     /// The entry of a list is below no share.
     #[error("the path or address is not shared: add its directory or prefix with --share")]
     NotShared,
-    /// Nothing is at this path or address, which the entry of a list names. It is redacted.
+    /// The path or address that the entry of a list names does not exist.
     #[error("no such file ({}): tried {tried:?}", explain_absence(tried))]
     EntryMissing {
-        /// The absolute path or the address. It comes last and in quotes, so that such errors form
-        /// one group in a summary.
+        /// The absolute path or the address, with secrets redacted. The message puts it last and in
+        /// quotes, so that such errors form one group in a summary.
         tried: String,
     },
     /// The entry of a list has a user or parameters, but no scheme.
     #[error("the entry is a URL without a scheme: begin it with https: or http:")]
     NoScheme,
-    /// The entry of a list has another scheme.
+    /// The entry of a list has an unsupported scheme.
     #[error(transparent)]
     Scheme(#[from] SchemeError),
-    /// The entry of a list has more than this many bytes.
+    /// The file that the entry of a list names has more than this many bytes.
     #[error("the file exceeds {} MiB", .0 >> 20)]
     TooLarge(u64),
     /// This node has too little memory for the file.
@@ -124,13 +127,14 @@ pub enum FileError {
     /// The shard of the input cannot be decoded.
     #[error("cannot read its shard: {0}")]
     Content(Box<ContentError>),
-    /// The decoder of its shard has failed.
+    /// The sandboxed process that decodes the input's shard has failed.
     #[error("cannot read its shard: {0}")]
     Sandbox(SandboxError),
 }
 
 impl FileError {
-    /// Returns whether it describes the file itself, and not a passing fault of its storage.
+    /// Returns whether the error is a property of the file, and not a transient fault of its
+    /// storage.
     pub(crate) fn is_lasting(&self) -> bool {
         use FileError::{Changed, LeavesShares, Missing, NotRegular, TooLarge, Unreadable};
         const CAUSES: [Errno; 4] = [Errno::ACCESS, Errno::PERM, Errno::NAMETOOLONG, Errno::INVAL];
@@ -176,7 +180,8 @@ pub enum RootError {
     /// The path leads to another directory than before.
     #[error("cannot read {0}, which was replaced by another directory: is its disk mounted?")]
     Replaced(PathBuf),
-    /// This witness has its listed size and time, but another content.
+    /// A witness (a sample file that identifies the root) has its listed size and modification
+    /// time, but different content. Contains the root and the file.
     #[error(
         "cannot use {0}, which is not the listed directory ({1} has another content): check its mount"
     )]
@@ -209,14 +214,15 @@ pub enum RootError {
     /// This file is in a format that cannot be read.
     #[error("cannot read {0}: {1}")]
     Format(PathBuf, UnsupportedFormat),
-    /// This root has no images, and these two shards in different formats.
+    /// The root has shards in several formats. Contains the root and two shards that differ.
     #[error(
         "cannot read {0}, which has shards of several kinds, such as {1} and {2}: end the dataset \
          with a glob, such as '{first}' or '{second}'",
         first = glob_like(&.1.to_string()), second = glob_like(&.2.to_string())
     )]
     MixedShards(PathBuf, RelativePath, RelativePath),
-    /// This root has too many images, such as this one, to skip them for its shards, such as this one.
+    /// The root has both images and shards, and either could be meant. Contains the root, an
+    /// example image and an example shard.
     #[error(
         "cannot read {0}, which has both images, such as {1}, and shards, such as {2}: end the \
          dataset with a glob, such as '{images}' or '{shards}'",
@@ -229,7 +235,7 @@ pub enum RootError {
          a list, so give a path that ends with .tar, .parquet or .csv"
     )]
     NoColumns(PathBuf),
-    /// A selected file belongs to the table in this directory.
+    /// A selected file belongs to the Delta, Hudi or Iceberg table in this directory.
     #[error(
         "cannot read the files of {0}: it is {1}, and only its log says which rows are current. \
          Pass it from Python: dlc.infer(model, {reader})",
@@ -245,7 +251,8 @@ pub enum RootError {
 }
 
 impl RootError {
-    /// Returns the fault of this machine that `cause` shows, if it cannot be that of one file.
+    /// Returns [`RootError::Unavailable`] if `cause` is a fault of this machine or its mount, and
+    /// `None` if `cause` may concern a single file.
     pub(crate) fn of_machine(path: impl Into<PathBuf>, cause: Errno) -> Option<RootError> {
         const CAUSES: [Errno; 18] = [
             Errno::NOTCONN,
@@ -297,7 +304,8 @@ impl RootError {
             | RootError::ManagedTable(..)
             | RootError::Selection(..)
             | RootError::InvalidCursor => Access::Broken(self.to_string()),
-            // The path is below a share, or the node would not check it. It is a link that leaves.
+            // A node checks only paths below its shares, so `NotShared` means that a link leaves
+            // them.
             RootError::NotShared(_)
             | RootError::Share(_)
             | RootError::Bucket { .. }
@@ -315,10 +323,10 @@ impl RootError {
 /// Why a file was not read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// It concerns the file.
+    /// The error concerns only the file.
     #[error(transparent)]
     File(#[from] FileError),
-    /// It concerns the whole directory.
+    /// The error concerns the whole directory.
     #[error(transparent)]
     Root(#[from] RootError),
 }

@@ -7,9 +7,9 @@
 //! | `{a,b}` | one of the alternatives |
 //! | `{000..127}` | one of the numbers, as in the names of WebDataset shards |
 //!
-//! A glob with the extension of shards also selects the contents of the directories that it matches,
-//! because Spark's `table.parquet` is a directory. A glob whose last name is spelled out, such as
-//! `{cats,dogs}`, does that too, because a single directory needs no final slash either.
+//! A glob with the extension of shards also selects the contents of the directories that it
+//! matches, because Spark's `table.parquet` is a directory. A glob whose last name is spelled out,
+//! such as `{cats,dogs}`, does that too, because a single directory needs no final slash either.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -22,16 +22,16 @@ use crate::names::is_ignored_name;
 
 /// The number ranges of a glob have at most this many numbers together.
 const NUMBERS_MAX: usize = 20_000;
-/// The alternatives before its ranges have at most this many combinations, each of which is listed.
+/// The maximum number of globs that [`each_series`] returns. Each of them is listed separately.
 const SERIES_MAX: usize = 1_000;
 
 /// Why a glob is unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GlobError {
-    /// Its syntax is wrong, for this reason.
+    /// The glob's syntax is wrong, for this reason.
     #[error("{0}. Put a backslash before a bracket that is part of a name")]
     Syntax(String),
-    /// Its number ranges are too long.
+    /// The glob's number ranges are too long.
     #[error("it names more than {NUMBERS_MAX} numbers: use `*` instead")]
     TooManyNumbers,
     /// The glob's alternatives, such as `{train,valid}`, have too many combinations to check that
@@ -44,17 +44,21 @@ pub enum GlobError {
 #[derive(Clone, Debug)]
 pub struct Glob {
     whole: GlobMatcher,
-    /// One for each name before the first `**`, or before alternatives that contain a slash.
+    /// A matcher for each path component before the first `**`, or before alternatives that contain
+    /// a slash.
     names: Vec<GlobMatcher>,
     /// Whether no match is deeper than `names`.
     has_fixed_depth: bool,
+    /// The literal prefix of all matching paths.
     start: String,
-    /// Set if `names` ends at alternatives with a slash. Each match then begins with one of these.
+    /// The literal prefix of each alternative, if `names` ends at alternatives with a slash. Every
+    /// match then begins with one of these prefixes.
     choice_starts: Option<Vec<String>>,
+    /// Whether the glob has the extension of a shard format.
     has_shards: bool,
-    /// Whether it selects the contents of the directories that it matches.
+    /// Whether the glob selects the contents of the directories that it matches.
     selects_contents: bool,
-    /// One for each name that begins with a dot or an underscore.
+    /// A matcher for each path component that begins with a dot or an underscore.
     hidden_names: Vec<GlobMatcher>,
 }
 
@@ -62,7 +66,7 @@ impl Glob {
     /// Compiles `text`.
     ///
     /// # Errors
-    /// It is malformed or too large.
+    /// The glob is malformed or too large.
     pub fn new(text: &str) -> Result<Glob, GlobError> {
         let expanded = expand_ranges(text)?;
         let parts = Vec::from_iter(expanded.split('/').filter(|name| !matches!(*name, "" | ".")));
@@ -108,12 +112,17 @@ impl Glob {
 
     /// Returns whether a path below `directory` could match.
     pub(crate) fn may_match_below(&self, directory: &Path) -> bool {
-        let is_too_deep = self.has_fixed_depth && directory.iter().count() >= self.names.len();
+        if self.has_fixed_depth && directory.iter().count() >= self.names.len() {
+            return false;
+        }
+        if !directory.iter().zip(&self.names).all(|(name, glob)| glob.is_match(name)) {
+            return false;
+        }
+        let Some(starts) = &self.choice_starts else { return true };
         let prefix = [directory.as_os_str().as_encoded_bytes(), b"/"].concat();
-        let agrees = |start: &String| start.bytes().zip(&prefix).all(|(a, b)| a == *b);
-        !is_too_deep
-            && directory.iter().zip(&self.names).all(|(name, glob)| glob.is_match(name))
-            && (prefix == b"/" || self.choice_starts.iter().all(|starts| starts.iter().any(agrees)))
+        let is_root = prefix == b"/";
+        // The directory and an alternative must agree up to the end of the shorter of the two.
+        is_root || starts.iter().any(|start| start.bytes().zip(&prefix).all(|(a, b)| a == *b))
     }
 }
 
@@ -190,7 +199,8 @@ fn opening_braces(glob: &str) -> impl Iterator<Item = usize> {
 }
 
 /// Returns one glob for each choice among the alternatives before or around a range, as in
-/// `{train,val}-{0..9}.tar`. Those of `{0..9}.{jpg,png}` stay.
+/// `{train,val}-{0..9}.tar`. Alternatives after the last range, as in `{0..9}.{jpg,png}`, are not
+/// expanded.
 pub(crate) fn each_series(glob: &str) -> Result<Vec<String>, GlobError> {
     let mut series = Vec::new();
     let mut pending = vec![glob.to_string()];

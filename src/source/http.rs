@@ -1,4 +1,5 @@
-//! The connections to S3, to the services that issue credentials, and to web servers: TLS, timeouts and proxies.
+//! The connections to S3, to the services that issue credentials, and to web servers: TLS, timeouts
+//! and proxies.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use ureq::{Agent, Proxy, ProxyProtocol};
 
 /// How long a server may be silent while this node connects, sends or receives, as in boto3.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// Idle connections to a store that are kept, at least one for each thread of a share.
+/// The maximum number of pooled idle connections: at least one for each thread of a share.
 const IDLE_CONNECTIONS_MAX: usize = 4_096;
 
 /// Looks up an environment variable.
@@ -47,11 +48,12 @@ pub(crate) fn config(
 fn read_certificates(path: &Path) -> Result<RootCerts, HttpConfigError> {
     let unreadable = |error: io::Error| HttpConfigError::Unreadable(path.into(), error.kind());
     let pem = std::fs::read(path).map_err(unreadable)?;
-    let certificate = |item| match item {
-        Ok(PemItem::Certificate(certificate)) => Some(certificate),
-        _ => None,
-    };
-    let certificates: Vec<_> = parse_pem(&pem).filter_map(certificate).collect();
+    let mut certificates = Vec::new();
+    for item in parse_pem(&pem) {
+        if let Ok(PemItem::Certificate(certificate)) = item {
+            certificates.push(certificate);
+        }
+    }
     if certificates.is_empty() {
         return Err(HttpConfigError::Malformed(path.into()));
     }
@@ -67,7 +69,7 @@ pub(crate) struct Proxies {
 }
 
 impl Proxies {
-    /// A variable in lowercase takes precedence, even if it is empty.
+    /// Reads the proxy variables. A variable in lowercase takes precedence, even if it is empty.
     pub(crate) fn read(variables: Variables) -> Proxies {
         let read = |name: &str| {
             variables(name).or_else(|| variables(&name.to_uppercase())).unwrap_or_default()
@@ -88,23 +90,33 @@ impl Proxies {
         if address.is_empty() || self.is_exception(url) {
             return Ok(None);
         }
-        let is_supported =
-            |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
-        let proxy = Proxy::new(address).ok().filter(is_supported);
-        proxy.map(Some).ok_or(HttpConfigError::InvalidProxy(variable))
+        match Proxy::new(address) {
+            Ok(proxy) if matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https) => {
+                Ok(Some(proxy))
+            }
+            _ => Err(HttpConfigError::InvalidProxy(variable)),
+        }
     }
 
-    /// An entry of `NO_PROXY` matches a host and its subdomains, with or without the port.
+    /// Returns whether `url` bypasses the proxy. An entry of `NO_PROXY` matches a host and its
+    /// subdomains, with or without the port.
     fn is_exception(&self, url: &Uri) -> bool {
         let host = url.host().unwrap_or_default().to_lowercase();
         let with_port = url.port().map(|port| format!("{host}:{port}"));
-        let matches = |entry: &str| {
-            let mut rests =
-                with_port.iter().chain([&host]).flat_map(|name| name.strip_suffix(entry));
-            !entry.is_empty() && rests.any(|rest| rest.is_empty() || rest.ends_with('.'))
-        };
-        let mut entries = self.exceptions.split(',');
-        self.exceptions == "*" || entries.any(|entry| matches(entry.trim().trim_start_matches('.')))
+        for entry in self.exceptions.split(',') {
+            let domain = entry.trim().trim_start_matches('.');
+            if domain.is_empty() {
+                continue;
+            }
+            for name in with_port.iter().chain([&host]) {
+                if let Some(subdomain) = name.strip_suffix(domain)
+                    && (subdomain.is_empty() || subdomain.ends_with('.'))
+                {
+                    return true;
+                }
+            }
+        }
+        self.exceptions == "*"
     }
 }
 
@@ -129,7 +141,7 @@ pub(crate) fn certificate_error(error: &ureq::Error) -> Option<&CertificateError
     }
 }
 
-/// Describes `error` only by what cannot contain the request's URL.
+/// Describes `error` without any text that could contain the request's URL, which may be secret.
 pub(crate) fn describe(error: ureq::Error) -> String {
     match error {
         ureq::Error::Timeout(_) => "timed out".into(),

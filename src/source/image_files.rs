@@ -1,4 +1,4 @@
-//! Selects the files that are images: those with the extension or the first bytes of one.
+//! Selects the image files of a listing, by their extension or their first bytes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub fn local_images(directory: &Path) -> Result<Entries, RootError> {
     Ok(select_images(root.clone(), root.list(None, None)?))
 }
 
-/// Turns the files among `entries` that are no images into skips.
+/// Marks the files among `entries` that are not images as skipped.
 pub(crate) fn select_images(store: Arc<dyn Store>, mut entries: Entries) -> Entries {
     if !store.is_remote() {
         return Box::new(entries.map(move |entry| examine(&*store, entry?)));
@@ -58,6 +58,7 @@ pub(crate) fn select_images(store: Arc<dyn Store>, mut entries: Entries) -> Entr
     Box::new(std::iter::from_fn(next_batch).flatten())
 }
 
+/// Calls [`examine`] for each of `entries`, in parallel for the entries that need a request.
 fn examine_together(
     store: &dyn Store,
     mut entries: Vec<Result<Entry, RootError>>,
@@ -75,18 +76,21 @@ fn examine_together(
     entries
 }
 
-/// Returns the first bytes of a file whose name does not decide. To save requests, a well-known
-/// other extension decides in a remote store.
+/// Returns the range to read to find out whether a file is an image, or `None` if no read is
+/// needed. To save requests, a common non-image extension is trusted in a remote store.
 fn header_to_read(store: &dyn Store, Entry { path, kind }: &Entry) -> Option<FilePart> {
     let EntryKind::File(stamp) = kind else { return None };
     let name = path.as_path();
     let is_known = has_image_extension(name)
         || shard_format(name).is_some()
         || store.is_remote() && has_data_extension(name);
-    (!is_known && stamp.bytes > 0)
-        .then(|| FilePart::whole(path.clone(), *stamp).part(0, HEADER_BYTES))
+    if is_known || stamp.bytes == 0 {
+        return None;
+    }
+    Some(FilePart::whole(path.clone(), *stamp).part(0, HEADER_BYTES))
 }
 
+/// Classifies `entry` as an image, a failure or a skipped file. May read the file's first bytes.
 fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
     let header = header_to_read(store, &entry).map(|locator| store.read(&locator));
     let name = entry.path.as_path();
@@ -94,7 +98,7 @@ fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
         (_, Some(Err(SourceError::Root(error)))) => return Err(error),
         // Whether the object or the store is at fault shows when a task reads it.
         (kind, Some(Err(SourceError::File(FileError::Download(_))))) => kind,
-        (_, Some(Err(SourceError::File(error)))) => judge_unread(name, error),
+        (_, Some(Err(SourceError::File(error)))) => classify_unreadable(name, error),
         (kind, Some(Ok(header))) if is_image_header(&header) => kind,
         (EntryKind::File(stamp), _) if shard_format(name).is_some() => {
             EntryKind::Skipped(Skip::Shard(stamp))
@@ -110,11 +114,11 @@ fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
     Ok(Entry { path: entry.path, kind })
 }
 
-/// Decides about a file without the extension of an image, whose first bytes cannot be read.
-fn judge_unread(name: &Path, error: FileError) -> EntryKind {
+/// Classifies a file without the extension of an image, whose first bytes cannot be read.
+fn classify_unreadable(name: &Path, error: FileError) -> EntryKind {
     let is_harmless = match error {
         FileError::Missing | FileError::ObjectMissing | FileError::NotRegular => true,
-        // Such as a log file that grows.
+        // A file with another extension that keeps changing is probably a log file.
         FileError::Changed => name.extension().is_some(),
         _ => false,
     };

@@ -17,8 +17,9 @@ pub const LABELS_FILE: &str = "labels.csv";
 
 /// The number of entries that decide whether the subdirectories of a root are splits.
 const EXAMINED_ENTRIES: usize = 1_000;
-/// Limits on the table, which bound its memory: 8 bytes per field of a record, and up to 50 per file.
+/// The maximum size of a CSV record. This bounds the parser's memory, which is 8 bytes per field.
 const RECORD_BYTES_MAX: u64 = 2 << 20;
+/// The maximum number of labelled files, each of which takes up to 50 bytes of memory.
 const FILES_MAX: usize = 50_000_000;
 /// Memory for the distinct labels, each of which needs its text and [`LABEL_OVERHEAD_BYTES`].
 const LABELS_BYTES_MAX: usize = 64 << 20;
@@ -30,10 +31,10 @@ pub enum LabelsError {
     /// The file exists but cannot be read, or the root has failed.
     #[error("cannot use {LABELS_FILE}: {0}")]
     Unreadable(#[from] SourceError),
-    /// It is not valid CSV.
+    /// The file is not valid CSV.
     #[error("cannot use {LABELS_FILE}: {0}")]
     Malformed(#[from] csv::Error),
-    /// Its header lacks this column.
+    /// The file's header lacks this column.
     #[error("cannot use {LABELS_FILE}, which has no column {0:?}: its header must be file,label")]
     MissingColumn(&'static str),
     /// The label on this line is not UTF-8, is too long, or has a line break, as after an unclosed
@@ -72,16 +73,19 @@ pub enum LabelsError {
 #[derive(Debug, Default)]
 pub struct Labels(Origin);
 
+/// Where the labels of a dataset come from.
 #[derive(Debug, Default)]
 enum Origin {
     #[default]
     Nowhere,
     Subdirectories {
-        /// Lists the root, so it is evaluated only for a subdirectory with the name of a split.
+        /// Whether the subdirectories of the root are dataset splits rather than classes. Finding
+        /// out lists the root, so this is evaluated only for a subdirectory with the name of a
+        /// split.
         are_splits: LazyLock<bool, Box<dyn FnOnce() -> bool + Send>>,
     },
     Table {
-        /// Indexes into `labels`.
+        /// The label of each file, as an index into `labels`.
         files: HashMap<PathKey, u32>,
         labels: Vec<Arc<str>>,
     },
@@ -124,7 +128,7 @@ impl Labels {
     /// label.
     ///
     /// # Errors
-    /// It is malformed, lacks a column, contradicts itself, or exceeds a limit.
+    /// The table is malformed, lacks a column, contradicts itself, or exceeds a limit.
     pub fn parse(table: impl Read) -> Result<Labels, LabelsError> {
         let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(table.take(0));
         let mut header = csv::ByteRecord::new();
@@ -171,8 +175,10 @@ impl Labels {
             Origin::Nowhere => None,
             Origin::Subdirectories { are_splits } => {
                 let (first, rest) = key.split_once('/')?;
+                if Split::of(first).is_none() || !**are_splits {
+                    return Some(first.into());
+                }
                 match rest.split_once('/') {
-                    _ if Split::of(first).is_none() || !**are_splits => Some(first.into()),
                     Some((class, _)) => Some(class.into()),
                     // A training set has classes, so these are probably pictures of trains.
                     None => first.eq_ignore_ascii_case("train").then(|| first.into()),
@@ -204,9 +210,9 @@ fn read_record(
 /// A part of a dataset in the layout `SPLIT/CLASS/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Split {
-    /// Models are trained on it.
+    /// The split on which models are trained.
     Training,
-    /// It is held out for evaluation.
+    /// A split that is held out for evaluation.
     Test,
 }
 
@@ -224,8 +230,9 @@ impl Split {
     }
 }
 
-/// Returns whether the first images of `store` are in no other subdirectories than splits. Beside
-/// `bus`, `train` is a class. A failure of the store is left to the listing of the inputs.
+/// Returns whether the first images of `store` are all in the root or in subdirectories with the
+/// names of splits. Beside `bus`, `train` is a class. A failure of the store is left to the listing
+/// of the inputs.
 fn has_only_splits(store: Arc<dyn Store>) -> bool {
     let entries = store.list(None, None).into_iter().flatten().map_while(Result::ok);
     let paths = entries.take(EXAMINED_ENTRIES).map(|entry| entry.path);

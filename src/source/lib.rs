@@ -15,8 +15,9 @@
 //! Jobs get their source from [`Source::open`]. Commands that read the user's own directories call
 //! [`local_images`], which uses the same walk and selects the same files.
 //!
-//! A [`RootError`] interrupts a listing, and a [`FileError`] concerns one of its entries. When a job
-//! cannot read a file, the kind of error does not matter: the scheduler finds out who is to blame.
+//! A [`RootError`] interrupts a listing, and a [`FileError`] concerns one of its entries. When a
+//! job cannot read a file, the kind of error does not matter: the scheduler finds out who is to
+//! blame.
 
 mod address;
 mod alternatives;
@@ -26,7 +27,6 @@ mod content;
 mod detection;
 mod directory;
 mod error;
-mod gaps;
 mod glob;
 mod http;
 mod image_files;
@@ -35,6 +35,7 @@ mod listing;
 mod lookup;
 mod managed_tables;
 mod memory;
+mod missing_paths;
 pub mod names;
 mod parallel;
 mod progress;

@@ -16,22 +16,24 @@ use crate::labels::{Labels, is_labels_file};
 use crate::managed_tables::TableCheck;
 use crate::source::Source;
 use crate::store::{Entries, Entry, EntryKind, Store};
-use crate::{gaps, shards, witnesses};
+use crate::{missing_paths, shards, witnesses};
 
-/// On a slow mount, a page ends after this time. No task can start before the first one.
+/// The time after which the first page ends on a slow mount. No task can start before that page.
 const FIRST_PAGE_TIME: Duration = Duration::from_secs(1);
+/// The time after which any later page ends on a slow mount.
 const PAGE_TIME: Duration = Duration::from_secs(3);
 
-/// The entries of a source, with their labels. Keeping it between pages avoids reading a large
-/// directory again.
+/// A listing of a source in progress, which yields pages of labelled inputs and shards. Keeping the
+/// listing between pages avoids reading a large directory again.
 pub struct Listing {
     source: Source,
     entries: Entries,
     labels: Labels,
     /// The path of the last entry that was not skipped.
     cursor: Cursor,
-    /// The gaps of the glob that are in no page yet.
-    gaps: Vec<ListedFile>,
+    /// The failed inputs for paths that the glob names but that do not exist, until a page takes
+    /// them.
+    missing_paths: Vec<ListedFile>,
     tables: TableCheck,
 }
 
@@ -46,10 +48,12 @@ impl Listing {
         // These requests must not use up the time of the first page.
         let mut tables = TableCheck::default();
         tables.check_shard(&source, &RelativePath([].into()))?;
-        let mut gaps = Vec::new();
+        let mut missing_paths = Vec::new();
         if after.is_none() || source.selection.limit.is_some() {
-            gaps = gaps::find(&source)?;
-            gaps.retain(|gap| !after.iter().any(|path| precedes(&source, gap, path)));
+            missing_paths = missing_paths::find(&source)?;
+            if let Some(path) = &after {
+                missing_paths.retain(|missing| !precedes(&source, missing, path));
+            }
         }
         let labels = match source.selection.format() {
             Format::Images => load_labels(&source.store)?,
@@ -60,7 +64,7 @@ impl Listing {
             source,
             labels,
             cursor,
-            gaps,
+            missing_paths,
             tables,
         })
     }
@@ -83,9 +87,9 @@ impl Listing {
     pub fn next_page(&mut self) -> Result<ListedPage, RootError> {
         let is_first = self.cursor.position.is_empty();
         let deadline = Instant::now() + if is_first { FIRST_PAGE_TIME } else { PAGE_TIME };
-        // All gaps may come at once.
+        // Leave room for all missing paths, because they may be added to the page at once.
         let inputs_max =
-            (PAGE_INPUTS_MAX - self.gaps.len()).min(self.source.selection.room_after(0));
+            (PAGE_INPUTS_MAX - self.missing_paths.len()).min(self.source.selection.room_after(0));
         // The error rows of a page precede the inputs of its shards, and would use up a limit.
         let shards_max = if self.source.selection.limit.is_some() { 1 } else { PAGE_SHARDS_MAX };
         let (mut page, files) = self.take(|page, bytes| {
@@ -104,8 +108,9 @@ impl Listing {
         Ok(page)
     }
 
-    /// Returns the files that decide about the columns, given those of the `first_page`. Under a limit,
-    /// that has only one shard, and the first one that Spark writes is often empty.
+    /// Returns the shards from which the dataset's columns are detected, usually `first_page`. If
+    /// the job has a limit, more shards are listed: the first page then has a single shard, and the
+    /// first shard that Spark writes is often empty.
     fn surveyed(&self, first_page: Vec<FilePart>) -> Result<Vec<FilePart>, RootError> {
         if self.source.selection.limit.is_none() || self.source.format() == Format::Images {
             return Ok(first_page);
@@ -121,8 +126,10 @@ impl Listing {
         Ok(self.take(|page, _| page.files.len() >= count.min(PAGE_INPUTS_MAX))?.0)
     }
 
-    /// Collects inputs and shards, and asks `is_full` after each, with the size of the inputs. The
-    /// entries that are skipped after the last one belong to the next page. Also returns the files.
+    /// Collects a page of inputs and shards, and returns it with the files that it covers.
+    ///
+    /// After each input or shard, `is_full` is called with the page and the bytes of text in its
+    /// inputs. Skipped entries after that point belong to the next page.
     fn take(
         &mut self,
         is_full: impl Fn(&ListedPage, usize) -> bool,
@@ -145,7 +152,9 @@ impl Listing {
                 }
             };
             self.tables.check_shard(&self.source, &path)?;
-            page.files.extend(self.gaps.extract_if(.., |gap| precedes(&self.source, gap, &path)));
+            page.files.extend(
+                self.missing_paths.extract_if(.., |missing| precedes(&self.source, missing, &path)),
+            );
             files.extend(file.clone());
             match file {
                 Ok(shard) if self.source.selection.format() != Format::Images => {
@@ -157,7 +166,8 @@ impl Listing {
                     }
                 }
                 file => {
-                    // A skipped path gets no error row. It only keeps the results below it.
+                    // A skipped path gets no error row. It may be a missing mount, so it is listed
+                    // to retain the rows that earlier runs have computed below it.
                     let input = ListedFile { is_retained: is_skipped, ..self.input(&path, file) };
                     bytes += text_bytes(&input);
                     page.files.push(input);
@@ -170,7 +180,7 @@ impl Listing {
             }
         }
         if page.findings.next.is_none() {
-            page.files.append(&mut self.gaps);
+            page.files.append(&mut self.missing_paths);
         }
         // The directories of a root that has vanished are empty, and would be left out.
         self.store().check()?;
@@ -188,18 +198,19 @@ impl Listing {
     }
 }
 
-/// Returns whether `gap` is listed before `path`. All gaps come first, except under a limit: those
-/// beyond it are no concern of the job.
-fn precedes(source: &Source, gap: &ListedFile, path: &RelativePath) -> bool {
+/// Returns whether the `missing` path is listed before `path`. Missing paths come first, unless the
+/// job has a limit. They are then listed in order, so that paths beyond the limit get no row.
+fn precedes(source: &Source, missing: &ListedFile, path: &RelativePath) -> bool {
     if source.selection.limit.is_none() {
         return true;
     }
     if source.store().is_remote() {
-        return gap.key.as_bytes() < &path.0[..];
+        return missing.key.as_bytes() < &path.0[..];
     }
-    let mut names = gap.key.split('/').map(str::as_bytes).zip(path.0.split(|byte| *byte == b'/'));
-    let difference = names.find(|(missing, listed)| missing != listed);
-    difference.is_some_and(|(missing, listed)| compare_natural(missing, listed).is_lt())
+    let mut names =
+        missing.key.split('/').map(str::as_bytes).zip(path.0.split(|byte| *byte == b'/'));
+    let difference = names.find(|(name, listed)| name != listed);
+    difference.is_some_and(|(name, listed)| compare_natural(name, listed).is_lt())
 }
 
 /// Returns what an input counts toward [`PAGE_BYTES_MAX`].

@@ -22,12 +22,12 @@ pub struct Lookup {
     decompressors: Decompressors,
 }
 
-/// The root, and the file with its stamp.
+/// Identifies a version of an archive by the dataset's root and the archive's path and stamp.
 type ArchiveId = (String, FilePart);
 
 struct ArchiveIndex {
     members: HashMap<String, Locator>,
-    /// The part that is not read yet.
+    /// Where to continue indexing the archive, or `None` if all members are indexed.
     rest: Option<Cursor>,
 }
 
@@ -35,7 +35,7 @@ impl Lookup {
     /// Returns the encoded image that now has the key `file` in this dataset. May block.
     ///
     /// # Errors
-    /// It is not below one of the `shares`, is gone, or cannot be read.
+    /// The image is not below one of the `shares`, is gone, or cannot be read.
     pub fn read(
         &self,
         shares: &Shares,
@@ -97,6 +97,7 @@ fn split_row(key: &str) -> Option<(&str, u64, Option<u32>)> {
     }
 }
 
+/// Converts `path` to a relative path. Fails if it could lead out of the root.
 fn below(path: &str) -> Result<RelativePath, FileError> {
     let is_below =
         Path::new(path).components().all(|component| matches!(component, Component::Normal(_)));
@@ -113,7 +114,8 @@ fn whole_file(source: &Source, path: &str) -> Result<FilePart, SourceError> {
 fn resolve_entry(root: &str, selection: &Selection, entry: &str) -> Result<String, FileError> {
     let root = root.trim_end_matches('/');
     let address = address::resolve(&format!("{root}/list"), entry)?;
-    // A row does not say which of the lists in several directories has had its relative path.
+    // A relative path starts at its list's directory. If the lists may be in several directories,
+    // the row does not say which directory applies.
     let has_subdirectories = selection.detected.is_some()
         || selection.glob.as_ref().is_some_and(|glob| glob.contains('/'));
     let is_relative = !entry.starts_with('/') && !entry.contains("://");

@@ -14,10 +14,10 @@ use crate::source::Source;
 use crate::store::Store;
 use crate::table_kind::TableKind;
 
-/// Examines the directories of one listing, each of them once.
+/// Checks that the shards of a listing are not in a Delta, Hudi or Iceberg table.
 #[derive(Default)]
 pub(crate) struct TableCheck {
-    /// The latest directory that is in no table.
+    /// The latest directory that has passed the check. Its ancestors are not examined again.
     cleared: PathBuf,
 }
 
@@ -43,7 +43,8 @@ impl TableCheck {
             directory = directory.canonicalize().unwrap_or(directory);
         }
         for path in directory.ancestors().take_while(|path| !self.cleared.starts_with(path)) {
-            // Thousands of partitions would cost three requests each.
+            // Skip remote partitions such as `year=2024`: there may be thousands, at three requests
+            // each.
             let is_partition = path.file_name().unwrap_or_default().to_string_lossy().contains('=');
             if is_partition && store.is_remote() && !store.path().starts_with(path) {
                 continue;

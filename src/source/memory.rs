@@ -10,7 +10,7 @@ use crate::glob::Glob;
 use crate::store::{Entries, Entry, EntryKind, Store};
 
 pub(crate) struct MemoryFile {
-    /// Its directory on the client, where its relative paths start.
+    /// The list's directory on the client, where its relative paths start.
     pub(crate) root: PathBuf,
     pub(crate) name: RelativePath,
     pub(crate) content: Arc<Vec<u8>>,
@@ -36,8 +36,10 @@ impl Store for MemoryFile {
     }
 
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
-        let stamp = FileStamp { bytes: self.content.len() as u64, revision: 0 };
-        Ok((*file == self.name).then_some(stamp).ok_or(FileError::Missing)?)
+        if *file != self.name {
+            return Err(FileError::Missing.into());
+        }
+        Ok(FileStamp { bytes: self.content.len() as u64, revision: 0 })
     }
 
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {

@@ -6,22 +6,22 @@ use std::path::Path;
 pub use dlc_protocol::selection::has_image_extension;
 use dlc_protocol::selection::{Format, UnsupportedFormat};
 
-/// Returns whether `name` is hidden, or is that of a thumbnail cache, a trash or a snapshot
-/// directory.
+/// Returns whether `name` is hidden, or names a thumbnail cache, a trash or a snapshot directory.
 pub fn is_ignored_name(name: &OsStr) -> bool {
     const NAMES: [&str; 6] =
         ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
     name.as_encoded_bytes().starts_with(b".") || NAMES.iter().any(|known| name == *known)
 }
 
-/// Returns whether Spark leaves out `name` below a table, such as `_temporary` or `_SUCCESS`, but not
-/// the partition `_x=1`. This does not apply to images: cameras write `_DSC0001.JPG`.
+/// Returns whether Spark leaves out `name` below a table, such as `_temporary` or `_SUCCESS`, but
+/// not the partition `_x=1`. This does not apply to images: cameras write `_DSC0001.JPG`.
 pub(crate) fn is_hidden_by_spark(name: &OsStr) -> bool {
     let name = name.as_encoded_bytes();
     name.starts_with(b"_") && !name.contains(&b'=')
 }
 
-/// Returns the format of a file that is found in a directory, if its name is that of a shard.
+/// Returns the format of a file that is found in a directory, or `None` if the name does not
+/// suggest a shard.
 pub(crate) fn shard_format(path: &Path) -> Option<Format> {
     /// Tables with these names describe a dataset, as does `00000_stats.csv`.
     const DESCRIPTIONS: [&str; 6] =
@@ -40,7 +40,8 @@ pub(crate) fn shard_format(path: &Path) -> Option<Format> {
     is_shard.then_some(format)
 }
 
-/// Returns whether `path` has an extension that is common beside images, and never that of one.
+/// Returns whether `path` has an extension that is common beside images, and is never used for an
+/// image.
 pub(crate) fn has_data_extension(path: &Path) -> bool {
     const EXTENSIONS: [&str; 21] = [
         "cls", "csv", "gz", "html", "json", "jsonl", "log", "md", "mov", "mp4", "npy", "npz",

@@ -6,12 +6,13 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
+/// The state of an operation that was submitted to [`crate::IoThreads`].
 #[derive(Clone, Copy)]
 pub(crate) enum Phase {
     Queued,
-    /// With the time of its last progress.
+    /// The operation is running, and last made progress at this time.
     Running(Instant),
-    /// It does not wait for the store: see [`without_stalling`].
+    /// The operation is running, but not waiting for the store: see [`without_stalling`].
     Computing,
     Finished,
 }

@@ -1,4 +1,4 @@
-//! Lists the next page while the coordinator looks up and commits the last one.
+//! Lists the next page while the coordinator looks up and commits the previous page.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;

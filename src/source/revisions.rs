@@ -1,5 +1,5 @@
 //! Finds the revisions of the files and objects that a list names, so that a later run notices when
-//! one has changed. A URL has none: once it has a row, it is not downloaded again.
+//! a file has changed. A URL has no revision: once it has a row, it is not downloaded again.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::error::SourceError;
 use crate::progress::{record_progress, without_stalling};
 use crate::shares::Shares;
 
-/// Adds the size and the time of its file to the identity of each entry of `page`. May block.
+/// Adds each file's stamp (size and revision) to the identity of its entry in `page`. May block.
 ///
 /// An entry that this node cannot examine usually becomes a task, because another node may read it.
 pub fn revise_entries(shares: &Shares, page: &mut ListedPage) {

@@ -9,7 +9,7 @@ use crate::glob::Glob;
 use crate::names::{has_data_extension, has_image_extension, is_hidden_by_spark, shard_format};
 use crate::store::{Entries, Entry, EntryKind, Skip};
 
-/// Turns the `entries` that are no shards in this `format` into skips. `glob` has selected them.
+/// Marks the `entries` that are not shards in `format` as skipped. `glob` is the listing's glob.
 pub(crate) fn select_shards(entries: Entries, format: Format, glob: Option<Glob>) -> Entries {
     Box::new(entries.map(move |entry| Ok(examine(entry?, format, glob.as_ref()))))
 }
@@ -31,7 +31,7 @@ fn examine(entry: Entry, format: Format, glob: Option<&Glob>) -> Entry {
         kind if is_shard => kind,
         EntryKind::File(_) if has_image_extension(path) => EntryKind::Skipped(Skip::StrayImage),
         EntryKind::File(_) => EntryKind::Skipped(Skip::NotAnImage),
-        // Any other failure may be that of a directory with shards.
+        // Any other failure may concern a directory with shards.
         EntryKind::Failed(error) if has_data_extension(path) => {
             EntryKind::Skipped(Skip::Unusable(error))
         }

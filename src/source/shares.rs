@@ -20,7 +20,7 @@ use crate::store::Store;
 use crate::threads::{IoThreads, Limits};
 use crate::web::{Downloader, UrlShare, WebClient, WebError};
 
-/// How long a starting node waits for its shares. One that takes longer is checked on each use.
+/// How long a starting node waits for its shares. A share that takes longer is checked on each use.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Share {
@@ -34,16 +34,17 @@ pub struct Shares {
     /// The directories, and then the S3 addresses.
     all: Arc<[Share]>,
     directories: SharedDirectories,
-    /// `None` if no bucket is shared.
+    /// The S3 client, or `None` if no bucket may be read.
     s3: Option<Arc<Client>>,
-    /// `None` if no URL may be read.
+    /// The HTTP client, or `None` if no URL may be read.
     web: Option<Arc<WebClient>>,
     urls: Arc<[String]>,
-    /// For what is below none of `all`: uploaded lists, and the entries of lists.
+    /// The threads for reads outside all shares: uploaded lists, and the entries of lists.
     other_threads: IoThreads,
     /// Whether lists may name any file, object and public URL.
     pub(crate) trusts_lists: bool,
-    /// Whether no other machine can join, and read what this one cannot.
+    /// Whether the cluster is limited to this machine, so that no other node can retry a failed
+    /// read.
     is_alone: bool,
 }
 
@@ -63,8 +64,8 @@ impl Default for Shares {
 }
 
 impl Shares {
-    /// Shares directories, S3 addresses and URLs. A directory may be missing or hang. One that is a
-    /// symbolic link is also shared under its real path.
+    /// Shares directories, S3 addresses and URLs. A directory may be missing or hang. A directory
+    /// that is a symbolic link is also shared under its real path.
     ///
     /// # Errors
     /// A path or the AWS configuration is invalid, or a directory contains one of the `private`
@@ -99,8 +100,8 @@ impl Shares {
         if prefixes.is_empty() { Ok(shares) } else { shares.with_web(prefixes) }
     }
 
-    /// Like [`Shares::new`], for a node that only its own user can reach. Its lists may also name any
-    /// file and object that this user can read, and public URLs.
+    /// Creates the shares of a private node, which only its own user can reach. Its lists may also
+    /// name any file and object that this user can read, and public URLs.
     ///
     /// # Errors
     /// A path or the AWS configuration of a shared bucket is invalid.
@@ -132,10 +133,10 @@ impl Shares {
         Downloader::new(self.web.clone())
     }
 
-    /// Reads the entry of a list. May block.
+    /// Reads the file, object or URL that the entry of a list names. May block.
     ///
     /// # Errors
-    /// It is not shared, or cannot be read.
+    /// The address is not shared, or cannot be read.
     pub fn read_address(&self, address: &str) -> Result<Vec<u8>, SourceError> {
         if is_url(address) {
             let web = self.web.as_ref().ok_or(WebError::NotShared);
@@ -159,7 +160,8 @@ impl Shares {
         address: &str,
     ) -> Result<(Arc<dyn Store>, RelativePath), SourceError> {
         let (store, root) = match self.containing(address) {
-            // Links may then lead anywhere, and an empty share is no sign of an outage.
+            // A private node opens local paths from `/`, even below a share. Links may then lead
+            // anywhere, and an empty share is not mistaken for an outage.
             _ if self.trusts_lists && !is_in_bucket(address) => self.top_store(address)?,
             Ok(share) => (self.store(&share.path)?, share.path.as_str()),
             Err(_) if self.trusts_lists => self.top_store(address)?,
@@ -200,7 +202,7 @@ impl Shares {
     /// through it. May block.
     ///
     /// # Errors
-    /// It is not shared, or the directory cannot be opened.
+    /// The root is not shared, or the directory cannot be opened.
     pub fn store(&self, root: &str) -> Result<Arc<dyn Store>, RootError> {
         if !is_in_bucket(root) {
             return Ok(Arc::new(Root::shared(&self.directories, Path::new(root))?));
@@ -214,8 +216,9 @@ impl Shares {
         }
     }
 
-    /// Like [`Shares::store`]. On a private node, links may lead anywhere, as the entries of lists
-    /// may. Splits of a dataset are often made of links, and so is the cache of Hugging Face.
+    /// Opens `root` like [`Shares::store`], except that on a private node, links may lead anywhere,
+    /// as the entries of lists may. Splits of a dataset are often made of links, and so is the
+    /// cache of Hugging Face.
     pub(crate) fn store_of_images(&self, root: &str) -> Result<Arc<dyn Store>, RootError> {
         if !self.trusts_lists || is_in_bucket(root) {
             return self.store(root);
@@ -233,7 +236,8 @@ impl Shares {
     }
 }
 
-/// Adds the `address` that was tried. The row has only the entry, which may be a relative path.
+/// Adds the `address` that was tried to an error about a missing file. The error row otherwise
+/// shows only the list's entry, which may be a relative path.
 fn name_if_missing(address: &str, error: SourceError) -> SourceError {
     match error {
         SourceError::File(FileError::Missing | FileError::ObjectMissing) => {
@@ -249,11 +253,11 @@ impl Share {
     }
 }
 
-/// The directories of an option.
+/// The directories of `--share` or `--writable`, normalized and checked.
 pub(crate) struct Resolved {
-    /// One that is a symbolic link is there under its real path too.
+    /// All directories. A symbolic link is included under its real path too.
     pub(crate) directories: SharedDirectories,
-    /// Those that do not exist, sorted.
+    /// The directories that do not exist, sorted.
     pub(crate) missing: Vec<String>,
 }
 
@@ -269,7 +273,9 @@ pub(crate) fn resolve_directories(
     for (share, real, is_directory) in resolve_in_time(&paths) {
         check_privacy(&private, &share, &real)?;
         paths.extend(real.into_os_string().into_string());
-        missing.extend((!is_directory).then(|| share.display().to_string()));
+        if !is_directory {
+            missing.push(share.display().to_string());
+        }
     }
     missing.sort();
     let mut seen = BTreeSet::new();

@@ -23,7 +23,7 @@ pub struct Source {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) selection: Arc<Selection>,
     pub(crate) decompressors: Decompressors,
-    /// Those through which the store was opened.
+    /// The shares through which the store was opened. `None` for a local or in-memory source.
     pub(crate) shares: Option<Shares>,
 }
 
@@ -41,10 +41,12 @@ impl Source {
         root: &str,
         selection: Arc<Selection>,
     ) -> Result<Source, RootError> {
-        // Any file can pass for a text list, whose lines would then appear in the rows.
-        let store = match selection.format().is_text_list() {
-            true => shares.store(root)?,
-            false => shares.store_of_images(root)?,
+        // Links to text lists must stay within the shares, even on a private node: any file can
+        // pass for a text list, and its lines would then appear in the rows.
+        let store = if selection.format().is_text_list() {
+            shares.store(root)?
+        } else {
+            shares.store_of_images(root)?
         };
         Ok(Source { shares: Some(shares.clone()), ..Source::new(store, selection) })
     }
@@ -71,7 +73,8 @@ impl Source {
         Source { selection: selection.clone().into(), ..self.clone() }
     }
 
-    /// Records the detected `format`. The store is opened again, because text lists are confined.
+    /// Returns the source with the detected `format`. The store is opened again, because
+    /// [`Source::open`] confines text lists more strictly than other formats.
     pub(crate) fn with_format(&self, format: Format) -> Result<Source, RootError> {
         let source =
             self.selecting(&Selection { detected: Some(format), ..(*self.selection).clone() });
@@ -80,7 +83,8 @@ impl Source {
         Ok(Source::open(shares, &root, source.selection)?.resuming(&self.decompressors))
     }
 
-    /// Lets it continue in compressed shards where the other users of `decompressors` have stopped.
+    /// Makes the source share `decompressors`, so that it can resume a compressed shard where an
+    /// earlier read has stopped.
     pub fn resuming(self, decompressors: &Decompressors) -> Source {
         Source { decompressors: decompressors.clone(), ..self }
     }
@@ -106,8 +110,10 @@ impl Source {
         let glob = self.glob()?;
         let mut entries = self.store.clone().list(after, glob.clone())?;
         if let Some(run) = self.selection.run {
-            let is_input = move |entry: &Entry| !is_of_destination(&entry.path, run.tag);
-            entries = Box::new(entries.filter(move |entry| entry.iter().all(is_input)));
+            entries = Box::new(entries.filter(move |entry| match entry {
+                Ok(entry) => !is_of_destination(&entry.path, run.tag),
+                Err(_) => true,
+            }));
         }
         Ok(match self.selection.format() {
             Format::Images => select_images(self.store.clone(), entries),
@@ -119,28 +125,35 @@ impl Source {
     pub(crate) fn files(
         &self,
     ) -> Result<impl Iterator<Item = Result<FilePart, RootError>>, RootError> {
-        let file = |Entry { path, kind }| match kind {
-            EntryKind::File(stamp) => Some(FilePart::whole(path, stamp)),
-            _ => None,
-        };
-        Ok(self.entries(None)?.filter_map(move |entry| entry.map(file).transpose()))
+        Ok(self.entries(None)?.filter_map(|entry| match entry {
+            Ok(Entry { path, kind: EntryKind::File(stamp) }) => {
+                Some(Ok(FilePart::whole(path, stamp)))
+            }
+            Ok(_) => None,
+            Err(error) => Some(Err(error)),
+        }))
     }
 
     /// Returns the encoded image of each input, in order. Neighbors in a shard share one request.
     pub fn read(&self, inputs: &[Locator]) -> Vec<Result<Vec<u8>, SourceError>> {
-        let read = |run: &[Locator]| match &run[0] {
+        inputs.chunk_by(shards::are_neighbors).flat_map(|run| self.read_neighbors(run)).collect()
+    }
+
+    /// Reads a nonempty `run` of inputs that can share a request.
+    fn read_neighbors(&self, run: &[Locator]) -> Vec<Result<Vec<u8>, SourceError>> {
+        match &run[0] {
             Locator::Bytes(_) if run.len() > 1 => shards::read_members(self.store(), run),
             Locator::Bytes(part) => vec![self.store.read(part)],
             Locator::Compressed { file, .. } => shards::read_compressed(self, file, run),
             Locator::Row { file, .. } => shards::read_rows(self, file, run),
-            // Only the shares can tell whether it may be read.
+            // An address must go through `Shares::read_address`, which checks that it may be read.
             Locator::Address(_) => vec![Err(FileError::NotShared.into())],
-        };
-        inputs.chunk_by(shards::are_neighbors).flat_map(read).collect()
+        }
     }
 }
 
-/// Recognizes the job's own files by their names, because links can lead to them in many ways.
+/// Returns whether `path` is a file of the job's own output table. Such files are recognized by
+/// their names, because links can lead to them in many ways.
 fn is_of_destination(path: &RelativePath, tag: SettingsTag) -> bool {
     let path = path.as_path();
     // The name of a removed part includes its directory.

@@ -1,4 +1,7 @@
 //! Storage apart from any format: a store lists files, and reads ranges of their bytes.
+//!
+//! A file's *stamp* is its size and revision (from its modification time or ETag). Reads compare
+//! stamps to detect that a file has changed since it was listed.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -24,7 +27,8 @@ pub trait Store: Send + Sync {
     /// Returns the path or the address of the root.
     fn path(&self) -> &Path;
 
-    /// Returns the identity of a root over which something else can be mounted.
+    /// Returns the identity of the root directory, by which a remount is detected. Returns `None`
+    /// for a store that is not a directory.
     fn id(&self) -> Option<RootId> {
         None
     }
@@ -36,13 +40,13 @@ pub trait Store: Send + Sync {
     /// A bucket is not checked: it charges for requests, and reports its faults with each one.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The root was replaced, or is unreadable or empty.
     fn check(&self) -> Result<(), RootError> {
         Ok(())
     }
 
     /// Lists the entries from the beginning, or after the entry `after`, which need not exist any
-    /// more. Their order is the same on all nodes. With a `glob`, only those that match are listed,
+    /// more. Their order is the same on all nodes. With a `glob`, only matching entries are listed,
     /// and the directories that could not be searched.
     ///
     /// # Errors
@@ -56,7 +60,7 @@ pub trait Store: Send + Sync {
     /// Returns the current stamp of a file.
     ///
     /// # Errors
-    /// It is missing or is no regular file, or the root has failed.
+    /// The file is missing or is not a regular file, or the root has failed.
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError>;
 
     /// Returns the current stamps of many files, as far as they can be examined.
@@ -71,8 +75,8 @@ pub trait Store: Send + Sync {
     /// The file no longer has this stamp, or cannot be read.
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError>;
 
-    /// Returns the names of some files in `directory`, or `None` if there is no sign of it. Its path
-    /// is absolute and may be outside the shares, so the names must not leave this node.
+    /// Returns the names of some files in `directory`, or `None` if there is no sign of it. Its
+    /// path is absolute and may be outside the shares, so the names must not leave this node.
     ///
     /// # Errors
     /// The store does not answer.
@@ -83,7 +87,7 @@ pub trait Store: Send + Sync {
     /// Reads a file that was not listed, whatever its stamp.
     ///
     /// # Errors
-    /// It cannot be read, or has more than `bytes_max`.
+    /// The file cannot be read, or has more than `bytes_max`.
     fn read_whole(&self, file: &RelativePath, bytes_max: u64) -> Result<Vec<u8>, SourceError> {
         match self.stamp(file)? {
             stamp if stamp.bytes > bytes_max => Err(FileError::TooLarge(bytes_max).into()),
@@ -100,7 +104,7 @@ pub trait Store: Send + Sync {
 pub struct Stamps {
     /// The stamp of each file that could be examined.
     pub found: BTreeMap<RelativePath, FileStamp>,
-    /// Set if the store has stopped answering.
+    /// The store's error, if the store has stopped answering.
     pub outage: Option<RootError>,
 }
 
@@ -109,7 +113,7 @@ pub struct Stamps {
 pub struct RootId {
     pub(crate) device: u64,
     pub(crate) inode: u64,
-    /// Both numbers are reused, by a new directory or a new mount.
+    /// The directory's creation time, because a new directory or mount can reuse both numbers.
     pub(crate) created: Option<SystemTime>,
 }
 
@@ -119,9 +123,9 @@ pub type Entries = Box<dyn Iterator<Item = Result<Entry, RootError>> + Send>;
 /// A file below a root, or a directory whose files are not listed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its path below the root.
+    /// The entry's path below the root.
     pub path: RelativePath,
-    /// What is there.
+    /// Whether the entry is a file, has failed, or is skipped.
     pub kind: EntryKind,
 }
 
@@ -130,46 +134,49 @@ pub struct Entry {
 pub enum EntryKind {
     /// A regular file.
     File(FileStamp),
-    /// It cannot be examined, and inputs may be lost with it. It gets an error row.
+    /// The entry cannot be examined, and inputs may be lost with it. It gets an error row.
     Failed(FileError),
-    /// It is left out, and gets no row.
+    /// The entry is left out, and gets no row.
     Skipped(Skip),
 }
 
 /// Why an [`Entry`] is left out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Skip {
-    /// See [`is_ignored_name`](crate::names::is_ignored_name). Among shards, also what Spark hides.
+    /// The name is hidden or generated, by [`is_ignored_name`](crate::names::is_ignored_name). A
+    /// dataset of shards also skips the names that Spark hides.
     #[error("hidden or generated")]
     Hidden,
-    /// It has no entries, or only hidden ones.
+    /// A directory that is empty, apart from hidden entries.
     #[error("empty directory. If it is a share, check that it is mounted")]
     EmptyDirectory,
-    /// The glob matches it, but not its files.
+    /// A directory that matches the glob, although its files do not.
     #[error("a directory. To include its files, end the glob with a slash")]
     MatchedDirectory,
-    /// Following the link would list files twice.
+    /// A symbolic link that would cause files to be listed twice.
     #[error("symbolic link to a directory that is included anyway, or to a parent")]
     RedundantLink,
-    /// The glob does not match it, but could match files in a directory that it has led to.
+    /// A broken link that does not match the glob, but may have led to a directory of matching
+    /// files.
     #[error("broken symbolic link")]
     BrokenLink,
-    /// It is no directory, and cannot be read. A source that wants its name makes it a failure.
+    /// An unreadable entry that is not a directory. If its name suggests an input, the source turns
+    /// it into [`EntryKind::Failed`].
     #[error(transparent)]
     Unusable(FileError),
-    /// Neither its name nor its first bytes are those of an image.
+    /// A file whose name and first bytes do not suggest an image.
     #[error("not an image")]
     NotAnImage,
-    /// It has the name of a shard, in a dataset of images.
+    /// A file with the name of a shard, in a dataset of images.
     #[error("not an image")]
     Shard(FileStamp),
-    /// It has the name of an image, in a dataset of shards.
+    /// A file with the name of an image, in a dataset of shards.
     #[error("an image beside shards. To read the images instead, end the dataset with a glob")]
     StrayImage,
 }
 
 impl Skip {
-    /// Returns whether a missing mount would look like this.
+    /// Returns whether the entry could be the symptom of a missing mount that has inputs.
     pub(crate) fn may_hide_inputs(&self) -> bool {
         matches!(self, Skip::EmptyDirectory | Skip::BrokenLink | Skip::Unusable(_))
     }
@@ -202,7 +209,8 @@ impl FileReader {
         FileReader::after(store, file, Vec::new())
     }
 
-    /// Takes over the `start` of the file, which was read already.
+    /// Creates a reader that yields `start`, the already loaded first bytes of `file`, and then the
+    /// rest.
     pub(crate) fn after(store: Arc<dyn Store>, file: FilePart, start: Vec<u8>) -> FileReader {
         FileReader { store, file, offset: start.len() as u64, part: io::Cursor::new(start) }
     }

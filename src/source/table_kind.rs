@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-/// Such a format. It is displayed with its article.
+/// A table format with a transaction log. Displays with an article, as in "a Delta table".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableKind {
     /// Delta Lake.
@@ -28,7 +28,7 @@ impl TableKind {
         }
     }
 
-    /// Returns whether a directory of that name, with these `files`, is really a log.
+    /// Returns whether a [`TableKind::log_directory`] that contains `files` is really a log.
     pub(crate) fn is_log(self, files: &[String]) -> bool {
         self != TableKind::Iceberg || files.iter().any(|name| is_iceberg_metadata(name))
     }

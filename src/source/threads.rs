@@ -1,9 +1,9 @@
 //! Threads for accesses that may never return.
 //!
 //! A system call on a network mount cannot be interrupted, so its caller waits elsewhere, and gives
-//! up on an operation that has been *silent* for some time. The functions of this crate record their
-//! progress, so a large file on a slow link is not silent. The share has *stalled* when all of its
-//! threads are stuck.
+//! up on an operation that has been *silent* for some time. The functions of this crate record
+//! their progress, so a large file on a slow link is not silent. The share has *stalled* when all
+//! of its threads are stuck.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -20,12 +20,13 @@ use crate::progress::{CURRENT, Phase, SharedPhase, record_progress};
 /// A thread ends after this long without work.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
-/// How the threads of a share behave.
+/// The size and the timeout of a share's thread pool.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
-    /// The limit of threads is at least this, and this many for each compute thread.
+    /// The maximum number of threads, unless `threads_per_core` allows more.
     threads: usize,
     threads_per_core: usize,
+    /// How long an operation may go without progress.
     stall_time: Duration,
     reads_per_operation: usize,
 }
@@ -37,8 +38,9 @@ impl Limits {
         stall_time: Duration::from_secs(5),
         reads_per_operation: 8,
     };
-    /// Requests mostly wait, and their own timeouts end them before they count as a stall. A thread starts
-    /// only if all others are busy, so their number follows the latency of the store.
+    /// The limits for a remote store. Requests mostly wait, and their own timeouts end them before
+    /// they count as a stall. A thread starts only if all others are busy, so their number follows
+    /// the latency of the store.
     pub(crate) const BUCKET: Limits = Limits {
         threads: 64,
         threads_per_core: 8,
@@ -60,8 +62,8 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// Returns for how long it has made no progress. While it waits for a thread, that is the time
-    /// for which all threads have made none.
+    /// Returns for how long the operation has made no progress. While it waits for a thread, that
+    /// is the time for which all threads have made none.
     pub fn silence(&self) -> Duration {
         let phase = *self.phase.lock();
         match phase {
@@ -71,7 +73,7 @@ impl Operation {
         }
     }
 
-    /// Checks that it is not silent for longer than its share should take.
+    /// Checks that the operation has made progress within its share's timeout.
     ///
     /// # Errors
     /// [`RootError::Stalled`].
@@ -126,7 +128,9 @@ impl IoThreads {
         if state.idle <= state.queue.len() && state.threads < self.count_max() {
             let pool = self.0.clone();
             let builder = std::thread::Builder::new().name("share".into());
-            state.threads += usize::from(builder.spawn(move || pool.work()).is_ok());
+            if builder.spawn(move || pool.work()).is_ok() {
+                state.threads += 1;
+            }
         }
         if state.threads == 0 {
             return Err(RootError::Unavailable { path: self.0.share.clone(), cause: Errno::AGAIN });

@@ -1,9 +1,9 @@
-//! Recognizes a root on another machine by a few of its files. Device and inode numbers differ
-//! between machines, and so may the S3 endpoints.
+//! Recognizes a root on another machine by a few of its files, the *witnesses*. Device and inode
+//! numbers differ between machines, and so may the S3 endpoints.
 //!
 //! A witness that is missing proves nothing, so it keeps no node from reading inputs. But a node
-//! with another directory would list other files, and one with other contents under the same names,
-//! sizes and times would compute wrong rows. No failed read would show either.
+//! with another directory would list other files, and a node with other contents under the same
+//! names, sizes and times would compute wrong rows. No failed read would show either.
 //!
 //! A repeated run takes equal sizes and times for equal contents anyway, so it compares only those.
 
@@ -24,8 +24,8 @@ const CANDIDATES_MAX: usize = 4;
 /// The number of entries in a [`fingerprint`]. Every node examines them before a job can start.
 const FINGERPRINT_ENTRIES: usize = 200;
 
-/// Hashes the paths, sizes and times of the first inputs, and the content of one. Before there are
-/// witnesses, this shows which nodes have the same directory.
+/// Hashes the paths, sizes and times of the first inputs, and the first bytes of one input. Before
+/// there are witnesses, this shows which nodes have the same directory.
 ///
 /// # Errors
 /// As for [`Source::detect_format`].
@@ -33,12 +33,12 @@ pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     let source = &source.clone().detect_format()?;
     // A long response could be stuck behind the downloads of the nodes that have already started.
     let count = if source.store().is_remote() { FIRST_KEYS } else { FINGERPRINT_ENTRIES };
-    let is_input = |entry: &Result<Entry, _>| {
-        !entry.iter().any(|entry| matches!(entry.kind, EntryKind::Skipped(_)))
-    };
+    let inputs = source
+        .entries(None)?
+        .filter(|entry| !matches!(entry, Ok(Entry { kind: EntryKind::Skipped(_), .. })));
     let mut paths = Vec::new();
     let mut files = Vec::new();
-    for entry in source.entries(None)?.filter(is_input).take(count) {
+    for entry in inputs.take(count) {
         let Entry { path, kind } = entry?;
         if let EntryKind::File(stamp) = kind {
             files.push(FilePart::whole(path.clone(), stamp));
@@ -49,20 +49,27 @@ pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     Ok(Digest::of(&dlc_protocol::encode(&(paths, files, witness))))
 }
 
-/// Hashes some files that are spread over `files`.
+/// Chooses up to [`WITNESSES_MAX`] witnesses, spread evenly over `files`.
 pub(crate) fn choose(source: &Source, files: &[FilePart]) -> Vec<Witness> {
     let parts = files.chunks(files.len().div_ceil(WITNESSES_MAX).max(1));
     parts.filter_map(|part| first_witness(source, part)).collect()
 }
 
-/// Hashes the first of `files` that is readable and not empty.
+/// Returns a witness for the first of `files` that is readable and not empty. A repeated run does
+/// not read the file, so its witness has no digest.
 fn first_witness(source: &Source, files: &[FilePart]) -> Option<Witness> {
-    let candidates = files.iter().take(CANDIDATES_MAX);
-    candidates.filter(|file| file.stamp.bytes > 0).find_map(|FilePart { path, stamp, .. }| {
-        let is_hashed = !source.selection.is_repeated();
-        let digest = is_hashed.then(|| hash(source.store(), path, *stamp)).transpose().ok()?;
-        Some(Witness { path: path.clone(), stamp: *stamp, digest })
-    })
+    for FilePart { path, stamp, .. } in files.iter().take(CANDIDATES_MAX) {
+        if stamp.bytes == 0 {
+            continue;
+        }
+        if source.selection.is_repeated() {
+            return Some(Witness { path: path.clone(), stamp: *stamp, digest: None });
+        }
+        if let Ok(digest) = hash(source.store(), path, *stamp) {
+            return Some(Witness { path: path.clone(), stamp: *stamp, digest: Some(digest) });
+        }
+    }
+    None
 }
 
 /// Compares `root` with the directory that the `witnesses` come from. Files may have changed since

@@ -21,7 +21,7 @@ const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 pub struct Writable {
     directories: SharedDirectories,
     addresses: Arc<[String]>,
-    /// `None` if there are no `addresses`.
+    /// The S3 client, or `None` if there are no `addresses`.
     s3: Option<Arc<Client>>,
 }
 
@@ -49,8 +49,9 @@ impl Writable {
         directories.chain(self.addresses.iter().cloned()).collect()
     }
 
-    /// See [`Environment::read_outer_manifests`](dlc_sink::Environment::read_outer_manifests). They
-    /// need not be writable: a private node may write only to its destination.
+    /// Returns each ancestor of `root` that has a manifest, with the manifest's content, for
+    /// [`Environment::read_outer_manifests`](dlc_sink::Environment::read_outer_manifests). The
+    /// ancestors need not be writable: a private node may write only to its destination.
     pub fn read_outer_manifests(&self, root: &str) -> Vec<(String, Vec<u8>)> {
         let range = ByteRange { offset: 0, length: MANIFEST_BYTES_MAX };
         let read = |path: &str| match self.s3.clone() {
@@ -63,10 +64,11 @@ impl Writable {
         paths.filter_map(|path| read(&path).map(|manifest| (path, manifest))).collect()
     }
 
-    /// Returns the destination `root`. Nothing outside it can be changed through it. Does not block.
+    /// Returns the destination `root`. Nothing outside it can be changed through it. Does not
+    /// block.
     ///
     /// # Errors
-    /// It is not below one of the paths.
+    /// `root` is not normalized, or is not below a writable path.
     pub fn destination(&self, root: &str) -> Result<Box<dyn Storage + Send>, StorageError> {
         let is_normalized = normalize_root(root).is_some_and(|normalized| normalized == root);
         if !is_normalized || !self.paths().iter().any(|path| is_below(root, path)) {
@@ -81,6 +83,8 @@ impl Writable {
 
 fn read_regular_file(path: &Path) -> Option<Vec<u8>> {
     let metadata = path.symlink_metadata().ok()?;
-    (metadata.is_file() && metadata.len() <= MANIFEST_BYTES_MAX)
-        .then(|| std::fs::read(path).ok())?
+    if !metadata.is_file() || metadata.len() > MANIFEST_BYTES_MAX {
+        return None;
+    }
+    std::fs::read(path).ok()
 }

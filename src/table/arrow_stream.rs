@@ -19,11 +19,15 @@ pub fn arrow_stream(schema: &Schema, outcomes: &[Outcome]) -> Result<Vec<u8>, Ar
     let uneven = Outcome::Error(
         "the embedding has another length than that of other images: use the task raw".into(),
     );
-    let decode = |outcome| match Cells::new("", outcome, None) {
-        cells if cells.has_vector_lengths(schema) => cells,
-        _ => Cells::new("", &uneven, None),
-    };
-    let rows = Vec::from_iter(outcomes.iter().map(decode));
+    let mut rows = Vec::with_capacity(outcomes.len());
+    for outcome in outcomes {
+        let cells = Cells::new("", outcome, None);
+        if cells.has_vector_lengths(schema) {
+            rows.push(cells);
+        } else {
+            rows.push(Cells::new("", &uneven, None));
+        }
+    }
     let fields = Typing::Declared.fields(schema);
     let columns = schema.fields().zip(&fields).skip(1).map(|(field, declared)| {
         let values = Vec::from_iter(rows.iter().map(|cells| cells.arrow_value(field)));

@@ -12,11 +12,11 @@ pub(crate) enum Cell<'a> {
     Null,
     /// The name of the input, or its error.
     Text(&'a str),
-    /// A value of this column, but not a null.
+    /// A non-null value of a postprocessor's column.
     Value(&'a Column, &'a Value),
     /// The ranks that this column shows.
     Ranking(&'a Column, &'a [Value]),
-    /// A value from the dataset, which this type holds.
+    /// A value that is copied from the dataset, with the type of its column.
     Kept(&'a KeptType, &'a Value),
 }
 

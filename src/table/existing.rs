@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use crate::schema::Schema;
 use crate::writer::{TableFormat, TableLayout};
 
-/// No CSV header of ours is longer.
+/// The maximum size of a CSV header that dlc writes.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 
 /// Returns whether `file` is a table in `format` with exactly the columns of one of `schemas`, in
@@ -23,13 +23,14 @@ pub fn is_table(file: File, format: TableFormat, schemas: &[Schema]) -> bool {
     has_columns(file, format, |names| known.contains(names))
 }
 
-/// Like [`is_table`] for a schema that is not known yet: it needs only the columns of every table.
+/// Returns whether `file` is a table in `format` with at least the columns `file` and `error`. Use
+/// this instead of [`is_table`] while the schema is unknown.
 pub fn may_be_table(file: File, format: TableFormat) -> bool {
     let common = ["file", "error"].map(String::from);
     has_columns(file, format, |names| common.iter().all(|name| names.contains(name)))
 }
 
-/// `accepts` gets the sorted names of the columns.
+/// Returns whether `file` is a valid table whose sorted column names satisfy `accepts`.
 fn has_columns(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> bool) -> bool {
     match format {
         TableFormat::Csv => {
@@ -55,8 +56,10 @@ fn has_columns(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> b
 fn column_names(schemas: &[Schema], format: TableFormat) -> BTreeSet<Vec<String>> {
     let mut all = BTreeSet::new();
     for schema in schemas {
+        if TableLayout::new(format, schema.clone()).is_err() {
+            continue;
+        }
         all.insert(match format {
-            _ if TableLayout::new(format, schema.clone()).is_err() => continue,
             TableFormat::Csv => sorted(schema.csv_header()),
             _ => sorted(schema.fields().map(|field| field.name())),
         });

@@ -18,13 +18,13 @@ use crate::schema::{Field, Schema};
 /// At most this many rows become arrays at once.
 const BATCH_ROWS_MAX: usize = 1024;
 
-/// Why a Parquet file gives no rows.
+/// Why a Parquet file cannot be decoded into result rows.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// It is no valid Parquet.
+    /// The file is not valid Parquet.
     #[error(transparent)]
     Parquet(#[from] ParquetError),
-    /// Its columns or their values are not those of the schema.
+    /// The file's columns or their values do not match the schema.
     #[error("it has other columns than the job")]
     OtherColumns,
 }

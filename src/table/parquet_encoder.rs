@@ -24,17 +24,19 @@ use crate::schema::{Field, Schema};
 const CREATED_BY: &str = "dlc version";
 /// A row group ends when its rows have this many bytes.
 const ROW_GROUP_BYTES: usize = 16 << 20;
-/// Rows become arrays once there are this many, or they have this many bytes.
+/// Buffered rows are converted to Arrow arrays once there are this many.
 const BATCH_ROWS: usize = 1024;
+/// Buffered rows are converted to Arrow arrays once they have this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
-/// Rows also become arrays once their kept values have this many [`Slots`]. Nulls have few bytes and
-/// many slots.
+/// Rows also become arrays once their kept values have this many [`Slots`]. Nulls have few bytes
+/// and many slots.
 const BATCH_SLOTS: usize = 1 << 20;
 
 pub(crate) struct ParquetEncoder {
-    /// Its output is taken after each row group. It is created with the first bytes to write.
+    /// The Parquet writer, which is created on first use. Its output is drained after each row
+    /// group.
     writer: Option<ArrowWriter<Vec<u8>>>,
-    /// What follows the first four bytes of the file. Readers skip it.
+    /// Extra bytes to write after the file's four magic bytes. Parquet readers skip them.
     pub(crate) preamble: Vec<u8>,
     plain: SchemaRef,
     metadata: Vec<(&'static str, String)>,
@@ -42,10 +44,11 @@ pub(crate) struct ParquetEncoder {
     batch: Vec<Vec<Value>>,
     batch_bytes: usize,
     batch_slots: usize,
-    /// The slots of each field. Only kept columns count.
+    /// The number of Arrow array slots that a value of each field takes. Only kept columns count.
     slots: Vec<Slots>,
     group_bytes: usize,
-    /// Whether a vector has had another length than its column, so that none can be declared.
+    /// Whether a vector's length has differed from its column's length. The file then declares
+    /// variable-length lists.
     has_uneven_vectors: bool,
 }
 

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// The value of one column in one row.
 ///
-/// A kept value stays valid when the type of its column widens: integers and dates (in days) are
-/// `Integer`, floats are `Double`, structs are `Fields`, and a map is a `List` of `Struct`.
+/// A kept value (a value copied from the dataset) stays valid when the type of its column widens:
+/// integers and dates (in days) are `Integer`, floats are `Double`, structs are `Fields`, and a map
+/// is a `List` of `Struct`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Value {
     /// No value. Only kept values and optional fields have it inside a list or a struct.
@@ -36,7 +37,7 @@ pub enum Value {
     Nanoseconds(i128),
     /// Binary data.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// The fields of a struct by name. Its other fields are null.
+    /// The fields of a struct by name. Omitted fields are null.
     Fields(Vec<(String, Value)>),
 }
 
@@ -47,12 +48,12 @@ impl Default for &Value {
 }
 
 impl Value {
-    /// Returns how large the integers and times in it are, and how long its lists.
+    /// Returns the magnitude of the integers and times in this value, and the length of its lists.
     pub fn extent(&self) -> Extent {
         self.scalar_extent().merge(Extent::of_elements(self.element_count()))
     }
 
-    /// Counts the elements of all lists in it, at any depth.
+    /// Counts the elements of all lists in this value, at any depth.
     pub(crate) fn element_count(&self) -> usize {
         match self {
             Value::List(elements) => elements.iter().map(|value| 1 + value.element_count()).sum(),
@@ -155,7 +156,7 @@ impl Floats {
     }
 }
 
-/// The values of one row. A [`Column`](crate::Column) names its position here.
+/// The values of one row, indexed by [`Column::position`](crate::Column::position).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Record(pub Vec<Value>);
 
@@ -170,13 +171,13 @@ impl Record {
         Outcome::Row(Record::encode_values(&self.0))
     }
 
-    /// Like [`Record::encode`], for values that are not the outcome of a task.
+    /// Encodes `values` without wrapping them in an [`Outcome`]. Trailing nulls take no space.
     pub fn encode_values(values: &[Value]) -> RowBytes {
         let length = values.iter().rposition(|value| *value != Value::Null).map_or(0, |at| at + 1);
         RowBytes(dlc_protocol::encode(&&values[..length]).into())
     }
 
-    /// The inverse of [`Record::encode_values`].
+    /// Decodes the result of [`Record::encode_values`]. Returns `None` if the bytes are corrupt.
     pub fn decode_values(values: &RowBytes) -> Option<Record> {
         dlc_protocol::decode_large(&values.0).ok().map(Record)
     }
@@ -184,7 +185,7 @@ impl Record {
     /// Decodes the row of `outcome`.
     ///
     /// # Errors
-    /// The message of the error row that it gets instead.
+    /// The outcome is an error, or its row is corrupt. Returns the message for the error row.
     pub fn decode(outcome: &Outcome) -> Result<Record, &str> {
         Record::decode_values(outcome.row()?).ok_or("the row is corrupt: compute it again")
     }

@@ -21,13 +21,13 @@ pub enum ColumnType {
     Timestamp,
     /// Any number of elements of this type.
     List(Box<ColumnType>),
-    /// This many 32-bit floats. In Parquet they are all null in an error row, because pyarrow cannot
-    /// read a null list of a fixed size.
+    /// This many 32-bit floats. In Parquet they are all null in an error row, because pyarrow
+    /// cannot read a null list of a fixed size.
     Vector(u32),
     /// Fields with these names and types.
     Struct(Vec<(String, ColumnType)>),
-    /// The bytes of a PNG file, outside of any list. A table has them as Hugging Face stores an image:
-    /// a struct of `bytes` and a null `path`.
+    /// The bytes of a PNG file, outside of any list. A table has them as Hugging Face stores an
+    /// image: a struct of `bytes` and a null `path`.
     Png,
     /// A field of a struct that has this type, or is null. Any whole column can be null.
     Optional(Box<ColumnType>),
@@ -55,17 +55,18 @@ impl ColumnType {
 /// A column that a postprocessor fills.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
-    /// Its name in the table.
+    /// The column's name in the table.
     pub name: String,
-    /// The index of its value in each [`Record`]. A schema may thus show only some
-    /// of the values.
+    /// The index of the column's value in each [`Record`]. A schema may thus show only some of the
+    /// values.
     pub position: usize,
-    /// The type of its values.
+    /// The type of the column's values.
     pub kind: ColumnType,
     /// For a *ranking*, the number of ranks to show. A ranking is a list of structs, best first,
-    /// and the scalar columns repeat the first one. CSV has numbered columns for the others.
+    /// and the scalar columns repeat the first rank. CSV has numbered columns for the lower ranks.
     pub ranks: Option<usize>,
-    /// Whether CSV shows all digits of its floats. Otherwise it shows six decimals, as for confidences.
+    /// Whether CSV shows all digits of the column's floats. Otherwise it shows six decimals, as for
+    /// confidences.
     pub is_exact: bool,
 }
 
@@ -109,7 +110,7 @@ pub(crate) enum Field<'a> {
     File,
     Error,
     Column(&'a Column),
-    /// With the position of its value.
+    /// A column that is copied from the dataset, with its position in the record of kept values.
     Kept(usize, &'a KeptColumn),
 }
 
@@ -119,8 +120,8 @@ impl Schema {
         Schema { columns, ..Schema::default() }
     }
 
-    /// Sets the kept columns. One whose name is taken gets the prefix `input_`. Case does not
-    /// count, because Spark and DuckDB ignore it.
+    /// Sets the columns that are copied from the dataset. A column whose name is taken gets the
+    /// prefix `input_`. Names are compared ignoring case, as in Spark and DuckDB.
     pub fn keeping(mut self, kept: &[KeptColumn]) -> Schema {
         self.kept.clear();
         let names = self.fields().map(|field| field.name().into()).chain(self.csv_header());
@@ -158,7 +159,7 @@ impl Schema {
         })
     }
 
-    /// Drops all but the scalar columns, which are those of `JOB.csv`.
+    /// Drops all but the scalar columns, which make up `JOB.csv`.
     pub fn scalars(mut self) -> Schema {
         self.columns.retain(|column| column.kind.is_scalar());
         self

@@ -46,7 +46,8 @@ fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
     }
 }
 
-/// Lists, structs and maps are JSON. Text is never escaped as a formula, because joins depend on it.
+/// Formats a value that was copied from the dataset as a CSV field. Lists, structs and maps are
+/// JSON. Text is never escaped as a formula, because joins depend on it.
 fn kept_csv_field<'a>(kind: &KeptType, value: &'a Value) -> Cow<'a, [u8]> {
     if matches!(value, Value::Null | Value::Double(_)) {
         return csv_field(Some(value));
@@ -70,7 +71,7 @@ pub(crate) fn append_csv_record(buffer: &mut Vec<u8>, fields: Vec<impl AsRef<[u8
     writer.flush().expect("writing to a Vec cannot fail");
 }
 
-/// Serializes as an object with the columns in their order.
+/// A row that serializes as a JSON object with the columns in their order.
 pub(crate) struct JsonRow<'a>(pub(crate) &'a Schema, pub(crate) &'a Cells<'a>);
 
 impl Serialize for JsonRow<'_> {

@@ -50,7 +50,7 @@ pub enum TableFormat {
 }
 
 impl TableFormat {
-    /// Returns the format that the extension of `path` names, in any case.
+    /// Returns the format that the extension of `path` names, ignoring case.
     ///
     /// # Errors
     /// The extension is not `csv`, `jsonl` or `parquet`.
@@ -112,7 +112,7 @@ pub struct TableWriter<W> {
     output: W,
     schema: Schema,
     encoder: Encoder,
-    /// Encoded, but not written yet.
+    /// The bytes that are encoded, but not written to `output` yet.
     buffer: Vec<u8>,
     rows: u64,
     errors: u64,
@@ -152,7 +152,8 @@ impl<W: Write> TableWriter<W> {
     /// Appends a row, with its kept values.
     ///
     /// # Errors
-    /// The output fails, or a row does not have the table's schema. Parquet notices that later.
+    /// The output fails, or a row does not have the table's schema. With Parquet, a later call may
+    /// report the mismatch.
     pub fn write_row(&mut self, Row { file, outcome, kept, .. }: &Row) -> io::Result<()> {
         let cells = Cells::new(file, outcome, kept.as_ref());
         self.rows += 1;
@@ -186,8 +187,8 @@ impl<W: Write> TableWriter<W> {
         self.rows
     }
 
-    /// Records in the metadata of a Parquet file how many entries of the dataset were `skipped`, and
-    /// whether all others have a row. The text formats have no place for that.
+    /// Records in the metadata of a Parquet file how many entries of the dataset were `skipped`,
+    /// and whether all others have a row. The text formats have no place for that.
     pub fn describe_coverage(&mut self, skipped: u64, is_complete: bool) {
         if let Encoder::Parquet(encoder) = &mut self.encoder {
             encoder.annotate("skipped", skipped);

@@ -26,7 +26,8 @@ impl BucketDestination {
         self.0.key(&file.to_string())
     }
 
-    /// Returns `None` for the empty object that stands for the prefix itself.
+    /// Converts a listed object to a file of the destination. Returns `None` for the empty object
+    /// that stands for the prefix itself.
     fn describe(&self, object: ListedObject) -> Option<StoredFile> {
         let name = object.key.strip_prefix(&self.0.key("")).filter(|name| !name.is_empty())?;
         Some(StoredFile { name: name.into(), bytes: Some(object.bytes) })

@@ -42,7 +42,7 @@ impl Prefix {
         self.address[S3_SCHEME.len()..].split('/').next().unwrap_or_default()
     }
 
-    /// Returns the key of `path`. With an empty one, that is the common start of all keys.
+    /// Returns the key of `path`. The empty path gives the common prefix of all keys.
     fn key(&self, path: &str) -> String {
         match self.address[S3_SCHEME.len()..].split_once('/') {
             Some((_, prefix)) => format!("{prefix}/{path}"),
@@ -95,7 +95,8 @@ impl Prefix {
         }
     }
 
-    /// Returns `None` for an empty object that stands for a directory.
+    /// Converts a listed object to an entry. Returns `None` for an empty object that stands for a
+    /// directory.
     fn entry(&self, object: ListedObject, glob: Option<&Glob>) -> Option<Entry> {
         let ListedObject { key, bytes, etag } = object;
         let path = key.strip_prefix(&self.key(""))?;
@@ -127,7 +128,8 @@ fn describe_failed_download(error: S3Error) -> FileError {
     }
 }
 
-/// Refuses the components that a URL resolves, which could lead out of the share.
+/// Returns `path` as text. Refuses `.` and `..`, which a URL resolves and which could thus lead out
+/// of the share.
 fn plain(path: &RelativePath) -> Result<&str, FileError> {
     let is_plain = |path: &&str| !path.split('/').any(is_dots);
     str::from_utf8(&path.0).ok().filter(is_plain).ok_or(FileError::ObjectMissing)
@@ -169,7 +171,8 @@ impl Store for Prefix {
         Ok(Box::new(std::iter::from_fn(next_page).flatten()))
     }
 
-    /// Asks by listing: under a policy for one prefix, AWS denies the download of a missing object.
+    /// Finds the object's stamp with a LIST request: under a policy for one prefix, AWS denies the
+    /// download of a missing object.
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
         let path = plain(file)?;
         let page = self.page(path, &ListFrom::Start, 1);

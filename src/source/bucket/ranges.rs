@@ -7,15 +7,17 @@ use super::Prefix;
 use crate::error::SourceError;
 use crate::parallel::in_parallel;
 
-/// A range takes at most this many requests, each of at least this many bytes.
+/// The maximum number of requests into which a range is split.
 const REQUESTS_MAX: u64 = 8;
+/// The number of bytes that justifies another parallel request.
 const REQUEST_BYTES_MIN: u64 = 1 << 20;
-/// A larger range is one huge image. It takes a single request, because joining its parts would
-/// need twice its memory.
+/// The largest range that is split. A larger range is one huge image. It takes a single request,
+/// because joining its parts would need twice its memory.
 const JOINED_BYTES_MAX: u64 = 96 << 20;
 
 impl Prefix {
-    /// Each request checks the object's ETag, so all bytes are from the listed version.
+    /// Downloads `part`, with parallel requests if it is large. Each request checks the object's
+    /// ETag, so all bytes are from the listed version.
     pub(super) fn read_in_parallel(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
         let ByteRange { offset, length } = part.span();
         let count = (length / REQUEST_BYTES_MIN).min(REQUESTS_MAX);

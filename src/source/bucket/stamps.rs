@@ -13,7 +13,7 @@ use crate::s3::{ListFrom, S3Error};
 use crate::store::Stamps;
 
 const KEYS_PER_LIST: usize = 1_000;
-/// Each this many objects that the listing finds pay for one more LIST request.
+/// One more LIST request is allowed whenever the listing has found this many wanted objects.
 const OBJECTS_PER_LIST: usize = 16;
 /// This many LIST requests are tried in any case, because the first objects may be outliers.
 const TRIAL_LISTS: usize = 2;
@@ -21,6 +21,7 @@ const TRIAL_LISTS: usize = 2;
 const HEADS_AT_ONCE: usize = 64;
 
 impl Prefix {
+    /// Returns the stamps of the `files` that exist. Stops early if the store has an outage.
     pub(super) fn examine(&self, files: &[RelativePath]) -> Stamps {
         let keys = files.iter().filter_map(|file| Some((self.key(plain(file).ok()?), file)));
         let mut unknown = BTreeMap::from_iter(keys);
@@ -42,8 +43,8 @@ impl Prefix {
         stamps
     }
 
-    /// Lists the common prefix of the `unknown` keys while that pays, and removes the keys it
-    /// finds.
+    /// Lists the common prefix of the `unknown` keys while that is cheaper than HEAD requests, and
+    /// removes the keys it finds.
     fn list_stamps(&self, unknown: &mut BTreeMap<String, &RelativePath>) -> Stamps {
         let mut stamps = Stamps::default();
         let Some((first, last)) = unknown.keys().next().zip(unknown.keys().next_back()) else {

@@ -1,7 +1,7 @@
 //! The [`Storage`] of a directory.
 //!
-//! Each access opens the directory again, below the writable ones, and then names one file in it
-//! without following a link.
+//! Each access opens the directory again, below the writable directories, and then names one file
+//! in it without following a link.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -18,7 +18,7 @@ use super::confinement::{Confinement, SharedDirectories};
 use super::open;
 use crate::error::RootError;
 
-/// The umask decides, as for any other program.
+/// The mode of new files before the umask is applied, as in any other program.
 const FILE_MODE: Mode = Mode::from_raw_mode(0o666);
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o777);
 
@@ -41,20 +41,22 @@ impl DirectoryDestination {
         open::beneath(&handle, Path::new("."), open::LIST).map_err(of_errno)
     }
 
+    /// Opens the directory `path`, and creates it and its parents if they are missing.
     fn create_directory(&self, path: &Path) -> Result<OwnedFd, StorageError> {
-        match (self.open(path), path.parent().zip(path.file_name())) {
-            (Err(StorageError::Missing), _)
-                if self.writable.paths.iter().any(|root| root == path) =>
-            {
-                std::fs::create_dir_all(path).map_err(of_io)?
-            }
-            (Err(StorageError::Missing), Some((parent, name))) => {
-                make_directory(&self.create_directory(parent)?, name.as_ref())?
-            }
-            (result, _) => return result,
+        match self.open(path) {
+            Err(StorageError::Missing) => {}
+            result => return result,
+        }
+        if self.writable.paths.iter().any(|root| root == path) {
+            // The parent of a writable root may be outside the confinement.
+            std::fs::create_dir_all(path).map_err(of_io)?;
+        } else {
+            let (parent, name) =
+                path.parent().zip(path.file_name()).ok_or(StorageError::Missing)?;
+            make_directory(&self.create_directory(parent)?, name.as_ref())?;
         }
         self.open(path).map_err(|error| match error {
-            // It is a link to nowhere.
+            // The path is a broken symbolic link.
             StorageError::Missing => of_errno(Errno::NOTDIR),
             error => error,
         })
@@ -78,7 +80,8 @@ fn make_directory(parent: &OwnedFd, name: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Some network and FUSE file systems cannot sync a directory, and need not.
+/// Flushes the entries of `directory` to disk. Some network and FUSE file systems cannot sync a
+/// directory, and need not.
 fn sync(directory: &OwnedFd) -> Result<(), StorageError> {
     match rustix::fs::fsync(directory) {
         Ok(()) | Err(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS) => Ok(()),
@@ -86,7 +89,8 @@ fn sync(directory: &OwnedFd) -> Result<(), StorageError> {
     }
 }
 
-/// Returns `None` for a file that was deleted meanwhile.
+/// Returns the file `name`, with its size if it is a regular file of a table. Returns `None` for a
+/// file that was deleted meanwhile.
 fn describe(directory: &OwnedFd, name: String) -> Option<Result<StoredFile, StorageError>> {
     if DestinationFile::parse(&name).is_none() {
         return Some(Ok(StoredFile { name, bytes: None }));
@@ -116,7 +120,7 @@ impl Storage for DirectoryDestination {
                 Err(cause) => return Some(Err(of_errno(cause))),
             };
             let is_wanted = name.starts_with(&prefix) && !matches!(name.as_str(), "." | "..");
-            is_wanted.then(|| describe(&directory, name))?
+            if is_wanted { describe(&directory, name) } else { None }
         })))
     }
 
@@ -133,7 +137,7 @@ impl Storage for DirectoryDestination {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let mut file = Self::open_file(&directory, name, flags)?;
         if let Err(error) = file.write_all(content).and_then(|()| file.sync_all()) {
-            // A full disk must not fill with attempts.
+            // Remove the partial file, so that failed attempts do not pile up on a full disk.
             let _ = rustix::fs::unlinkat(&directory, name.to_string(), AtFlags::empty());
             return Err(of_io(error));
         }

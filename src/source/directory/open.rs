@@ -12,11 +12,12 @@ use rustix::io::Errno;
 
 use crate::progress::record_progress;
 
-/// Names a file without opening it, so it has no effect on a pipe or a device.
+/// Flags for a handle that only names a file, so that opening a pipe or a device has no effect.
 pub(super) const HANDLE: OFlags = OFlags::PATH;
 pub(super) const DIRECTORY_HANDLE: OFlags = HANDLE.union(OFlags::DIRECTORY);
 pub(super) const LIST: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
-/// Without `NONBLOCK`, opening a pipe waits for a writer. Reads of regular files ignore the flag.
+/// Flags for reading a file. Without `NONBLOCK`, opening a pipe waits for a writer. Reads of
+/// regular files ignore the flag.
 pub(super) const READ: OFlags = OFlags::RDONLY.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -26,8 +27,8 @@ pub(super) fn anywhere(base: impl AsFd, path: &Path, flags: OFlags) -> Result<Ow
     retry(|| rustix::fs::openat(&base, path, flags | OFlags::CLOEXEC, Mode::empty()))
 }
 
-/// Opens `path`, or fails with `EXDEV` if it leaves `base`. It may also do so for a symbolic link that
-/// does not.
+/// Opens `path`, or fails with `EXDEV` if it leaves `base`. A symbolic link may cause `EXDEV` even
+/// if it stays below `base`.
 pub(super) fn beneath(base: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
@@ -39,7 +40,8 @@ pub(super) fn beneath(base: impl AsFd, path: &Path, flags: OFlags) -> Result<Own
     }
 }
 
-/// Opens one component of `path` after the other. Fails with `EXDEV` at any that could lead elsewhere.
+/// Opens `path` one component at a time, as a fallback for `openat2`. Fails with `EXDEV` at any
+/// symbolic link, `..` or leading slash.
 fn without_links(base: BorrowedFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     let mut components = path.components();
     let name = match components.next() {
@@ -62,8 +64,8 @@ fn without_links(base: BorrowedFd, path: &Path, flags: OFlags) -> Result<OwnedFd
     if is_last { opened } else { without_links(opened?.as_fd(), rest, flags) }
 }
 
-/// `EAGAIN` means that another process, such as a file server, holds a lease on the file. The
-/// kernel revokes that in time. It also occurs if a rename races with `openat2`.
+/// Calls `open` again after `EAGAIN` and `EINTR`. `EAGAIN` occurs if a rename races with `openat2`,
+/// or if a process such as a file server holds a lease on the file, which the kernel soon revokes.
 fn retry(open: impl Fn() -> Result<OwnedFd, Errno>) -> Result<OwnedFd, Errno> {
     loop {
         match open() {
@@ -84,7 +86,7 @@ pub(super) fn real_path(file: &OwnedFd) -> Result<PathBuf, Errno> {
     Ok(OsString::from_vec(path.into_bytes()).into())
 }
 
-/// Converts the error of a read through `std`, which has no number only if memory ran out.
+/// Returns the `errno` of a failed read. An error of `std` lacks a number only if memory ran out.
 pub(super) fn errno(error: &io::Error) -> Errno {
     Errno::from_io_error(error).unwrap_or(Errno::NOMEM)
 }

@@ -26,7 +26,7 @@ pub struct Root {
     pub(super) path: PathBuf,
     pub(super) handle: OwnedFd,
     pub(super) id: RootId,
-    /// `None` for a local directory.
+    /// Keeps accesses within the shares. `None` for a local directory of the user's own.
     confinement: Option<Confinement>,
 }
 
@@ -34,7 +34,7 @@ impl Root {
     /// Opens a directory of the user's own. Links in it may lead anywhere.
     ///
     /// # Errors
-    /// It is missing, or is no directory.
+    /// The path does not exist, or is not a directory.
     pub fn local(path: &Path) -> Result<Root, RootError> {
         let handle = open::anywhere(CWD, path, open::DIRECTORY_HANDLE);
         Root::new(path, handle.map_err(|cause| RootError::of_directory(path, cause))?, None)
@@ -62,7 +62,8 @@ impl Root {
         self.confinement.is_none().then(|| progress::watch(&self.path.join(as_path(path))))
     }
 
-    /// Checks that its path still leads to this directory, and that it is readable and has entries.
+    /// Checks that the root's path still leads to this directory, and that it is readable and has
+    /// entries.
     pub(super) fn check_present(&self) -> Result<(), RootError> {
         let now = match &self.confinement {
             Some(confinement) => Root::shared(&confinement.shares, &self.path)?,
@@ -113,7 +114,8 @@ impl Root {
         self.confinement.as_ref().is_none_or(|confinement| confinement.allows(real))
     }
 
-    /// Finds out whose fault a failed access to a file is. If the root is gone, all files fail.
+    /// Attributes a failed file access either to the root or to the file. The root is checked
+    /// first, because all files fail if it is gone.
     pub(super) fn blame(&self, cause: Errno) -> SourceError {
         match RootError::of_machine(&self.path, cause).or_else(|| self.check_present().err()) {
             Some(error) => error.into(),
@@ -130,12 +132,12 @@ impl Root {
 pub(super) struct OpenFile<'a> {
     root: &'a Root,
     file: File,
-    /// Its size and time when it was opened.
+    /// The file's size and modification time when it was opened.
     pub(super) stamp: FileStamp,
 }
 
 impl OpenFile<'_> {
-    /// Fails if the file has changed since it was opened.
+    /// Reads `range`. Fails if the file has changed since it was opened.
     pub(super) fn read(self, range: ByteRange) -> Result<Vec<u8>, SourceError> {
         let failed = |error| self.root.blame(open::errno(&error));
         let ByteRange { offset, length } = range;

@@ -1,4 +1,4 @@
-//! The one directory walk, for jobs and uploads.
+//! The directory traversal that both jobs and uploads use.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -44,24 +44,25 @@ pub(crate) struct Walk {
     glob: Option<Glob>,
     /// The directories from the root down to the current one.
     frames: Vec<Frame>,
-    /// Directories that links point into and may point into, as absolute paths or from the root.
+    /// A cache of the directories of link targets that have passed the confinement check. Each path
+    /// is absolute, or relative to the root.
     allowed_directories: RefCell<HashSet<Vec<u8>>>,
 }
 
 /// A directory that is being walked.
 struct Frame {
     directory: OwnedFd,
-    /// Its path below the root with a trailing slash. Empty for the root.
+    /// The directory's path below the root with a trailing slash. Empty for the root.
     prefix: Vec<u8>,
-    /// Those that are still to visit, the next one last.
+    /// The children that are not visited yet, in reverse order.
     children: Vec<Child>,
-    /// The real path of the linked directory that this one is, or is below.
+    /// The real path of the link's target, if the walk has reached this directory through a link.
     link_target: Option<PathBuf>,
 }
 
 struct Child {
     name: Box<[u8]>,
-    /// Some file systems report every type as unknown.
+    /// The type from the directory entry. Some file systems report every type as unknown.
     file_type: FileType,
 }
 
@@ -112,6 +113,7 @@ impl Walk {
         Ok(walk)
     }
 
+    /// Descends along `cursor`, and drops all entries up to and including it.
     fn skip_through(&mut self, cursor: &RelativePath) -> Result<(), RootError> {
         let mut names = cursor.0.split(|byte| *byte == b'/').peekable();
         while let Some(name) = names.next() {
@@ -127,7 +129,8 @@ impl Walk {
             match self.visit(&self.frames[depth], &child) {
                 Ok(Visit::Directory(frame)) => self.frames.push(frame),
                 Err(SourceError::Root(error)) => return Err(error),
-                // The rest of the directory is lost, which the next entry reports.
+                // The directory can no longer be entered. Visit it again, so that the next entry
+                // reports it.
                 _ => {
                     self.frames[depth].children.push(child);
                     break;
@@ -260,7 +263,10 @@ impl Walk {
         if !allowed.contains(&key) {
             let directory = as_path(&target[..end]).join(".");
             let handle = open::anywhere(&parent.directory, &directory, open::HANDLE).ok()?;
-            open::real_path(&handle).ok().filter(|real| self.root.allows(real))?;
+            let real = open::real_path(&handle).ok()?;
+            if !self.root.allows(&real) {
+                return None;
+            }
             if allowed.len() == ALLOWED_DIRECTORIES_MAX {
                 allowed.clear();
             }
@@ -305,19 +311,24 @@ fn visit_file(stat: &Stat) -> Result<Visit, SourceError> {
     Ok(Visit::Entry(EntryKind::File(stamp_of(stat))))
 }
 
-/// Returns whether each kind of dataset in `walked` includes `target`. Both are real paths.
+/// Returns whether a walk of `walked` lists `target`, whatever the dataset's format. Both are real
+/// paths.
 fn is_listed_below(target: &Path, walked: &Path) -> bool {
     let is_hidden = |name| is_ignored_name(name) || is_hidden_by_spark(name);
     target.strip_prefix(walked).is_ok_and(|rest| !rest.iter().any(is_hidden))
 }
 
 fn list(directory: &OwnedFd) -> Result<Vec<Child>, Errno> {
-    let child = |entry: Result<rustix::fs::DirEntry, Errno>| {
+    let mut children = Vec::new();
+    for entry in Dir::new(rustix::io::fcntl_dupfd_cloexec(directory, 0)?)? {
         let entry = entry?;
         record_progress();
-        Ok(Child { name: entry.file_name().to_bytes().into(), file_type: entry.file_type() })
-    };
-    Dir::new(rustix::io::fcntl_dupfd_cloexec(directory, 0)?)?.map(child).collect()
+        children.push(Child {
+            name: entry.file_name().to_bytes().into(),
+            file_type: entry.file_type(),
+        });
+    }
+    Ok(children)
 }
 
 /// Drops `.` and `..`, and sorts the other children for [`Frame`].
@@ -325,7 +336,7 @@ fn in_order(mut children: Vec<Child>) -> Vec<Child> {
     children.retain(|child| !matches!(&*child.name, b"." | b".."));
     let mut comparisons = 0_u16;
     children.sort_unstable_by(|a, b| {
-        // Sorting ten million names takes as long as a stall.
+        // Record progress, because sorting ten million names would otherwise count as a stall.
         comparisons = comparisons.wrapping_add(1);
         if comparisons == 0 {
             record_progress();

@@ -20,13 +20,14 @@ use super::responses::{Action, ObjectPage, Refusal, error_code, is_identifier, p
 use crate::http::{self, TIMEOUT};
 use crate::progress::record_progress;
 
-/// The pauses before further attempts. None follows an attempt that has timed out.
+/// The backoff before each retry. An attempt that has timed out is not retried.
 const BACKOFF_MS: [u64; 3] = [50, 200, 800];
-/// The files are read again after this time, so that renewed credentials take effect.
+/// The AWS configuration files are read again after this time, so that renewed credentials take
+/// effect.
 const CONFIG_TTL: Duration = Duration::from_secs(2);
 /// The validity of a signature, which must cover a difference between the clocks.
 const SIGNATURE_TTL: Duration = Duration::from_secs(15 * 60);
-/// Limits of the response to a listing, and of that to a failed request.
+/// The maximum size of the response to a LIST request.
 const LISTING_BYTES_MAX: u64 = 16 << 20;
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 
@@ -37,7 +38,8 @@ const ESCAPED_IN_KEY: &AsciiSet =
 /// Looks up an environment variable.
 type Environment = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
-/// Fewer bytes are no progress. An object that trickles in would otherwise hold its task forever.
+/// A download records progress after this many bytes. If every byte counted, an object that
+/// trickles in would hold its task forever.
 const PROGRESS_BYTES: usize = 16 << 10;
 
 /// The content of an object while it arrives.
@@ -69,7 +71,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Reads the configuration. Sends no request.
+    /// Creates a client from the AWS variables and files. Sends no request.
     pub(crate) fn from_environment() -> Result<Client, ConfigError> {
         Client::new(Box::new(|name| std::env::var(name).ok()))
     }
@@ -92,7 +94,7 @@ impl Client {
         Ok(cached.1.clone())
     }
 
-    /// Returns `None` if requests are unsigned.
+    /// Returns the current credentials of `provider`, or `None` if requests are unsigned.
     fn credentials(&self, provider: &Provider) -> Result<Option<Credentials>, S3Error> {
         match provider {
             Provider::Keys(keys) => Ok(Some(keys.clone())),
@@ -144,7 +146,7 @@ impl Client {
     }
 
     /// Downloads an object, or a `range` that is not empty, with `read`. An error of `read` counts
-    /// as one of the connection.
+    /// as a connection error.
     pub(crate) fn get<T>(
         &self,
         bucket: &str,

@@ -44,7 +44,7 @@ pub(super) struct Config {
     pub(super) ca_bundle: Option<PathBuf>,
     proxies: Proxies,
     region: String,
-    /// `None` for AWS itself.
+    /// The URL of a custom S3 endpoint, or `None` for AWS itself.
     endpoint: Option<String>,
 }
 
@@ -105,7 +105,7 @@ impl Settings<'_> {
         region.or_else(|| self.get("AWS_DEFAULT_REGION", "region")).unwrap_or(DEFAULT_REGION.into())
     }
 
-    /// Returns `None` for AWS itself.
+    /// Returns the custom endpoint of `service`, or `None` for AWS itself.
     fn endpoint(&self, service: &str) -> Option<String> {
         if is_true(
             self.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "ignore_configured_endpoint_urls"),
@@ -117,7 +117,8 @@ impl Settings<'_> {
             .or_else(|| self.profile.endpoint(service))
     }
 
-    /// Returns the first provider that is configured. If it fails, no later one replaces it.
+    /// Returns the first credential provider that is configured. If that provider fails, there is
+    /// no fallback to later providers.
     fn provider(&self) -> Result<Provider, ConfigError> {
         let profile = &self.profile;
         if let Some(keys) = read_keys(self.variable)? {
@@ -237,7 +238,7 @@ pub enum ConfigError {
     /// A file is not in the INI format.
     #[error("{0} is malformed: check it with the AWS command-line tool")]
     Malformed(PathBuf),
-    /// Neither file has the profile that `AWS_PROFILE` names.
+    /// The AWS configuration files lack the profile that `AWS_PROFILE` names.
     #[error("the AWS profile {0:?} does not exist: check AWS_PROFILE")]
     UnknownProfile(String),
     /// The profile names a `services` section that does not exist.
@@ -272,7 +273,7 @@ pub enum ConfigError {
     /// There is an access key without its secret, or the reverse.
     #[error("the AWS credentials need both an access key id and a secret access key")]
     Incomplete,
-    /// The endpoint is no HTTP URL, or the region cannot be part of a host name.
+    /// The endpoint is not an HTTP URL, or the region cannot be part of a host name.
     #[error(
         "the S3 endpoint is invalid: set AWS_ENDPOINT_URL to a URL such as http://HOST:9000, or \
          check AWS_REGION"

@@ -14,9 +14,9 @@ pub enum S3Error {
     /// The node has no valid credentials of its role.
     #[error("no AWS credentials, because {provider} {cause}")]
     Role {
-        /// What issues them.
+        /// The name of the credential provider.
         provider: String,
-        /// Why it has not.
+        /// Why the provider has issued no credentials.
         cause: RoleError,
     },
     /// The pages of a listing do not fit together.
@@ -43,7 +43,7 @@ pub enum S3Error {
         /// What has failed.
         cause: String,
     },
-    /// The node does not trust the store.
+    /// The node does not trust the store's TLS certificate.
     #[error(
         "the store at {endpoint} has an {cause}: check its address, or set AWS_CA_BUNDLE to the \
          certificate of its authority"
@@ -51,7 +51,7 @@ pub enum S3Error {
     Certificate {
         /// The scheme, host and port.
         endpoint: String,
-        /// Begins with "invalid peer certificate".
+        /// The TLS error, which begins with "invalid peer certificate".
         cause: String,
     },
     /// The response has an error status.
@@ -63,7 +63,7 @@ pub enum S3Error {
         status: u16,
         /// The S3 error code, which is empty if the response has none.
         code: String,
-        /// What to do about it.
+        /// What the user should do about the error.
         advice: String,
     },
     /// The server at this endpoint reports success, but not as S3 does.

@@ -16,14 +16,14 @@ use dlc_protocol::types::Digest;
 use super::error::S3Error;
 use super::responses::{ListedObject, ObjectPage};
 
-/// A listing first asks only for what a fingerprint needs.
+/// The number of keys in a listing's first request, which is all that a fingerprint needs.
 pub(crate) const FIRST_KEYS: usize = 32;
 /// The most keys that S3 returns for one request.
 const KEYS_PER_REQUEST: usize = 1_000;
-/// A listing remembers between one and two times as many recent keys.
+/// The number of keys in each of the two generations of recent keys in [`SeenKeys`].
 const GENERATION_KEYS: usize = 50_000;
-/// It also remembers one key of each page, for this many pages.
-const LANDMARKS_MAX: usize = 500_000;
+/// The number of pages whose last key is remembered, to detect loops beyond the recent keys.
+const PAGE_ENDS_MAX: usize = 500_000;
 /// The most pages in a row without a new key. AWS sends empty pages while it passes delete markers.
 const IDLE_PAGES_MAX: usize = 10_000;
 
@@ -42,7 +42,7 @@ struct SeenKeys {
     current: HashSet<u128>,
     previous: HashSet<u128>,
     /// The last key of each page.
-    landmarks: HashSet<u128>,
+    page_ends: HashSet<u128>,
 }
 
 fn hash(key: &str) -> u128 {
@@ -66,13 +66,13 @@ impl SeenKeys {
             if self.previous.contains(&hash) || !self.current.insert(hash) {
                 continue;
             }
-            if self.landmarks.contains(&hash) {
+            if self.page_ends.contains(&hash) {
                 return Err(PaginationError::Loop);
             }
             new.push(object);
         }
-        if self.landmarks.len() < LANDMARKS_MAX {
-            self.landmarks.extend(new.last().map(|object| hash(&object.key)));
+        if self.page_ends.len() < PAGE_ENDS_MAX {
+            self.page_ends.extend(new.last().map(|object| hash(&object.key)));
         }
         Ok(new)
     }
@@ -91,13 +91,14 @@ enum Phase {
     Normal,
     /// The keys before the cursor are unknown, so only ascending keys are certain to be new.
     Resumed,
-    /// The keys up to this one were returned before.
+    /// The listing has restarted, and drops all keys up to this key, because they were returned
+    /// before.
     Replaying(String),
 }
 
 /// The state of one listing.
 pub(crate) struct Pagination {
-    /// `None` after the last page, and after an error.
+    /// Where the next page begins. `None` after the last page, and after an error.
     next: Option<ListFrom>,
     phase: Phase,
     last_key: Option<String>,
@@ -131,6 +132,7 @@ impl Pagination {
         Some(request(&from, count).and_then(|page| Ok(self.accept(page)?)))
     }
 
+    /// Returns the new objects of `page`, and decides where the next page begins.
     fn accept(&mut self, page: ObjectPage) -> Result<Vec<ListedObject>, PaginationError> {
         let count = page.objects.len();
         let mut objects = self.seen.keep_new(page.objects)?;
@@ -181,7 +183,7 @@ impl Pagination {
 /// Why a listing cannot be completed, although the store answers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PaginationError {
-    /// Its pages bring no new keys, or keys from long ago.
+    /// The store's pages bring no new keys, or keys from long ago.
     #[error(
         "the store's pagination is faulty, as it repeats its pages instead of continuing: update \
          the store or its gateway, or run jobs over smaller prefixes"

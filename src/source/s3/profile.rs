@@ -65,7 +65,7 @@ impl Profile {
                 (name.trim() == "endpoint_url").then(|| value.trim().to_string())
             })
         };
-        // The last form is that of awscli-plugin-endpoint, which many providers document.
+        // The last form comes from awscli-plugin-endpoint, which many providers document.
         nested(&self.services).or_else(|| self.get("endpoint_url")).or_else(|| nested(&self.config))
     }
 }

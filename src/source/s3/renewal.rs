@@ -17,29 +17,30 @@ const ANONYMOUS_TTL: Duration = Duration::from_secs(60);
 /// Threads wait for a running renewal if their credentials expire sooner than this.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
-/// `Ok(None)` means that this machine has no role, and that requests are unsigned.
+/// The result of asking for credentials. `Ok(None)` means that this machine has no role, and that
+/// requests are unsigned.
 type Outcome = Result<Option<Credentials>, RoleError>;
 
 /// The credentials of the role that was used last.
 #[derive(Default)]
 pub(super) struct SessionCache {
-    /// Never locked during an attempt.
+    /// The latest attempt to get credentials. This lock is never held during an attempt.
     latest: Mutex<Option<Attempt>>,
-    /// Locked during an attempt.
+    /// Held during an attempt, so that only one thread renews the credentials.
     renewing: Mutex<()>,
 }
 
 #[derive(Clone)]
 struct Attempt {
     role: Role,
-    /// The newest credentials, which may be those of an earlier attempt.
+    /// The newest credentials, which may come from an earlier attempt.
     session: Option<Session>,
     error: Option<RoleError>,
     ended_at: SystemTime,
 }
 
 impl SessionCache {
-    /// Returns the credentials of `role`, and calls `assume` if new ones are due. `clock` is the
+    /// Returns the credentials of `role`, and calls `assume` if a renewal is due. `clock` is the
     /// wall clock, which also runs while the machine is suspended.
     pub(super) fn credentials(
         &self,
@@ -78,7 +79,8 @@ impl SessionCache {
 }
 
 impl Attempt {
-    /// A machine that has had a role never falls back to unsigned requests.
+    /// Returns whether requests are unsigned, because the machine has no instance role. A machine
+    /// that has had a role never falls back to unsigned requests.
     fn is_anonymous(&self) -> bool {
         self.session.is_none() && matches!(self.error, Some(RoleError::NoInstanceRole(_)))
     }
@@ -99,7 +101,8 @@ impl Attempt {
         now.duration_since(self.ended_at).map_or(true, |age| age >= pause.max(PAUSE_MIN))
     }
 
-    /// New credentials are used even if this node's clock says that they have expired.
+    /// Returns the credentials, or this attempt's error if the older credentials are unusable. New
+    /// credentials are used even if this node's clock says that they have expired.
     fn outcome(&self, now: SystemTime) -> Outcome {
         match &self.error {
             Some(error) if !self.is_usable(now) => Err(error.clone()),

@@ -16,8 +16,9 @@ const CREDENTIAL_CODES: [&str; 7] = [
     "SignatureDoesNotMatch",
 ];
 
-/// Limits on a document. The parser needs 20 times the size of an empty element, and compares all
-/// pairs of attributes and of namespaces. A page of 1,000 objects has about 20,000 tags.
+/// The maximum number of tags in an XML document, whose attributes and namespaces are limited too.
+/// The parser needs 20 times the size of an empty element, and compares all pairs of attributes and
+/// of namespaces. A page of 1,000 objects has about 20,000 tags.
 const TAGS_MAX: usize = 500_000;
 const ATTRIBUTES_MAX: usize = 10_000;
 const NAMESPACES_MAX: usize = 100;
@@ -29,25 +30,28 @@ pub(crate) struct ListedObject {
 }
 
 pub(crate) struct ObjectPage {
-    /// May be empty although more follow.
+    /// The listed objects. A page may be empty although more pages follow.
     pub(crate) objects: Vec<ListedObject>,
     pub(crate) is_truncated: bool,
     /// The continuation token, which a faulty store omits.
     pub(crate) token: Option<String>,
 }
 
-/// Returns `None` if `text` is malformed, declares entities, or exceeds a limit.
+/// Parses untrusted XML. Returns `None` if `text` is malformed, declares entities, or exceeds a
+/// limit.
 pub(crate) fn parse_xml(text: &str) -> Option<Document<'_>> {
     let values = text.split('=').skip(1).filter(|rest| rest.trim_start().starts_with(['"', '\'']));
+    if text.matches('<').count() > TAGS_MAX || values.count() > ATTRIBUTES_MAX {
+        return None;
+    }
     let mut namespaces = BTreeSet::new();
-    let mut declarations = text.split_ascii_whitespace().filter(|word| word.starts_with("xmlns:"));
-    let is_simple = text.matches('<').count() <= TAGS_MAX
-        && values.count() <= ATTRIBUTES_MAX
-        && declarations.all(|declaration| {
-            namespaces.insert(declaration.split('=').next());
-            namespaces.len() <= NAMESPACES_MAX
-        });
-    is_simple.then(|| Document::parse(text).ok())?
+    for declaration in text.split_ascii_whitespace().filter(|word| word.starts_with("xmlns:")) {
+        namespaces.insert(declaration.split('=').next());
+        if namespaces.len() > NAMESPACES_MAX {
+            return None;
+        }
+    }
+    Document::parse(text).ok()
 }
 
 /// Parses a response to `ListObjectsV2`. `rusty_s3` would reject a truncated page without a token.
@@ -56,25 +60,25 @@ pub(crate) fn parse_page(text: &str) -> Option<ObjectPage> {
     let page =
         Some(document.root_element()).filter(|root| root.has_tag_name("ListBucketResult"))?;
     let is_encoded = find_text(page, "EncodingType") == Some("url");
-    let object = |node| {
-        let key = find_text(node, "Key")?;
-        Some(ListedObject {
-            key: is_encoded.then(|| decode_key(key)).flatten().unwrap_or_else(|| key.into()),
-            bytes: find_text(node, "Size")?.trim().parse().ok()?,
-            etag: find_text(node, "ETag")?.into(),
-        })
-    };
-    let contents = page.children().filter(|node| node.has_tag_name("Contents"));
     let token = find_text(page, "NextContinuationToken").filter(|token| !token.is_empty());
     let is_truncated = match find_text(page, "IsTruncated") {
         Some(value) => value.trim().to_lowercase().parse().ok()?,
         None => token.is_some(),
     };
-    let objects = contents.map(object).collect::<Option<_>>()?;
+    let mut objects = Vec::new();
+    for node in page.children().filter(|node| node.has_tag_name("Contents")) {
+        let key = find_text(node, "Key")?;
+        let decoded = if is_encoded { decode_key(key) } else { None };
+        objects.push(ListedObject {
+            key: decoded.unwrap_or_else(|| key.into()),
+            bytes: find_text(node, "Size")?.trim().parse().ok()?,
+            etag: find_text(node, "ETag")?.into(),
+        });
+    }
     Some(ObjectPage { objects, is_truncated, token: token.map(String::from) })
 }
 
-/// AWS and MinIO encode a space as `+`, like an HTML form.
+/// Decodes a URL-encoded key. AWS and MinIO encode a space as `+`, like an HTML form.
 fn decode_key(key: &str) -> Option<String> {
     Some(percent_decode_str(&key.replace('+', " ")).decode_utf8().ok()?.into())
 }
@@ -85,7 +89,8 @@ pub(crate) fn find_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str>
     Some(element.text().unwrap_or_default())
 }
 
-/// Extracts the code from an AWS error. Its other fields may repeat the access key or the signature.
+/// Extracts the code from an AWS error. Its other fields may repeat the access key or the
+/// signature.
 pub(crate) fn error_code(body: &str) -> Option<String> {
     let document = parse_xml(body)?;
     find_text(document.root(), "Code").filter(|code| is_identifier(code)).map(String::from)
@@ -113,7 +118,8 @@ pub(crate) struct Refusal<'a> {
 }
 
 impl Refusal<'_> {
-    /// Says what to do. It names no object, because error rows are grouped by their message.
+    /// Returns what the user should do. The advice names no object, because error rows are grouped
+    /// by their message.
     pub(crate) fn advice(&self) -> String {
         if let (301 | 400, Some(region)) = (self.status, self.region) {
             return format!("set AWS_REGION={region} for this node");
@@ -141,7 +147,8 @@ impl Refusal<'_> {
         advice.into()
     }
 
-    /// The advice must fit both one object that fails among many, and a job in which all do.
+    /// Returns the advice for a failed download, which must fit whether one object or all objects
+    /// fail.
     fn advice_on_object(&self) -> &'static str {
         match (self.status, self.code) {
             (_, "InvalidObjectState") => "the object is archived, so restore it first",

@@ -18,13 +18,15 @@ use ureq::{Agent, Body, Proxy, RequestBuilder};
 use super::responses::{error_code, find_text, parse_xml};
 use crate::http::{TIMEOUT, describe, origin, proxy_name};
 
-/// The timeouts of boto3. Outside EC2, an unsigned request may have to wait for the first one.
+/// The timeout for the instance metadata service, as in boto3. Outside EC2, an unsigned request may
+/// have to wait this long.
 const INSTANCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for the container agent, as in boto3.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(2);
 const PROCESS_POLL_PERIOD: Duration = Duration::from_millis(10);
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
-/// Something that issues credentials. It is not `Debug`, because it may hold a secret.
+/// A provider of temporary credentials. It is not `Debug`, because it may hold a secret.
 #[derive(Clone, PartialEq)]
 pub(super) enum Role {
     WebIdentity(WebIdentity),
@@ -42,7 +44,7 @@ pub(super) enum Role {
 pub(super) struct WebIdentity {
     pub(super) endpoint: Uri,
     pub(super) proxy: Option<Proxy>,
-    /// It is rotated, and therefore read for each call.
+    /// The file with the identity token. The token is rotated, so each call reads the file.
     pub(super) token_file: PathBuf,
     pub(super) role_arn: String,
     pub(super) session_name: String,
@@ -52,7 +54,7 @@ pub(super) struct WebIdentity {
 #[derive(Clone, PartialEq)]
 pub(super) struct Container {
     pub(super) url: Uri,
-    /// Takes precedence over `token`.
+    /// A file with the authorization token. Takes precedence over `token`.
     pub(super) token_file: Option<PathBuf>,
     pub(super) token: Option<String>,
 }
@@ -61,7 +63,7 @@ pub(super) struct Container {
 #[derive(Clone)]
 pub(super) struct Session {
     pub(super) credentials: Credentials,
-    /// `None` if they do not expire.
+    /// When the credentials expire, or `None` if they never do.
     pub(super) expires_at: Option<SystemTime>,
 }
 
@@ -70,9 +72,10 @@ impl fmt::Display for Role {
         match self {
             Role::WebIdentity(WebIdentity { endpoint, proxy, .. }) => {
                 write!(f, "STS at {}", origin(endpoint))?;
-                proxy
-                    .iter()
-                    .try_for_each(|proxy| write!(f, " through the proxy {}", proxy_name(proxy)))
+                if let Some(proxy) = proxy {
+                    write!(f, " through the proxy {}", proxy_name(proxy))?;
+                }
+                Ok(())
             }
             Role::Process { program, .. } => write!(f, "the credential_process {program}"),
             Role::Container(Container { url, .. }) => {
@@ -122,7 +125,8 @@ fn ask_instance(agent: &Agent, endpoint: &Uri) -> Result<Session, RoleError> {
     let base = format!("{}/latest", endpoint.to_string().trim_end_matches('/'));
     let request = with_timeout(agent.put(format!("{base}/api/token")), INSTANCE_TIMEOUT);
     let response = request.header("X-aws-ec2-metadata-token-ttl-seconds", "60").send_empty();
-    // Other clouds have other services at the same address, so any failure means that there is none.
+    // Other clouds have other services at the same address, so any failure means that there is no
+    // role.
     let absent = |error| RoleError::NoInstanceRole(Box::new(error));
     let token = read_response(response).map_err(absent)?;
     let get = |role: &str| {
@@ -140,7 +144,7 @@ fn ask_process(program: &str, arguments: &[String]) -> Result<Session, RoleError
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let output = command.spawn().and_then(|mut child| {
         let output = wait_for_output(&mut child);
-        // It may still run after a timeout.
+        // The process may still run after a timeout.
         let _ = child.kill().and_then(|()| child.wait());
         output
     });
@@ -191,7 +195,8 @@ fn parse_json(text: &str) -> Result<Session, RoleError> {
     parse_session(|name| object[name].as_str())
 }
 
-/// All providers use the same field names, except for the token.
+/// Builds a session from the fields of a response. All providers use the same field names, except
+/// for the token.
 fn parse_session<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Result<Session, RoleError> {
     let field = |name| field(name).filter(|value| !value.is_empty());
     let key = field("AccessKeyId").ok_or(RoleError::Malformed)?;

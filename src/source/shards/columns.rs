@@ -11,21 +11,22 @@ use crate::names::has_image_extension;
 
 /// The column with the true labels.
 pub(super) const LABEL_COLUMN: &str = "label";
-/// The number of rows that decide.
+/// The number of rows that are examined to detect the input column.
 pub(super) const SURVEY_ROWS: usize = 100;
 /// A format without a header must show each kept column within this many bytes of some shard.
 pub(super) const SEARCHED_BYTES: u64 = 8 << 20;
-/// Shorter values are flags or keys, even if an image could begin with them.
+/// The minimum size of a value that counts as an image. Shorter values are flags or keys, even if
+/// an image could begin with them.
 const IMAGE_BYTES_MIN: usize = 8;
 /// The base64 text of an image's first bytes is this long.
 const ENCODED_HEADER_BYTES: usize = 88;
 
-/// The words of a name that says "the image", unlike `mask`, `depth` or `image_small`.
+/// The words in a column's name that suggest the main image, unlike `mask`, `depth` or `small`.
 const IMAGE_WORDS: [&str; 21] = [
     "b64", "base64", "binary", "blob", "byte", "content", "data", "encoded", "file", "frame",
     "image", "img", "jpeg", "jpg", "photo", "picture", "pixel", "png", "raw", "rgb", "webp",
 ];
-/// With one of these endings, a word names a column of addresses.
+/// The usual endings of the name of a column of addresses.
 const ADDRESS_WORDS: [&str; 13] = [
     "address", "file", "image", "img", "key", "link", "location", "name", "path", "photo", "src",
     "uri", "url",
@@ -40,7 +41,7 @@ pub(super) enum Likeness {
 }
 
 impl Likeness {
-    /// Judges by the majority of the `values` that are not empty.
+    /// Classifies a column by the majority of the `values` that are not empty.
     pub(super) fn of<'a>(values: impl Iterator<Item = &'a [u8]>) -> Likeness {
         let values = values.filter(|value| !value.is_empty());
         let mut judged = Vec::from_iter(values.map(Likeness::of_value));
@@ -77,26 +78,31 @@ fn encoded_image(text: &[u8]) -> Option<&[u8]> {
     (start.len() == ENCODED_HEADER_BYTES && is_image_header(&header)).then_some(encoded)
 }
 
-/// Decodes `text` if it is an image in base64. Whatever is wrong with it shows when it is decoded.
+/// Decodes `text` if it begins like an image in base64. Invalid base64 is returned undecoded, so
+/// that the image decoder reports the error.
 pub(super) fn decode_image(text: &[u8]) -> Option<Vec<u8>> {
     let mut letters = encoded_image(text)?.to_vec();
     letters.retain(|byte| !byte.is_ascii_whitespace());
     Some(STANDARD_PAD_INDIFFERENT.decode(&letters).unwrap_or(letters))
 }
 
-/// Returns the index of the only one of `columns` that can have the inputs. They are those that can
-/// hold text or bytes.
+/// Returns the index of the input column among `columns`, which all hold text or bytes. Fails if
+/// the choice is ambiguous.
 ///
 /// Images win over addresses only under a name like img2dataset's `jpg`, whose `url` says where
 /// they came from. Under another name they may be the masks of the files that the addresses name.
 pub(super) fn choose(columns: &[(String, Likeness)]) -> Result<usize, ContentError> {
     let at_least =
         |least| Vec::from_iter((0..columns.len()).filter(|index| columns[*index].1 >= least));
-    let candidates = match (&at_least(Likeness::Images)[..], at_least(Likeness::Addresses)) {
-        ([index], _) if is_name_of_images(&columns[*index].0) => return Ok(*index),
-        (_, likely) if likely.is_empty() => at_least(Likeness::Other),
-        (_, likely) => likely,
-    };
+    if let [index] = at_least(Likeness::Images)[..]
+        && is_name_of_images(&columns[index].0)
+    {
+        return Ok(index);
+    }
+    let mut candidates = at_least(Likeness::Addresses);
+    if candidates.is_empty() {
+        candidates = at_least(Likeness::Other);
+    }
     match candidates[..] {
         [index] => Ok(index),
         _ => Err(ContentError::AmbiguousColumn(
@@ -105,7 +111,7 @@ pub(super) fn choose(columns: &[(String, Likeness)]) -> Result<usize, ContentErr
     }
 }
 
-/// Like [`choose`], for a format that cannot hold images.
+/// Chooses the input column like [`choose`], but for a format that cannot hold images.
 pub(super) fn choose_addresses(columns: &[(String, Likeness)]) -> Result<usize, ContentError> {
     let index = choose(columns)?;
     match &columns[index] {

@@ -12,7 +12,7 @@ pub(crate) enum ShardError {
     Read(#[from] SourceError),
     #[error(transparent)]
     Content(#[from] ContentError),
-    /// The file or this machine may be at fault.
+    /// The sandboxed Parquet decoder has failed. The file or this machine may be at fault.
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
 }

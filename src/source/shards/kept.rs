@@ -1,4 +1,5 @@
-//! Gives the sections of all shards the same kept columns, whatever their format.
+//! Gives the sections of all shards the same kept columns (the columns that `--keep` copies to the
+//! output), whatever their format.
 //!
 //! A column that a shard lacks comes from its [directories](super::partitions), or else is null.
 
@@ -16,7 +17,8 @@ use crate::source::Source;
 /// The names of the kept columns that a shard lacks, each with the error that says so.
 pub(super) type Lacking = Vec<(String, ContentError)>;
 
-/// Calls `read` with those kept columns of `selection` that its shard has.
+/// Calls `read`, and retries without each kept column that the shard turns out to lack. Returns the
+/// result and the lacking columns.
 pub(super) fn with_own_columns<T>(
     mut selection: Selection,
     read: impl Fn(&Selection) -> Result<T, ShardError>,
@@ -34,11 +36,11 @@ pub(super) fn with_own_columns<T>(
     }
 }
 
-/// Has a section of `file` read, and completes its kept values. Also returns their columns, if these
-/// widen those of the job.
+/// Reads a section of `file` with `read`, and fills in the kept values that the shard lacks. Also
+/// returns the section's kept columns if they widen the job's columns, and otherwise no columns.
 ///
 /// # Errors
-/// Those of `read`, or the section has a type that cannot be unified with that of the job.
+/// `read` has failed, or a column's type cannot be unified with its type in the job.
 pub(super) fn read_section(
     source: &Source,
     file: &FilePart,

@@ -1,8 +1,8 @@
 //! Files that hold many inputs: tar archives, Parquet files and lists.
 //!
 //! A shard is listed in *sections* of up to 64 MiB, each of which becomes one split. Finding the
-//! inputs of a section reads their images anyway, so these are returned too, and the node holds them
-//! for its tasks. A section follows from its cursor alone, so any node can list it again.
+//! inputs of a section reads their images anyway, so these are returned too, and the node holds
+//! them for its tasks. A section follows from its cursor alone, so any node can list it again.
 //!
 //! | module | a position is | an input is |
 //! |---|---|---|
@@ -47,10 +47,10 @@ use crate::store::Store;
 
 /// Members share a request if at most this many bytes lie between them.
 const GAP_BYTES_MAX: u64 = 256 << 10;
-/// The same for the rows of a Parquet file.
+/// Rows of a Parquet file share a request if at most this many rows lie between them.
 const GAP_ROWS_MAX: u64 = 16;
 
-/// What a [`Cursor`] in a shard means.
+/// The decoded form of a [`Cursor`] that points into a shard.
 #[derive(Serialize, Deserialize)]
 struct ShardCursor {
     file: FilePart,
@@ -74,11 +74,14 @@ pub(crate) fn first_cursor(file: &FilePart) -> Cursor {
     ShardCursor { file: file.clone(), position: Position::START }.into()
 }
 
-/// Lists the section at `cursor`. If the shard cannot be read, the page has its error row and a
-/// [`ShardFailure`], for which the `witnesses` are read. May block.
+/// Lists the section of a shard that begins at `cursor`. May block.
+///
+/// If the shard cannot be read, the page has an error row. Unless the content is at fault, the page
+/// also has a [`ShardFailure`], which says whether the store still serves the `witnesses` (sample
+/// files of the dataset). This distinguishes an outage from a bad shard.
 ///
 /// # Errors
-/// The root has failed, or the cursor is not that of a shard.
+/// The root has failed, or the cursor does not point into a shard.
 pub fn list_shard(
     source: &Source,
     cursor: &Cursor,
@@ -95,9 +98,11 @@ pub fn list_shard(
         Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
         Err(error) => error,
     };
-    let is_certain = matches!(error, ShardError::Content(_));
-    let failure = (!is_certain)
-        .then(|| ShardFailure { has_reached_store: reaches(source.store(), witnesses) });
+    let failure = match error {
+        // Damaged content cannot be the result of an outage.
+        ShardError::Content(_) => None,
+        _ => Some(ShardFailure { has_reached_store: reaches(source.store(), witnesses) }),
+    };
     let ShardPage { page, images, .. } =
         ShardPage::new(source, &file, position, Section::lost(&error));
     Ok(ShardPage { page: ListedPage { failure, ..page }, images, error: Some(error.into()) })
@@ -153,12 +158,15 @@ pub(crate) fn read_members(store: &dyn Store, members: &[Locator]) -> Images {
     }));
     let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return Vec::new() };
     let start = first.span().offset;
-    let all = store.read(&first.part(start, last.span().offset + last.span().length - start));
-    let cut = |part: &&FilePart| {
-        let all = all.as_ref().map_err(SourceError::clone)?;
-        Ok(all[(part.span().offset - start) as usize..][..part.span().length as usize].to_vec())
+    let length = last.span().offset + last.span().length - start;
+    let bytes = match store.read(&first.part(start, length)) {
+        Ok(bytes) => bytes,
+        Err(error) => return vec![Err(error); parts.len()],
     };
-    parts.iter().map(cut).collect()
+    let spans = parts.iter().map(|part| part.span());
+    spans
+        .map(|span| Ok(bytes[(span.offset - start) as usize..][..span.length as usize].to_vec()))
+        .collect()
 }
 
 /// Reads members of the compressed archive `file` that are [neighbors](are_neighbors), in one pass.
@@ -200,13 +208,17 @@ pub(crate) fn read_rows(source: &Source, file: &FilePart, inputs: &[Locator]) ->
         Ok::<_, SourceError>(BTreeMap::from_iter(images))
     };
     let mut images = Ok(BTreeMap::new());
-    let take = |place: &(u64, Option<u32>)| {
-        // The rows in between may have filled the section.
+    let mut results = Images::with_capacity(rows.len());
+    for place in &rows {
+        // Read on from this row if it is not loaded: an earlier read ends early if its section
+        // fills up.
         if images.as_ref().is_ok_and(|images| !images.contains_key(place)) {
             images = read_from(place.0);
         }
-        let images = images.as_mut().map_err(|error| error.clone())?;
-        images.remove(place).ok_or(FileError::Changed.into())
-    };
-    rows.iter().map(take).collect()
+        results.push(match &mut images {
+            Ok(images) => images.remove(place).ok_or(FileError::Changed.into()),
+            Err(error) => Err(error.clone()),
+        });
+    }
+    results
 }

@@ -13,9 +13,9 @@ use crate::source::Source;
 /// A page of a shard, with the images that were read for it.
 #[derive(Debug)]
 pub struct ShardPage {
-    /// What the coordinator gets.
+    /// The page to send to the coordinator.
     pub page: ListedPage,
-    /// The encoded images of some or all of its inputs.
+    /// The encoded images of some or all of the page's inputs.
     pub images: Vec<(Locator, Vec<u8>)>,
     /// Why the shard could not be read.
     pub error: Option<SourceError>,
@@ -32,13 +32,19 @@ impl ShardPage {
         let path = source.store().path().join(&shard).to_string_lossy().into_owned();
         let mut images = Vec::new();
         let has_identities = source.selection.run.is_some();
-        let doubt = has_identities.then(|| Identity::new(IdentityKind::Unread, &file.path.0));
-        let member = |range: ByteRange| match section.is_compressed {
-            true => Locator::Compressed { file: file.clone(), range },
-            false => Locator::Bytes(file.part(range.offset, range.length)),
+        // Damage marks the shard as an unread path, so that a repeated run keeps its earlier rows.
+        let unread_identity =
+            has_identities.then(|| Identity::new(IdentityKind::Unread, &file.path.0));
+        let member = |range: ByteRange| {
+            if section.is_compressed {
+                Locator::Compressed { file: file.clone(), range }
+            } else {
+                Locator::Bytes(file.part(range.offset, range.length))
+            }
         };
-        let mut list = |Sample { content, truth, kept }| {
-            let identity = doubt.filter(|_| matches!(content, Content::Malformed { .. }));
+        let mut files = Vec::with_capacity(section.samples.len());
+        for Sample { content, truth, kept } in section.samples {
+            let identity = unread_identity.filter(|_| matches!(content, Content::Malformed { .. }));
             let key = match content.name() {
                 Name::Member(name) => format!("{shard}/{name}"),
                 Name::Row(row) => format!("{shard}#{row}"),
@@ -50,9 +56,8 @@ impl ShardPage {
                 locator
             });
             let kept = (!kept.is_empty()).then(|| Record::encode_values(&kept));
-            ListedFile { truth, kept, identity, ..ListedFile::new(key, locator) }
-        };
-        let mut files = Vec::from_iter(section.samples.into_iter().map(&mut list));
+            files.push(ListedFile { truth, kept, identity, ..ListedFile::new(key, locator) });
+        }
         if has_identities {
             let is_end = section.next.is_none() && section.damage.is_none();
             identify(&mut files, file, start, is_end);
@@ -61,7 +66,7 @@ impl ShardPage {
             let has_inputs = start != Position::START || !files.is_empty();
             let loss = if has_inputs { "some inputs of this file" } else { "this file" };
             let locator = Err(format!("cannot read {loss}: {cause}"));
-            files.push(ListedFile { identity: doubt, ..ListedFile::new(shard, locator) });
+            files.push(ListedFile { identity: unread_identity, ..ListedFile::new(shard, locator) });
         }
         // An error row takes a position too, so that the shard never counts as complete.
         let records = start.records + files.len() as u64;
@@ -76,7 +81,8 @@ impl ShardPage {
     }
 }
 
-/// Sets the identities of the `inputs` of `shard` from `start` on.
+/// Sets the identities of the `inputs` of `shard` from `start` on. A repeated run finds an input's
+/// earlier row by its identity.
 fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_last_section: bool) {
     let whole = Identity::of_shard(&shard.path.0, shard.stamp);
     let end = start.records + inputs.len() as u64;

@@ -7,7 +7,7 @@ use percent_encoding::percent_decode;
 
 use crate::store::Store;
 
-/// How a directory names a null.
+/// The value that stands for null in a directory's name.
 const NULL: &str = "__HIVE_DEFAULT_PARTITION__";
 
 /// The value of a partition column, as it is written.
@@ -23,12 +23,14 @@ impl Partition {
         decode(value).map(Partition)
     }
 
-    /// Returns whether it makes its whole column text. As in pyarrow, the other type is `int32`.
+    /// Returns whether this value makes its whole column text. As in pyarrow, the other type is
+    /// `int32`.
     pub(super) fn is_text(&self) -> bool {
         self.0 != NULL && self.integer().is_none()
     }
 
-    /// Returns its type and its value in a column that is `known` to have this type so far.
+    /// Returns the partition's type and value, given the type that is `known` for its column so
+    /// far.
     pub(super) fn into_typed(self, known: &KeptType) -> (KeptType, Value) {
         match self.integer() {
             Some(number) if *known.plain() != KeptType::Text => {

@@ -11,21 +11,22 @@ use super::section::Position;
 use crate::content::ContentError;
 use crate::source::Source;
 
-/// The size of a read within the budget. A bucket divides each read among several connections, so
-/// it gets larger reads.
+/// The maximum size of a read from a bucket within a section's budget. It exceeds
+/// [`REQUEST_BYTES`], because a bucket divides each read among several connections.
 const REMOTE_REQUEST_BYTES: u64 = 32 << 20;
 const REQUEST_BYTES: u64 = 16 << 20;
 /// Beyond the budget, a request exceeds what is asked for by this much, to cover the next headers.
 const READ_AHEAD_BYTES: u64 = 16 << 10;
 
-/// The content of a shard. In a compressed shard, all offsets count decompressed bytes.
+/// A buffered reader for one section of a shard. In a compressed shard, all offsets count
+/// decompressed bytes.
 pub(super) struct SectionReader<'a> {
     source: &'a Source,
     file: &'a FilePart,
     start: Position,
     /// The offset of the next byte. It may be moved freely.
     pub(super) offset: u64,
-    /// It replaces the remaining fields if the shard is compressed.
+    /// The decompressor of a compressed shard, which is then read instead of `buffer`.
     decompressor: Option<Decompressor>,
     buffer: Vec<u8>,
     buffer_start: u64,
@@ -33,7 +34,8 @@ pub(super) struct SectionReader<'a> {
 }
 
 impl<'a> SectionReader<'a> {
-    /// Finds out whether `file` is compressed. The first section needs no request of its own for that.
+    /// Opens `file` at `start`, and detects its compression. At offset 0, that needs no extra
+    /// request.
     pub(super) fn open(
         source: &'a Source,
         file: &'a FilePart,
@@ -108,7 +110,8 @@ impl<'a> SectionReader<'a> {
         }
     }
 
-    /// Like [`SectionReader::peek`]. A request that it needs covers the `wanted` number of bytes.
+    /// Returns some of the next bytes without consuming them. If that takes a request, the request
+    /// covers the `wanted` number of bytes.
     fn fill(&mut self, wanted: u64) -> Result<&[u8], ShardError> {
         let buffered = self.buffer_start..self.buffer_start + self.buffer.len() as u64;
         if !self.is_compressed() && !buffered.contains(&self.offset) {
@@ -139,7 +142,7 @@ impl<'a> SectionReader<'a> {
     }
 }
 
-/// Its errors wrap a [`ShardError`].
+/// Reads the decompressed content. I/O errors wrap a [`ShardError`].
 impl Read for SectionReader<'_> {
     fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
         let count = self.fill(target.len() as u64).map_err(io::Error::other)?.read(target)?;

@@ -1,4 +1,5 @@
-//! What a format finds in one section of a shard.
+//! The inputs of a *section*: a contiguous part of a shard that is read at once, and becomes one
+//! page of the listing.
 
 use dlc_protocol::kept::KeptType;
 use dlc_protocol::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
@@ -8,8 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ShardError;
 
-/// A section ends soon after this many bytes of its shard, or this many inputs.
+/// A section ends soon after this many bytes of its shard.
 pub(super) const SECTION_BYTES: u64 = 64 << 20;
+/// The target number of inputs per section.
 pub(super) const SECTION_INPUTS: usize = 2_500;
 /// A section holds images of at most this many bytes together.
 pub(super) const HELD_BYTES_MAX: u64 = 256 << 20;
@@ -17,22 +19,23 @@ pub(super) const HELD_BYTES_MAX: u64 = 256 << 20;
 pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
 /// A name or an address has at most this many bytes.
 pub(super) const NAME_BYTES_MAX: usize = 8 << 10;
-/// The first section is small, so that work starts soon.
+/// The budget of a shard's first section, which is small so that work starts soon.
 pub(crate) const FIRST_SECTION_BYTES: u64 = 4 << 20;
 const SECTION_BYTES_MIN: u64 = 64 << 10;
-/// A section is full this many inputs before its page, so that it can finish a sample.
+/// The number of inputs for which a full section leaves room in its page, so that it can finish a
+/// record with several inputs.
 pub(super) const SAMPLE_INPUTS_MAX: usize = 64;
 
 /// Where a section begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
-    /// In bytes or rows.
+    /// The byte offset in the shard, or the row number in a Parquet file.
     pub(super) offset: u64,
     /// How many bytes of the shard the section should cover, so that it reads none in vain.
     pub(super) budget: u64,
-    /// The number of inputs before it.
+    /// The number of inputs before this position.
     pub(super) records: u64,
-    /// The number of line breaks before it, in a text list.
+    /// The number of line breaks before this position, in a text list.
     pub(super) lines: u64,
 }
 
@@ -46,7 +49,7 @@ impl Position {
 pub(super) struct Sample {
     pub(super) content: Content,
     pub(super) truth: Option<String>,
-    /// In the order of the selection.
+    /// The values of the columns of `--keep`, in the order of the selection.
     pub(super) kept: Vec<Value>,
 }
 
@@ -57,24 +60,25 @@ impl Sample {
     }
 }
 
+/// An input's image or address, or the reason why it has neither.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Content {
     Member {
         name: String,
         range: ByteRange,
-        /// `None` if the section had no room for it.
+        /// The encoded image, or `None` if the section had no room for it.
         image: Option<Vec<u8>>,
     },
     Row {
         row: u64,
-        /// Its index, if the row has a list.
+        /// The image's index in the row's list, if the row has a list.
         element: Option<u32>,
         #[serde(with = "serde_bytes")]
         image: Vec<u8>,
     },
-    /// As it is written in a list.
+    /// A path, an S3 address or a URL, as it is written in a list.
     Address(String),
-    /// It gets an error row.
+    /// An unusable input, which gets an error row.
     Invalid { name: Name, cause: String },
     /// A record of a list that cannot be parsed. It gets an error row too, but may be all that is
     /// left of some entries, whose earlier results must stay.
@@ -107,17 +111,17 @@ pub(super) struct Section {
     pub(super) skipped: Skipped,
     /// Why some of the shard after the samples is lost.
     pub(super) damage: Option<String>,
-    /// `None` at the end of the shard.
+    /// Where the next section begins, or `None` at the end of the shard.
     pub(super) next: Option<Position>,
-    /// Whether the ranges of its members count decompressed bytes.
+    /// Whether the shard is compressed, so that the ranges of members count decompressed bytes.
     pub(super) is_compressed: bool,
-    /// What the samples take in a page.
+    /// The bytes that the samples' names, labels and kept values take in a page.
     text_bytes: usize,
     pub(super) image_bytes: u64,
 }
 
 impl Section {
-    /// Returns a last section without inputs.
+    /// Returns a final section without inputs, for a shard that cannot be read because of `cause`.
     pub(super) fn lost(cause: impl ToString) -> Section {
         Section { damage: Some(cause.to_string()), ..Section::default() }
     }
@@ -149,8 +153,8 @@ impl Section {
             || self.image_bytes >= HELD_BYTES_MAX
     }
 
-    /// Completes a section that began at `start`. Its scan has found the offset of the next section, or
-    /// the end of the shard, or an error.
+    /// Completes a section that began at `start`. `next` is the result of the scan: the offset of
+    /// the next section, or the end of the shard, or an error.
     pub(super) fn finish(
         mut self,
         start: Position,
@@ -165,8 +169,8 @@ impl Section {
         Ok(self)
     }
 
-    /// Ends a section that began at `start`, before the byte `end`. The next one gets a budget for
-    /// [`SECTION_INPUTS`] similar inputs.
+    /// Ends a section that began at `start`, before the byte `end`. The next section gets a budget
+    /// for [`SECTION_INPUTS`] similar inputs.
     fn continue_at(&mut self, start: Position, end: u64) {
         let scaled = |wanted: usize, had: usize| {
             (end - start.offset).saturating_mul(wanted as u64) / had.max(1) as u64

@@ -13,16 +13,16 @@ use crate::error::{RootError, SourceError};
 use crate::progress::record_progress;
 use crate::source::Source;
 
-/// The selection is resolved with the first readable one of this many shards that are not empty.
+/// The survey gives up after this many unusable shards. Empty shards do not count.
 const SURVEYED_SHARDS_MAX: usize = 8;
-/// A kept column that this shard lacks is looked for in at most this many shards.
+/// A kept column that the first readable shard lacks is looked for in at most this many shards.
 const SEARCHED_SHARDS_MAX: usize = 256;
 
-/// Chooses the column of the inputs from the first of the `shards` that can be read, and checks that
-/// the kept columns exist.
+/// Chooses the column of the inputs from the first of the `shards` that can be read, and checks
+/// that the kept columns exist.
 ///
 /// # Errors
-/// That shard leaves a choice, or no shard has a column.
+/// The input column is ambiguous, or no examined shard has a requested column.
 pub(crate) fn resolve_selection(
     source: &Source,
     shards: &[FilePart],
@@ -33,11 +33,12 @@ pub(crate) fn resolve_selection(
     }
     let is_self_describing = matches!(given.format(), Format::Tar | Format::Parquet);
     if given.is_repeated() && is_self_describing && given.uploaded.is_none() {
-        // The earlier run has done it, and the first shard may not need to be read at all.
+        // The earlier run has resolved the selection, and the first shard may not need to be read
+        // at all.
         return Ok(given);
     }
     let mut failures = 0;
-    let mut doubt = None;
+    let mut header_error = None;
     for file in shards {
         let refuse =
             |cause| RootError::Selection(source.store.path().join(file.path.as_path()), cause);
@@ -48,23 +49,24 @@ pub(crate) fn resolve_selection(
                 return unknown.map_or(Ok(resolved), |(_, cause)| Err(refuse(cause)));
             }
             Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
-            // An empty part has only its header, which a later part shows to be one.
+            // The file may be an empty part with only a header. A later shard can resolve the
+            // ambiguity.
             Err(ShardError::Content(cause @ ContentError::AmbiguousHeader)) => {
-                doubt.get_or_insert(refuse(cause));
+                header_error.get_or_insert(refuse(cause));
                 failures += 1;
             }
             Err(ShardError::Content(cause)) if cause.is_about_selection() => {
                 return Err(refuse(cause));
             }
             Err(ShardError::Content(ContentError::NoRows)) => {}
-            // It gets its error row when it is listed.
+            // The shard gets its error row when it is listed.
             Err(_) => failures += 1,
         }
         if failures == SURVEYED_SHARDS_MAX {
             break;
         }
     }
-    doubt.map_or(Ok(given), Err)
+    header_error.map_or(Ok(given), Err)
 }
 
 fn resolve(
@@ -81,8 +83,8 @@ fn resolve(
     })
 }
 
-/// Looks for the `lacking` columns in the directories and in the other shards. Returns those that it
-/// has not found.
+/// Looks for the `lacking` columns in the partition directories and in the other shards. Returns
+/// the columns that were not found.
 fn search(
     source: &Source,
     selection: &mut Selection,
@@ -95,14 +97,14 @@ fn search(
     lacking.retain(|(name, _)| {
         let partitions =
             || shards.iter().filter_map(|file| Partition::find(source.store(), file, name));
-        // This cannot wait for the pages: once `007` is a number, its text is lost.
+        // Decide on the type before any shard is listed: once `007` is a number, its text is lost.
         if partitions().any(|partition| partition.is_text()) {
             let untyped = selection.kept.iter_mut().filter(|kept| **kept == KeptColumn::new(name));
             untyped.for_each(|column| column.kind = KeptType::Text);
         }
         partitions().next().is_none()
     });
-    // An archive has no header, so much of it must be read.
+    // Search fewer archives, because they have no schema and much of each must be read.
     let count =
         if selection.format() == Format::Tar { SURVEYED_SHARDS_MAX } else { SEARCHED_SHARDS_MAX };
     // Columns are usually added over time, so the last shard is the most likely to have them.

@@ -16,7 +16,7 @@ use super::*;
 use crate::store::Entries;
 use crate::{Glob, Listing};
 
-/// Returns what passes for an image of `bytes`, and differs by its `number`.
+/// Returns a fake image of `bytes` bytes, whose content depends on `number`.
 pub(super) fn image(number: usize, bytes: usize) -> Vec<u8> {
     let mut image = [b"\x89PNG\r\n\x1a\n", &number.to_le_bytes()[..]].concat();
     image.resize(bytes, number as u8);
@@ -44,7 +44,7 @@ fn web_dataset(samples: usize, image_bytes: usize) -> Vec<u8> {
     }))
 }
 
-/// Counts the reads of a store, and fails those from some byte on.
+/// A store that counts its reads, and fails the reads from some byte on.
 struct Metered {
     store: Arc<dyn Store>,
     requests: AtomicU64,

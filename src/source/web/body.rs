@@ -11,9 +11,10 @@ use ureq::http::Response;
 use super::error::WebError;
 use crate::http;
 
-/// A body stops growing once those of its job take this many bytes together.
+/// A large download is aborted once all bodies of its job take this many bytes together.
 const JOB_BYTES_MAX: usize = 320 << 20;
-/// A body up to this size is exempt, so that endless ones do not crowd out ordinary images.
+/// A body up to this size is exempt from [`JOB_BYTES_MAX`], so that endless responses do not crowd
+/// out ordinary images.
 const SMALL_BYTES: usize = 256 << 10;
 const STEP_BYTES: u64 = 64 << 10;
 
@@ -83,7 +84,8 @@ impl Drop for Body {
     }
 }
 
-/// No request asks for an encoding, but an object store sends whichever the object was stored with.
+/// Returns a reader that undoes the `Content-Encoding` of `response`. No request asks for an
+/// encoding, but an object store sends whichever the object was stored with.
 fn decode(response: Response<ureq::Body>) -> Box<dyn Read> {
     let encoding = response.headers().get("content-encoding");
     let encoding = encoding.map(|name| name.as_bytes().to_ascii_lowercase());

@@ -17,18 +17,19 @@ use super::share::UrlShare;
 use super::target::Target;
 use crate::http::{self, HttpConfigError, Proxies};
 
-/// The limit for all requests for one URL together, from the name lookup to the last byte.
+/// The time limit for all requests for one URL together, from the name lookup to the last byte.
 pub(super) const TIME_MAX: Duration = Duration::from_secs(30);
-/// The limit for a name lookup, and for a connection. It allows for the loss of a DNS query, or of
-/// three SYN packets.
+/// The time limit for a name lookup, and for a connection. It allows for the loss of a DNS query,
+/// or of three SYN packets.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
-/// The limit for a look-up ahead of the requests. The system usually gives up after 10 s, and may then
-/// still return the addresses of one family, which an equal limit would just miss.
+/// The time limit for a DNS lookup that runs ahead of the requests. The system usually gives up
+/// after 10 s, and may then still return the addresses of one family, so this limit must be longer.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(30);
-/// Each connection has two such buffers. The head of a request or a response must fit.
+/// The size of a connection's input and output buffers. All headers of a message must fit.
 const BUFFER_BYTES: usize = 64 << 10;
-/// A list may have thousands of hosts, most of which get a single request. For each request, ureq
-/// compares the hosts of all idle connections with each other.
+/// The size of the connection pool, which is small on purpose. A list may have thousands of hosts,
+/// most of which get a single request. For each request, ureq compares the hosts of all idle
+/// connections with each other.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 const USER_AGENT: &str = concat!("dlc/", env!("CARGO_PKG_VERSION"));
 
@@ -41,9 +42,10 @@ pub(super) enum Reply {
 /// This node's access to web servers.
 pub(crate) struct WebClient {
     shares: Vec<UrlShare>,
-    /// For the hosts and the proxies that the node's owner has named.
+    /// The agent for the hosts and the proxies that the node's owner has named.
     agent: Agent,
-    /// For all other hosts. It shares no connection with `agent`.
+    /// The agent for all other hosts, which refuses private addresses. It shares no connection with
+    /// `agent`.
     public_agent: Agent,
     public_resolver: CheckedResolver,
     proxies: Proxies,
@@ -84,8 +86,8 @@ impl WebClient {
         }
     }
 
-    /// Looks up the host of `target`, so that its requests find the addresses in the cache. Any other
-    /// fault of the URL is left to its request.
+    /// Looks up the host of `target`, so that its requests find the addresses in the cache. Any
+    /// other fault of the URL is left to its request.
     pub(super) fn resolve_host(&self, target: &Target) -> Result<(), WebError> {
         let (Ok(scope), Ok(uri)) = (self.scope(target), target.uri()) else { return Ok(()) };
         let host = uri.host().unwrap_or_default();
@@ -128,7 +130,8 @@ impl WebClient {
             }
         };
         let request = agent.get(&uri).config().proxy(proxy.clone()).build();
-        // A tunnel comes first, because it tells the proxy's failures from the server's answers.
+        // Try a tunnel first, because only a tunnel distinguishes the proxy's failures from the
+        // server's answers.
         match (call(request, target, deadline), proxy) {
             (Err(ureq::Error::ConnectProxyFailed(_)), Some(proxy))
                 if target.url.scheme() == "http" =>
@@ -145,16 +148,19 @@ impl WebClient {
         }
     }
 
+    /// Returns which addresses the host of `target` may resolve to. Fails if the URL is not shared.
     fn scope(&self, target: &Target) -> Result<Scope, WebError> {
         let shares = Vec::from_iter(self.shares.iter().filter(|share| share.contains(&target.url)));
-        match shares[..] {
-            [] if target.redirects == 0 => Err(WebError::NotShared),
-            [] => Err(WebError::Redirected),
-            _ if shares.iter().all(|share| matches!(share, UrlShare::Public(_))) => {
-                Ok(Scope::Public)
-            }
-            _ => Ok(Scope::Any),
+        if shares.is_empty() {
+            return Err(if target.redirects == 0 {
+                WebError::NotShared
+            } else {
+                WebError::Redirected
+            });
         }
+        // Only a host that the node's owner has named may have a private address.
+        let is_named = shares.iter().any(|share| matches!(share, UrlShare::Prefix { .. }));
+        Ok(if is_named { Scope::Any } else { Scope::Public })
     }
 }
 
@@ -170,7 +176,8 @@ fn call(
     request.config().timeout_global(Some(timeout)).build().call()
 }
 
-/// Reads `Retry-After`. A date is compared with the server's own, because the clocks may differ.
+/// Reads `Retry-After`. A date is compared with the server's `Date` header, because the clocks may
+/// differ.
 pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let text = |name| headers.get(name)?.to_str().ok();
     let date = |name| DateTimeParser::new().parse_timestamp(text(name)?).ok();

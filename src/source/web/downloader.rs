@@ -14,9 +14,10 @@ use super::client::WebClient;
 use super::error::WebError;
 use super::schedule::{Schedule, Work};
 
-/// A silent URL takes a thread for 30 s, so a list in which 2 % are silent needs hundreds.
+/// The maximum number of concurrent requests. An unresponsive URL occupies a thread for 30 s, so a
+/// list with 2 % of such URLs needs hundreds of threads.
 const THREADS_MAX: u64 = 512;
-/// The requests may take one in this many of the process's file descriptors.
+/// One request may run per this many file descriptors in the process's limit.
 const DESCRIPTORS_PER_THREAD: u64 = 8;
 /// A thread ends after this long without work.
 const IDLE_TIME: Duration = Duration::from_secs(10);
@@ -24,12 +25,13 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Downloads URLs ahead of their tasks, and keeps the results in memory. No method waits for a
 /// server. Clones share the downloads.
 ///
-/// It has no timer: a pause ends with the next of the node's frequent orders.
+/// The downloader has no timer. Paused downloads resume when a request ends, or with the next of
+/// the node's frequent calls of [`Downloader::follow`].
 #[derive(Clone)]
 pub struct Downloader(Arc<Pool>);
 
 struct Pool {
-    /// `None` if no URL is shared.
+    /// The HTTP client, or `None` if no URL is shared.
     client: Option<Arc<WebClient>>,
     state: Mutex<State>,
     has_work: Condvar,
@@ -39,12 +41,12 @@ struct State {
     schedule: Schedule,
     /// Work that has started, and that no thread has taken yet.
     queued: VecDeque<Work>,
-    /// The threads that have no work.
+    /// The number of idle threads.
     free_threads: usize,
 }
 
 impl Default for Downloader {
-    /// Refuses all URLs.
+    /// Creates a downloader that refuses all URLs.
     fn default() -> Downloader {
         Downloader::new(None)
     }
@@ -72,7 +74,8 @@ impl Downloader {
         self.0.state.lock().schedule.retain(job, &[]);
     }
 
-    /// Returns the image of an input or why there is none, if its `url` is settled.
+    /// Returns the downloaded image of an input, or its final error. Returns `None` if the download
+    /// is pending or unknown.
     pub fn result(&self, job: JobId, index: u32, url: &str) -> Option<Result<Arc<Body>, WebError>> {
         self.0.state.lock().schedule.result(job, index, url)
     }

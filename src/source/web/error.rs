@@ -9,39 +9,40 @@ use ureq::Timeout;
 
 use crate::http::{self, HttpConfigError};
 
-/// The message is meant for an error row, which has the URL. Without it, equal causes form a group.
+/// Why a URL was not downloaded. Messages omit the URL, which the error row already has, so that a
+/// summary can group equal causes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WebError {
-    /// It cannot be parsed, or redirects to another scheme.
+    /// The URL cannot be parsed, or redirects to another scheme.
     #[error("the URL or its redirect is not a valid HTTP URL")]
     Invalid,
-    /// It is below no share.
+    /// No `--share` covers the URL.
     #[error(
         "the URL is not shared: start the nodes with --share https://HOST/PREFIX, or with \
          --share 'https://*' and --share 'http://*' for all public addresses"
     )]
     NotShared,
-    /// It redirects to a URL that is below no share.
+    /// No `--share` covers the target of a redirect.
     #[error("the URL redirects to one that is not shared: add that with --share")]
     Redirected,
-    /// Its host has a loopback, private or link-local address.
+    /// The URL's host has a loopback, private or link-local address.
     #[error("the URL leads to a private address: start a node with --share http://HOST/PREFIX")]
     NotPublic,
-    /// It redirects too often.
+    /// The URL redirects too often.
     #[error("the URL redirects too often")]
     TooManyRedirects,
     /// The server has answered with this status.
     #[error("the server answers: {}", describe_status(*.0))]
     Status(u16),
-    /// This status may be a proxy's own.
+    /// A request through a proxy has got this status, from either the proxy or the server.
     #[error("the proxy or the server answers: {}", describe_status(*.0))]
     ProxyStatus(u16),
     /// The server asks for fewer requests.
     #[error("the server answers: {}{}", describe_status(*status), describe_pause(*pause))]
     Throttled {
-        /// The status of its response.
+        /// The HTTP status of the response.
         status: u16,
-        /// Its `Retry-After`.
+        /// The delay in the response's `Retry-After` header.
         pause: Option<Duration>,
     },
     /// The body is empty, HTML or XML, as is common for an image that was deleted.
@@ -80,10 +81,10 @@ pub enum WebError {
     /// The body was still arriving at the deadline.
     #[error("the download has timed out: the server or this node's link is too slow")]
     TooSlow,
-    /// This node lacks the memory or a thread for it at the moment.
+    /// This node lacks the memory or a thread for the download at the moment.
     #[error("too many downloads run at once: try again")]
     Overloaded,
-    /// It was not requested, because its host keeps failing like this.
+    /// The URL was not requested, because its host keeps failing with this error.
     #[error("the host was given up, so run the job again later: {0}")]
     HostGivenUp(Box<WebError>),
     /// A proxy variable is unusable.

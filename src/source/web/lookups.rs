@@ -2,24 +2,25 @@
 //!
 //! A name server drops queries if it gets too many, so only a few look-ups run at once. But a name
 //! that nobody answers for takes ten seconds, and a few such names must not hold up all others. So
-//! the oldest look-up gives up its slot at a steady rate. An overloaded server loses queries at that
-//! same rate. It differs from a silent name in that it answers late, so late answers lower the rate.
+//! the oldest look-up gives up its slot at a steady rate. An overloaded server loses queries at
+//! that same rate. It differs from a silent name in that it answers late, so late answers lower the
+//! rate.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::error::WebError;
-use super::pacing::{GIVEN_UP_TIME, PATIENCE};
+use super::pacing::{BACKOFF_TIME, GIVEN_UP_TIME};
 use super::resolver::CACHE_TIME;
 use super::target::Target;
 
-/// The most look-ups in flight, not counting those that have given up their slot.
+/// The most look-ups in flight, not counting slow look-ups that have given up their slot.
 const SLOTS: usize = 16;
 /// A look-up keeps its slot for at least this long.
 const SLOT_TIME_MIN: Duration = Duration::from_secs(1);
 /// One slot is taken from a slow look-up in each such interval.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
-/// Each late answer postpones the next release by this much, up to a limit from now.
+/// Each late answer postpones the next release by this much, up to [`PAUSE_MAX`] from now.
 const LATE_ANSWER_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How often a name is looked up before its host is given up.
@@ -28,14 +29,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Requests start for this long after an answer, so that they find it in the resolver's cache.
 const RESOLVED_TIME: Duration = CACHE_TIME.saturating_sub(Duration::from_secs(10));
 
-/// A name that is looked up, or waits for that.
+/// A queued or running DNS lookup.
 pub(super) struct NameLookup {
     /// A URL of the host. Its share and its proxy decide whether this node needs the addresses.
     pub(super) target: Target,
     pub(super) origin: String,
     failures: u32,
     not_before: Instant,
-    /// If the name has had an answer before, failures are taken for an outage until then.
+    /// The time until which all failures are retried as a DNS outage. Set if the name has resolved
+    /// before.
     outage_until: Option<Instant>,
 }
 
@@ -55,7 +57,7 @@ struct Slot {
 pub(super) struct Lookups {
     names: HashMap<String, Name>,
     queue: VecDeque<NameLookup>,
-    /// The oldest one is first.
+    /// The running look-ups that hold a slot, oldest first.
     slots: VecDeque<Slot>,
     next_release: Option<Instant>,
 }
@@ -77,7 +79,7 @@ impl Lookups {
         }
     }
 
-    /// Queues a look-up for the host of `target`, unless it has one.
+    /// Queues a look-up for the host of `target`, unless a look-up is already pending.
     pub(super) fn request(&mut self, now: Instant, target: Target) {
         let origin = target.origin();
         let earlier = self.names.insert(origin.clone(), Name::Pending);
@@ -86,9 +88,9 @@ impl Lookups {
         match earlier {
             Some(Name::Pending) => {}
             // A host that is in use must not wait behind thousands of new names.
-            Some(Name::Resolved(_)) => {
-                self.queue.push_front(NameLookup { outage_until: Some(now + PATIENCE), ..lookup })
-            }
+            Some(Name::Resolved(_)) => self
+                .queue
+                .push_front(NameLookup { outage_until: Some(now + BACKOFF_TIME), ..lookup }),
             Some(Name::Failed(..)) | None => self.queue.push_back(lookup),
         }
     }
@@ -104,7 +106,8 @@ impl Lookups {
         Some(lookup)
     }
 
-    /// Returns whether it was time for that.
+    /// Takes the slot from the oldest look-up, if a release is due. Returns whether a slot was
+    /// freed.
     fn release_oldest_slot(&mut self, now: Instant) -> bool {
         let due = self.next_release.unwrap_or(now);
         if now < due || now < self.slots[0].taken + SLOT_TIME_MIN {

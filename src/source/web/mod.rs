@@ -1,10 +1,11 @@
 //! Downloads the URLs of a list.
 //!
-//! A list may come from anywhere, so each URL and each redirect must be shared: it is below a prefix
-//! that the node's owner has named, or all public addresses are shared, as on a private node.
+//! A list may come from anywhere, so each URL and each redirect must be shared: it is below a
+//! prefix that the node's owner has named, or all public addresses are shared, as on a private
+//! node.
 //!
-//! The [`Downloader`] has the threads. Its `schedule`, the `pacing` of each host and the `lookups` of
-//! their names decide what the threads do, and the `client` makes one request.
+//! The [`Downloader`] has the threads. Its `schedule`, the `pacing` of each host and the `lookups`
+//! of their names decide what the threads do, and the `client` makes one request.
 
 mod body;
 mod client;

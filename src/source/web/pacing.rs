@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use super::error::WebError;
 
-/// The most concurrent requests, not counting those that are stuck.
+/// The most concurrent requests, not counting stuck requests (see [`STUCK_AGE`]).
 const WINDOW_MAX: f32 = 16.0;
-/// The same including them.
+/// The most concurrent requests to a host, including stuck requests.
 const CONNECTIONS_MAX: usize = 64;
 /// A request of this age is stuck if a later one was answered: its URL is slow, and not the host.
 const STUCK_AGE: Duration = Duration::from_secs(3);
@@ -21,16 +21,18 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// A host that asks for a longer pause is given up.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
-/// How long back-off lasts: for a host that throttles, that was never reached, and for any other.
-const THROTTLED_PATIENCE: Duration = Duration::from_secs(90);
-const UNREACHED_PATIENCE: Duration = Duration::from_secs(6);
-pub(super) const PATIENCE: Duration = Duration::from_secs(45);
+/// How long back-off lasts for a host that throttles requests.
+const THROTTLED_BACKOFF_TIME: Duration = Duration::from_secs(90);
+/// How long back-off lasts for a host that was never reached.
+const UNREACHED_BACKOFF_TIME: Duration = Duration::from_secs(6);
+/// How long back-off lasts for a host with other transient errors.
+pub(super) const BACKOFF_TIME: Duration = Duration::from_secs(45);
 /// For this long, the URLs of a host that was given up fail without a request.
 pub(super) const GIVEN_UP_TIME: Duration = Duration::from_secs(60);
 
 /// The failures since a host's last answer.
 #[derive(Default)]
-struct Trouble {
+struct FailureStreak {
     failures: u32,
     timeouts: u32,
     last_error: Option<WebError>,
@@ -41,15 +43,15 @@ struct Trouble {
     given_up_at: Option<Instant>,
 }
 
-/// The state of one host.
+/// The concurrency limit and the back-off state of one host.
 pub(super) struct Pacing {
     /// When each running request began.
     running: Vec<Instant>,
     window: f32,
-    /// When the newest request began that was answered.
+    /// The start time of the newest request that the host has answered.
     newest_answered: Option<Instant>,
     paused_until: Instant,
-    trouble: Trouble,
+    streak: FailureStreak,
 }
 
 impl Pacing {
@@ -59,7 +61,7 @@ impl Pacing {
             window: WINDOW_MAX,
             newest_answered: None,
             paused_until: now,
-            trouble: Trouble::default(),
+            streak: FailureStreak::default(),
         }
     }
 
@@ -72,17 +74,17 @@ impl Pacing {
     }
 
     pub(super) fn is_backing_off(&self) -> bool {
-        self.trouble.since.is_some() && !self.trouble.is_lasting
+        self.streak.since.is_some() && !self.streak.is_lasting
     }
 
-    /// Returns whether it has failed for so long that retries are useless.
+    /// Returns whether the host has failed for so long that retries are useless.
     pub(super) fn is_broken(&self) -> bool {
-        self.trouble.is_lasting
+        self.streak.is_lasting
     }
 
     /// Returns the last failure, unless an answer has followed it.
     pub(super) fn last_error(&self) -> Option<&WebError> {
-        self.trouble.last_error.as_ref()
+        self.streak.last_error.as_ref()
     }
 
     /// Returns the error of all waiting URLs, while the host is given up.
@@ -95,7 +97,7 @@ impl Pacing {
     }
 
     fn is_given_up(&self, now: Instant) -> bool {
-        self.trouble.given_up_at.is_some_and(|at| now < at + GIVEN_UP_TIME)
+        self.streak.given_up_at.is_some_and(|at| now < at + GIVEN_UP_TIME)
     }
 
     pub(super) fn has_room(&self, now: Instant) -> bool {
@@ -113,7 +115,8 @@ impl Pacing {
         self.running.push(now);
     }
 
-    /// Ends the request that has `started`. Its URL had `earlier_failures`.
+    /// Records the result of the request that began at `started`. `earlier_failures` counts the
+    /// failed attempts for the same URL.
     pub(super) fn end(
         &mut self,
         now: Instant,
@@ -125,56 +128,58 @@ impl Pacing {
             self.running.swap_remove(position);
         }
         match error {
+            // A later request was answered, so only this URL is slow.
             Some(WebError::TimedOut) if Some(started) < self.newest_answered => {}
             Some(WebError::TimedOut) => {
-                self.trouble.last_error = Some(WebError::TimedOut);
-                self.trouble.timeouts += 1;
-                // Single requests would take hours to reach the limit.
-                self.trouble.since = None;
+                self.streak.last_error = Some(WebError::TimedOut);
+                self.streak.timeouts += 1;
+                // Leave back-off: with one request at a time, reaching `TIMEOUTS_MAX` would take
+                // too long.
+                self.streak.since = None;
                 self.window = WINDOW_MAX;
-                if self.trouble.timeouts >= TIMEOUTS_MAX {
-                    self.trouble.given_up_at = Some(now);
+                if self.streak.timeouts >= TIMEOUTS_MAX {
+                    self.streak.given_up_at = Some(now);
                 }
             }
             Some(error) if error.is_transient() => {
-                self.trouble.last_error = Some(error.clone());
+                self.streak.last_error = Some(error.clone());
                 // The retries of a few bad URLs say nothing about their host.
-                self.trouble.failures += u32::from(earlier_failures == 0);
+                self.streak.failures += u32::from(earlier_failures == 0);
                 let is_throttled = matches!(error, WebError::Throttled { .. });
-                if is_throttled || self.trouble.failures >= FAILURES_MAX {
+                if is_throttled || self.streak.failures >= FAILURES_MAX {
                     self.back_off(now, started, error);
                 }
             }
             _ => {
                 self.newest_answered = self.newest_answered.max(Some(started));
                 self.window = WINDOW_MAX.min(self.window + 1.0 / self.window);
-                self.trouble = Trouble::default();
+                self.streak = FailureStreak::default();
             }
         }
     }
 
     fn back_off(&mut self, now: Instant, started: Instant, error: &WebError) {
         // Requests that ran together halve the window only once.
-        if self.trouble.since.is_none() && self.paused_until <= started {
+        if self.streak.since.is_none() && self.paused_until <= started {
             self.window = (self.window / 2.0).max(1.0);
         }
-        let duration = now - *self.trouble.since.get_or_insert(now);
-        let (patience, asked) = match error {
-            WebError::Throttled { pause, .. } => (THROTTLED_PATIENCE, *pause),
+        let duration = now - *self.streak.since.get_or_insert(now);
+        let (backoff_time, asked) = match error {
+            WebError::Throttled { pause, .. } => (THROTTLED_BACKOFF_TIME, *pause),
             WebError::Unreachable(_) if self.newest_answered.is_none() => {
-                (UNREACHED_PATIENCE, None)
+                (UNREACHED_BACKOFF_TIME, None)
             }
-            _ => (PATIENCE, None),
+            _ => (BACKOFF_TIME, None),
         };
-        // Waiting for as long as the trouble has lasted doubles the pause.
+        // Waiting for as long as the back-off has lasted doubles the pause.
         let pause = asked.unwrap_or(duration.min(PAUSE_MAX)).max(PAUSE_MIN);
-        if duration < patience && pause <= RETRY_AFTER_MAX {
+        if duration < backoff_time && pause <= RETRY_AFTER_MAX {
             self.paused_until = self.paused_until.max(now + pause);
         } else if matches!(error, WebError::Throttled { .. } | WebError::Unreachable(_)) {
-            self.trouble.given_up_at = Some(now);
+            self.streak.given_up_at = Some(now);
         } else {
             // Such errors may concern only some URLs, so each still gets one request.
-            self.trouble.is_lasting = true;
+            self.streak.is_lasting = true;
         }
     }
 }

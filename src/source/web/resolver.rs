@@ -14,9 +14,11 @@ use ureq::unversioned::transport::NextTimeout;
 use super::error::WebError;
 use super::public::is_public;
 
-/// ureq resolves for each request, even if it has a connection.
+/// How long resolved addresses are cached. ureq resolves for each request, even on an open
+/// connection.
 pub(super) const CACHE_TIME: Duration = Duration::from_secs(40);
-/// Behind a proxy, the local name server may never answer.
+/// The time limit for resolving a host that is reached through a proxy. Behind a proxy, the local
+/// name server may never answer.
 const PROXY_CHECK_TIME_MAX: Duration = Duration::from_secs(2);
 /// The capacity of [`ResolvedSocketAddrs`].
 const ADDRESSES_MAX: usize = 16;
@@ -34,8 +36,8 @@ pub(super) enum Scope {
     Public,
 }
 
-/// A connection uses exactly the addresses that were checked, so a name that changes its answer
-/// gains nothing. Clones share the cache.
+/// A caching DNS resolver that enforces a [`Scope`]. A connection uses exactly the addresses that
+/// were checked, which defeats DNS rebinding. Clones share the cache.
 #[derive(Clone, Debug)]
 pub(super) struct CheckedResolver {
     scope: Scope,
@@ -57,7 +59,8 @@ impl CheckedResolver {
         ask_system(host, timeout).inspect(|found| self.remember(host, found.clone()))
     }
 
-    /// Like [`CheckedResolver::refresh`], for a host that a proxy will resolve.
+    /// Refreshes the cache for a host that a proxy will resolve. A failure is cached as an empty
+    /// answer.
     pub(super) fn refresh_for_proxy(&self, host: &str) {
         if self.refresh(host, PROXY_CHECK_TIME_MAX).is_err() {
             self.remember(host, Vec::new());
@@ -125,7 +128,8 @@ impl Resolver for CheckedResolver {
     }
 }
 
-/// `getaddrinfo` cannot be interrupted, so it gets a thread, which ends with the system's timeout.
+/// Resolves `host` with the system's resolver. `getaddrinfo` cannot be interrupted, so it gets a
+/// thread, which ends with the system's timeout.
 fn ask_system(host: &str, timeout: Duration) -> Result<Vec<IpAddr>, WebError> {
     let (sender, answer) = mpsc::sync_channel(1);
     let name = (host.to_string(), 0);
@@ -140,7 +144,7 @@ fn ask_system(host: &str, timeout: Duration) -> Result<Vec<IpAddr>, WebError> {
 }
 
 /// Recognizes `EAI_NONAME` and `EAI_NODATA`, of which the standard library keeps only the message.
-/// Any other failure is taken for a passing one, which costs only retries if it is not.
+/// Any other failure counts as transient, which costs only retries if it is not.
 fn is_unknown_name(error: &std::io::Error) -> bool {
     let message = error.to_string();
     message.contains("not known") || message.contains("No address")

@@ -1,4 +1,5 @@
-//! Decides which URL is requested next, and when it is settled. It does no I/O and reads no clock.
+//! Decides which URL is requested next, and when it is *settled*: downloaded, or failed for good.
+//! It does no I/O and reads no clock.
 //!
 //! A URL waits in the queue of its host, and takes a thread only for a request. A redirect moves it
 //! to the queue of the next host. While the name of a host is looked up, its URLs wait apart, and
@@ -24,7 +25,8 @@ use super::target::Target;
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 /// A URL whose requests have taken this long is not retried.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(9);
-/// No request of a job starts while its bodies take its share of this many bytes.
+/// The memory for downloaded bodies, divided equally among the jobs. A job that has used up its
+/// part starts no request.
 const HELD_BYTES_MAX: usize = 128 << 20;
 /// Congestion never lowers the number of concurrent requests below this.
 const WINDOW_MIN: usize = 4;
@@ -34,7 +36,7 @@ pub(super) type Settled = Result<Arc<Body>, WebError>;
 /// One input of a job.
 struct Entry {
     address: Arc<str>,
-    /// The host in whose queue it was last.
+    /// The origin of the host in whose queue the URL was last.
     origin: String,
     result: Option<Settled>,
 }
@@ -53,7 +55,7 @@ pub(super) struct Download {
     pub(super) target: Target,
     pub(super) memory: MemoryUse,
     failures: u32,
-    /// The duration of its requests so far.
+    /// The duration of the download's requests so far.
     spent: Duration,
     not_before: Instant,
 }
@@ -62,7 +64,7 @@ pub(super) struct Download {
 pub(super) struct Request {
     pub(super) download: Download,
     started: Instant,
-    /// Whether it is the single request after a pause of its host.
+    /// Whether this is the single request after a pause of its host.
     is_probe: bool,
 }
 
@@ -87,7 +89,7 @@ struct Host {
 pub(super) struct Schedule {
     jobs: BTreeMap<JobId, JobEntries>,
     newest_job: Option<JobId>,
-    /// By origin, as are the queues.
+    /// The state of each host, by origin (scheme, host and port).
     hosts: HashMap<String, Host>,
     queues: BTreeMap<String, Vec<Download>>,
     /// The queues of the hosts whose names are being looked up.
@@ -119,6 +121,8 @@ impl Schedule {
         }
     }
 
+    /// Drops the downloads that `order` no longer names, queues its new URLs, and reports their
+    /// states.
     pub(super) fn follow(&mut self, now: Instant, order: &DownloadOrder) -> DownloadReport {
         let job = order.job;
         // A user who runs a job again expects new attempts, also on a host that was given up.
@@ -165,7 +169,8 @@ impl Schedule {
         self.entry(job, index, address)?.result.clone()
     }
 
-    /// The address is compared too, because `rebuild` may reuse the id of a job.
+    /// Returns the entry of an input. The address is compared too, because `rebuild` may reuse the
+    /// id of a job.
     fn entry(&mut self, job: JobId, index: u32, address: &str) -> Option<&mut Entry> {
         self.jobs.get_mut(&job)?.entries.get_mut(&index).filter(|entry| *entry.address == *address)
     }
@@ -180,10 +185,11 @@ impl Schedule {
         }
     }
 
+    /// Describes for the user what the first pending download of `job` is waiting for.
     fn explain(&self, job: JobId) -> Option<String> {
         let mut entries = self.jobs.get(&job)?.entries.values();
         let Entry { address, origin, .. } = entries.find(|entry| entry.result.is_none())?;
-        // The user and the start of a password with a slash look like a host and a port.
+        // Hide an origin that may be a secret: `user:pass/word@host` parses as a host and a port.
         let host = if redact(address).contains("://...") { "a host" } else { origin };
         if self.unresolved.contains_key(origin) {
             return Some(format!("{host}: its name is being looked up"));
@@ -248,7 +254,8 @@ impl Schedule {
         self.lookups.start(now).map(Work::Lookup)
     }
 
-    /// Returns the next host that may get a request, and the position of that download in its queue.
+    /// Returns the next host that may get a request, and the position of that download in its
+    /// queue.
     fn next_in_turn(&self, now: Instant) -> Option<(String, usize)> {
         if self.running >= self.window {
             return None;
@@ -311,7 +318,8 @@ impl Schedule {
             return;
         }
         let mut downloads = self.unresolved.remove(&origin).unwrap_or_default();
-        // Those that have come since must get the error too, or they would start another look-up.
+        // URLs that were queued during the look-up must get the error too, or they would start
+        // another look-up.
         downloads.extend(self.queues.remove(&origin).unwrap_or_default());
         for download in downloads {
             self.enqueue(now, download);
@@ -343,14 +351,20 @@ impl Schedule {
             Ok(Reply::Redirect(target)) => {
                 self.enqueue(now, Download { target, ..request.download })
             }
-            Err(error) if !is_broken && self.prepare_retry(now, &mut request, &error) => {
-                self.enqueue(now, request.download)
+            Err(error) if is_broken => self.settle(&request.download, Err(error)),
+            Err(error) => {
+                let will_retry = self.prepare_retry(now, &mut request, &error);
+                if will_retry {
+                    self.enqueue(now, request.download);
+                } else {
+                    self.settle(&request.download, Err(error));
+                }
             }
-            Err(error) => self.settle(&request.download, Err(error)),
         }
     }
 
-    /// Returns whether the download of a failed `request` goes on.
+    /// Returns whether to retry a failed `request`, and sets its delay. Also shrinks the node's
+    /// concurrency window if the error indicates congestion.
     fn prepare_retry(&mut self, now: Instant, request: &mut Request, error: &WebError) -> bool {
         let download = &mut request.download;
         if matches!(error, WebError::TooSlow | WebError::Overloaded) && self.running >= WINDOW_MIN {
@@ -358,7 +372,7 @@ impl Schedule {
             self.last_congestion = Some(now);
         }
         let is_congested = self.last_congestion > Some(request.started);
-        let counts = match error {
+        let counts_as_attempt = match error {
             // This node has run too many requests at once, which is no fault of the URL.
             WebError::Overloaded => false,
             WebError::Throttled { pause, .. } if *pause > Some(RETRY_AFTER_MAX) => return false,
@@ -368,10 +382,10 @@ impl Schedule {
             _ if error.is_transient() && download.spent < RETRY_TIME_MAX => true,
             _ => return false,
         };
-        if !counts || *error == WebError::TooSlow {
+        if !counts_as_attempt || *error == WebError::TooSlow {
             download.spent = Duration::ZERO;
         }
-        if counts {
+        if counts_as_attempt {
             let Some(delay) = RETRY_DELAYS.get(download.failures as usize) else { return false };
             download.failures += 1;
             download.not_before = now + *delay;

@@ -17,8 +17,8 @@ impl UrlShare {
         vec![UrlShare::Public("http".into()), UrlShare::Public("https".into())]
     }
 
-    /// Returns `None` unless `text` is `SCHEME://*`, or a URL without a user, a query, a fragment
-    /// and a wildcard.
+    /// Parses the URL of a `--share`. Returns `None` unless `text` is `SCHEME://*`, or a URL
+    /// without a user, a query, a fragment and a wildcard.
     pub(crate) fn parse(text: &str) -> Option<UrlShare> {
         if let Some((scheme, "*" | "*/")) = text.split_once("://") {
             return Some(UrlShare::Public(scheme.to_ascii_lowercase()));
@@ -46,14 +46,18 @@ impl UrlShare {
     }
 }
 
-/// Returns the decoded names of a path, or `None` if a server could take one as a step upward.
+/// Returns the decoded names of a path, or `None` if a server could interpret a name as `..`.
 /// Parsing has already resolved `..` and `%2e%2e`, but not `..%2f`, `..;` or `%252e%252e`.
 fn names(url: &Url) -> Option<Vec<Vec<u8>>> {
-    let names =
-        Vec::from_iter(url.path_segments()?.map(|segment| percent_decode_str(segment).collect()));
-    let goes_up = |name: &Vec<u8>| {
-        let twice_decoded: Vec<u8> = percent_encoding::percent_decode(name).collect();
-        twice_decoded.split(|byte| b"/\\;\0".contains(byte)).any(|part| part.trim_ascii() == b"..")
-    };
-    (!names.iter().any(goes_up)).then_some(names)
+    let mut names = Vec::new();
+    for segment in url.path_segments()? {
+        let name: Vec<u8> = percent_decode_str(segment).collect();
+        let twice_decoded: Vec<u8> = percent_encoding::percent_decode(&name).collect();
+        let mut parts = twice_decoded.split(|byte| b"/\\;\0".contains(byte));
+        if parts.any(|part| part.trim_ascii() == b"..") {
+            return None;
+        }
+        names.push(name);
+    }
+    Some(names)
 }

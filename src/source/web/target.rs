@@ -10,7 +10,8 @@ use url::{Position, Url};
 use super::error::WebError;
 
 const REDIRECTS_MAX: usize = 10;
-/// What browsers leave in a path or a query, and strict servers refuse.
+/// The characters to percent-encode. Browsers leave them in a path or a query, but strict servers
+/// refuse them.
 const UNSAFE: &AsciiSet = &CONTROLS.add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
 /// What to request next for one entry of a list.
@@ -27,7 +28,7 @@ impl Target {
         Ok(Target { url, redirects: 0 })
     }
 
-    /// Follows a redirect. Credentials stay with their server.
+    /// Follows a redirect. Credentials are passed on only to the same server.
     pub(super) fn redirect(&self, location: &[u8]) -> Result<Target, WebError> {
         if self.redirects == REDIRECTS_MAX {
             return Err(WebError::TooManyRedirects);

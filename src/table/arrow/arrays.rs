@@ -8,7 +8,8 @@ use half::f16;
 use super::fields::kept_unit;
 use crate::record::Value;
 
-/// Builds an array of a plain `data_type`, or of fixed-size lists that all have their size.
+/// Builds an array of `data_type`, which must be a type that Parquet stores, or a fixed-size list.
+/// Each such list must have exactly its declared length.
 ///
 /// # Errors
 /// The type does not hold one of the `values`.

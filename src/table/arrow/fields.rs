@@ -9,7 +9,8 @@ use crate::schema::{ColumnType, Field, Schema};
 /// The name of a list's elements, as in Parquet.
 const ELEMENT: &str = "element";
 
-/// Which of the two Arrow types of a column is meant. See the [parent module](super).
+/// Selects between the Arrow type that Parquet stores for a column, and the richer type that the
+/// file's metadata declares. See the [parent module](super).
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Typing {
     Plain,
@@ -115,7 +116,8 @@ impl Typing {
             (Representation::View, DataType::Utf8) => DataType::Utf8View,
             (Representation::View, DataType::Binary) => DataType::BinaryView,
             (Representation::View, DataType::List(element)) => DataType::ListView(element),
-            // Several shards may have more distinct values than the indexes of each can tell apart.
+            // Use 32-bit indexes, because all shards together may have too many values for narrower
+            // indexes.
             (Representation::Dictionary, values @ (DataType::Utf8 | DataType::Binary)) => {
                 DataType::Dictionary(DataType::Int32.into(), values.into())
             }

@@ -17,16 +17,19 @@ use super::fields::kept_unit;
 
 pub(crate) const UUID_EXTENSION: &str = "arrow.uuid";
 const JSON_EXTENSION: &str = "arrow.json";
-/// Its parameters are a pickle, which must not reach the readers of our tables.
+/// An extension type that is dropped. Its parameters are a pickle, which must not reach the readers
+/// of our tables.
 const PICKLED_EXTENSION: &str = "arrow.py_extension_type";
-/// Wider values become plain binary, because each null takes this much memory too.
+/// The maximum width of fixed-size binary values. Wider values become plain binary, because each
+/// null takes this much memory too.
 const FIXED_BYTES_MAX: i32 = 4096;
 
-/// How to read a Parquet file.
+/// The column types of a Parquet file, and the metadata with which to read it.
 pub struct FileSchema {
-    /// Makes a reader return plain arrays. Text and bytes are views into their pages.
+    /// The metadata that makes a reader return arrays of the stored types. Text and bytes are views
+    /// into their pages.
     pub reading: ArrowReaderMetadata,
-    /// The type of each column, if it can be kept.
+    /// The type of each column, or `None` if the type cannot be copied to an output table.
     pub types: Vec<Option<KeptType>>,
 }
 
@@ -34,7 +37,7 @@ impl FileSchema {
     /// Interprets the footer of a file.
     ///
     /// # Errors
-    /// Its schema is invalid.
+    /// The file's schema is invalid.
     pub fn new(footer: ParquetMetaData) -> Result<FileSchema, ParquetError> {
         let file = footer.file_metadata();
         let mut entries = file.key_value_metadata().into_iter().flatten();
@@ -52,7 +55,8 @@ impl FileSchema {
     }
 }
 
-/// Visits the stored fields beside the declared ones. Each visit returns what to read, and its type.
+/// Traverses a file's stored fields together with the fields of its declared Arrow schema. Each
+/// visit returns the Arrow field to read, and its [`KeptType`].
 struct Walk<'a> {
     leaves: std::slice::Iter<'a, ColumnDescPtr>,
     is_of_spark: bool,
@@ -137,11 +141,15 @@ fn children(data_type: &DataType) -> &[FieldRef] {
 
 fn struct_type(fields: &[FieldRef], types: Vec<Option<KeptType>>) -> Option<KeptType> {
     let mut names = BTreeSet::new();
-    let fields = fields
-        .iter()
-        .zip(types)
-        .map(|(field, kind)| names.insert(field.name()).then_some((field.name().clone(), kind?)));
-    fields.collect::<Option<_>>().map(KeptType::Struct)
+    let mut members = Vec::new();
+    for (field, kind) in fields.iter().zip(types) {
+        let is_unique = names.insert(field.name());
+        if !is_unique {
+            return None;
+        }
+        members.push((field.name().clone(), kind?));
+    }
+    Some(KeptType::Struct(members))
 }
 
 fn map_type(entry: KeptType) -> Option<KeptType> {

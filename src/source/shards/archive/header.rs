@@ -16,12 +16,12 @@ pub(super) const BLOCK_BYTES: u64 = 512;
 const HEADER_BYTES_MAX: u64 = REWIND_BYTES as u64;
 /// More zeros than this at the end are not padding, but a download that has not finished.
 const PADDING_BYTES_MAX: u64 = 1 << 20;
-/// No member is that large, and offsets cannot overflow below it.
+/// The maximum size of a member, which only serves to keep offsets from overflowing.
 const MEMBER_BYTES_MAX: u64 = 1 << 60;
 
-/// Describes a member.
+/// The parsed header of a tar member.
 pub(super) struct Header {
-    /// Its path, without `./`. It is only ever a name, and never opened.
+    /// The member's path, without `./`. It is only ever a name, and never opened.
     pub(super) name: String,
     pub(super) kind: MemberKind,
     /// The number of bytes that follow the header.
@@ -37,7 +37,7 @@ pub(super) enum MemberKind {
     Indirect,
 }
 
-/// Returns `None` at a block of zeros, or at the end of the file.
+/// Reads the next member's header. Returns `None` at a block of zeros, or at the end of the file.
 pub(super) fn read_header(reader: &mut SectionReader) -> Result<Option<Header>, ShardError> {
     if reader.offset == 0 && is_volume_label(reader.peek()?) {
         reader.offset = BLOCK_BYTES;
@@ -54,7 +54,8 @@ pub(super) fn read_header(reader: &mut SectionReader) -> Result<Option<Header>, 
     Err(error.into())
 }
 
-/// `tar --label` writes a header without a size, which the library rejects.
+/// Returns whether `bytes` begin with the header that `tar --label` writes. That header has no
+/// size, so the `tar` crate rejects it.
 fn is_volume_label(bytes: &[u8]) -> bool {
     let header = bytes.get(..BLOCK_BYTES as usize).map(tar::Header::from_byte_slice);
     header.is_some_and(|header| {

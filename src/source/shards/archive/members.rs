@@ -5,7 +5,7 @@ use dlc_table::Value;
 use super::sidecars::{Match, Member, find_orphans, match_images, strip_extension};
 use crate::shards::section::{Content, KEPT_BYTES_MAX, Name, Sample, truth};
 
-/// The sidecar with the true label.
+/// The extension of the member that holds a sample's true label.
 pub(super) const LABEL_EXTENSION: &str = "cls";
 
 /// Why a member gets an error row.
@@ -45,15 +45,16 @@ impl MemberError {
 #[derive(Default)]
 pub(super) struct Members {
     pub(super) images: Vec<Member<Content>>,
-    /// Only those that are kept, and the labels.
+    /// The metadata members that `--keep` names, and the labels.
     pub(super) sidecars: Vec<Member<Result<String, MemberError>>>,
-    /// A sample that is too large for a section, and whose sidecars may be in the next one.
+    /// The number of the sample in the middle of which the section ends, if any. Some sidecars of
+    /// that sample may be in the next section.
     pub(super) split_sample: Option<usize>,
 }
 
 impl Members {
-    /// Passes each image to `push`, with its `kept` sidecars. One error row follows if some of
-    /// those have no image.
+    /// Passes each image to `push`, with its `kept` sidecars. One error row follows if some
+    /// sidecars have no image.
     pub(super) fn into_samples(mut self, kept: &[String], mut push: impl FnMut(Sample)) {
         let matches = |extension: &str| match_images(&self.images, &self.sidecars, extension);
         let labels = matches(LABEL_EXTENSION);

@@ -34,7 +34,7 @@ const NAMES_MAX: usize = 64;
 /// A section does not exceed its budget for a sample that begins with a member of this size.
 const LARGE_MEMBER_BYTES: u64 = SECTION_BYTES / 4;
 
-/// What ends a section.
+/// Thresholds at which a section ends. The worse a place is to end at, the higher they are.
 struct Limits {
     images: usize,
     text_bytes: usize,
@@ -43,7 +43,8 @@ struct Limits {
 
 const BETWEEN_SAMPLES: Limits =
     Limits { images: 9_000, text_bytes: PAGE_BYTES_MAX, bytes_over_budget: 0 };
-/// A sample can be absurdly large, like that of `IMG.00001.jpg` to `IMG.99999.jpg`.
+/// The limits for ending a section within a sample, between members with different stems. A sample
+/// can be huge: `IMG.00001.jpg` to `IMG.99999.jpg` all have the key `IMG`.
 const BETWEEN_STEMS: Limits =
     Limits { images: 9_800, text_bytes: PAGE_BYTES_MAX * 3 / 2, bytes_over_budget: SECTION_BYTES };
 const ANYWHERE: Limits =
@@ -79,6 +80,7 @@ pub(super) fn read_section(
     section.finish(start, end)
 }
 
+/// The state of a pass over the members of one section.
 struct Scan<'a> {
     reader: SectionReader<'a>,
     file: &'a FilePart,
@@ -88,29 +90,31 @@ struct Scan<'a> {
     holds_images: bool,
     members: Members,
     sample: OpenSample,
-    /// It gets its samples at the end.
+    /// The section that is being built. Its samples are added from `members` after the scan.
     section: Section,
     image_bytes: u64,
-    /// What the members will take in a page, apart from that of [`OpenSample::repeated_bytes`].
+    /// The bytes that the members will take in a page, without [`OpenSample::repeated_bytes`].
     text_bytes: usize,
-    /// Those of the members that are no images.
+    /// The extensions of the members that are not images, for error messages.
     extensions: BTreeSet<String>,
 }
 
+/// The sample whose members are being read.
 #[derive(Default)]
 struct OpenSample {
     number: usize,
     last_name: String,
-    /// The number of headers after its first.
+    /// The number of headers after the sample's first header.
     members: usize,
     images: usize,
-    /// The size of the sidecars that all its images may share.
+    /// The size of the sidecars that all images of the sample may share.
     shared_bytes: usize,
     /// The members that count as skipped, unless an image follows.
     waiting: Vec<String>,
 }
 
 impl OpenSample {
+    /// Returns the extra bytes that copying the shared sidecars to each further image takes.
     fn repeated_bytes(&self) -> usize {
         self.shared_bytes * self.images.saturating_sub(1)
     }
@@ -146,7 +150,8 @@ impl<'a> Scan<'a> {
         Err(ContentError::MissingMember { name, found: Vec::from_iter(self.extensions) }.into())
     }
 
-    /// Returns the offset of the next section.
+    /// Scans the section. Returns the offset of the next section, or `None` at the end of the
+    /// archive.
     fn run(&mut self) -> Result<Option<u64>, ShardError> {
         loop {
             let offset = self.reader.offset;
@@ -174,7 +179,9 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Decides whether the section ends before the member at `offset`, which is `None` if it is ignored.
+    /// Decides whether the section ends before the header at `offset`. `member` is `None` for an
+    /// ignored header. Within a sample, this also counts the header and records if the sample is
+    /// split.
     fn ends_before(&mut self, offset: u64, member: Option<&Header>) -> bool {
         let exceeds = |limits: Limits, offset: u64| {
             self.members.images.len() >= limits.images
@@ -189,7 +196,7 @@ impl<'a> Scan<'a> {
             Some(Header { name, .. }) if stem(name) != stem(&self.sample.last_name) => {
                 exceeds(BETWEEN_STEMS, offset)
             }
-            // One huge member, such as a video, must not part an image from its caption.
+            // One huge member, such as a video, must not separate an image from its caption.
             _ if self.sample.members < NAMES_MAX => false,
             _ => exceeds(ANYWHERE, offset),
         };
@@ -234,7 +241,8 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// `start` is what was already read of the image.
+    /// Adds an image member, with its bytes if the section has room. `start` is what was already
+    /// read of the image.
     fn add_image(&mut self, header: Header, start: Vec<u8>) -> Result<(), ShardError> {
         let Header { name, kind, length } = header;
         let range = ByteRange { offset: self.reader.offset - start.len() as u64, length };

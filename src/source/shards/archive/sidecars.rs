@@ -12,17 +12,17 @@ use std::collections::{HashMap, HashSet};
 /// An image or a sidecar.
 pub(super) struct Member<T> {
     pub(super) name: String,
-    /// The number of its sample in the section.
+    /// The number of the member's sample in the section.
     pub(super) sample: usize,
     pub(super) content: T,
 }
 
-/// What was found for an image. A number is the index of a sidecar.
+/// The result of looking for an image's sidecar. A number is an index into the sidecars.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Match {
-    /// It is named after the image.
+    /// The sidecar is named after the image.
     Own(usize),
-    /// It is named after the sample.
+    /// The sidecar is named after the sample, so all images of the sample share it.
     Shared(usize),
     Missing,
     Ambiguous,
@@ -48,7 +48,7 @@ pub(super) fn stem(path: &str) -> &str {
     path.rsplit_once('.').filter(|(_, last)| !last.contains('/')).map_or(path, |(stem, _)| stem)
 }
 
-/// Returns `path` without `extension`, if it has that in any case.
+/// Returns `path` without `extension`, ignoring case, or `None` if it has another extension.
 pub(super) fn strip_extension<'a>(path: &'a str, extension: &str) -> Option<&'a str> {
     let (start, end) = path.split_at_checked(path.len().checked_sub(extension.len())?)?;
     start.strip_suffix('.').filter(|_| end.eq_ignore_ascii_case(extension))
@@ -125,7 +125,8 @@ pub(super) fn find_orphans<I, S>(
 
 /// The sidecars with one extension.
 struct Index<'a> {
-    /// By their names without the extension, both with their sample and without it.
+    /// The sidecars by name without the extension. Each is entered under its sample's number, and
+    /// under `None` for lookups across samples.
     sidecars: HashMap<(&'a str, Option<usize>), Match>,
     image_counts: HashMap<&'a str, usize>,
 }
@@ -147,14 +148,18 @@ impl<'a> Index<'a> {
         Index { sidecars: by_name, image_counts }
     }
 
-    /// Finds a sidecar with one of these `names`.
+    /// Finds a sidecar with one of these `names`, preferably in the sample of `image`.
     fn find<I>(&self, image: &Member<I>, names: [&str; 2]) -> Match {
         let find =
             |sample| names.iter().find_map(|name| self.sidecars.get(&(*name, sample)).copied());
-        match find(Some(image.sample)).ok_or_else(|| find(None)) {
-            Ok(near) => near,
-            Err(Some(_)) if self.image_counts[&*image.name] > 1 => Match::Ambiguous,
-            Err(distant) => distant.unwrap_or(Match::Missing),
+        if let Some(in_own_sample) = find(Some(image.sample)) {
+            return in_own_sample;
+        }
+        match find(None) {
+            // A sidecar in another sample could belong to any image with this name.
+            Some(_) if self.image_counts[&*image.name] > 1 => Match::Ambiguous,
+            Some(found) => found,
+            None => Match::Missing,
         }
     }
 }

@@ -23,7 +23,7 @@ const UNCHECKED_BYTES: u64 = 64 << 20;
 /// A window of 32 MiB. Only `zstd --long` and the levels above 20 need more.
 const ZSTD_WINDOW_LOG_MAX: u32 = 25;
 
-/// [`Codec::detect`] needs this many bytes.
+/// The number of bytes at the start of a file that [`Codec::detect`] needs.
 pub(in crate::shards) const SIGNATURE_BYTES: u64 = 16;
 
 /// A compression that can be read.
@@ -34,8 +34,8 @@ pub(in crate::shards) enum Codec {
 }
 
 impl Codec {
-    /// Returns the compression of the file that has this `start`, if it has one. Names are no guide:
-    /// browsers decompress files without renaming them, and `tar -czf` accepts any name.
+    /// Returns the compression of the file that has this `start`, if it has one. Names are no
+    /// guide: browsers decompress files without renaming them, and `tar -czf` accepts any name.
     ///
     /// # Errors
     /// The compression cannot be read.
@@ -70,7 +70,7 @@ impl Codec {
 /// The decompressed content of a file.
 pub(super) struct Decoder {
     output: Box<dyn Read + Send>,
-    /// Shared with the [`Input`].
+    /// The compressed bytes that the current step has read, as counted by [`Input`].
     step_input_bytes: Arc<AtomicU64>,
     input_bytes: u64,
     output_bytes: u64,
@@ -118,7 +118,7 @@ fn classify(error: io::Error) -> ShardError {
     }
 }
 
-/// The compressed bytes.
+/// A reader of the compressed bytes, which fails if a step exceeds [`STEP_INPUT_BYTES_MAX`].
 struct Input {
     file: FileReader,
     step_bytes: Arc<AtomicU64>,

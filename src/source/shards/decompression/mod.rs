@@ -17,9 +17,11 @@ pub(super) use self::codec::{Codec, SIGNATURE_BYTES};
 use super::error::ShardError;
 use crate::store::{FileReader, Store};
 
-/// Enough for the listing of a shard, its header, and the tasks that read its members again.
+/// The number of idle decompressors that are cached: enough for the listing of a shard, its header,
+/// and the tasks that read its members again.
 const IDLE_DECOMPRESSORS_MAX: usize = 8;
-/// A reader can go back this far for free. A section ends before the last tar header that it reads.
+/// How far a reader can seek back without decoding from the start. This must cover a tar header,
+/// because a section ends before the last header that it reads.
 pub(super) const REWIND_BYTES: usize = 1 << 20;
 /// The window is cut down to [`REWIND_BYTES`] when it has this size.
 const WINDOW_BYTES_MAX: usize = 4 * REWIND_BYTES;
@@ -35,7 +37,8 @@ impl PartialEq for Decompressors {
 }
 
 impl Decompressors {
-    /// Returns the decompressor of `file` that reaches `offset` soonest, if any is before it.
+    /// Removes and returns the decompressor of `file` that reaches `offset` soonest. Returns `None`
+    /// if no decompressor can reach `offset` without restarting.
     pub(super) fn take(
         &self,
         store: &Arc<dyn Store>,
@@ -54,7 +57,7 @@ impl Decompressors {
     }
 
     pub(super) fn put_back(&self, decompressor: Decompressor) {
-        // The store may work again at the next attempt.
+        // Do not cache a read error, because the store may work again at the next attempt.
         if matches!(decompressor.state, State::Failed(ShardError::Read(_))) {
             return;
         }
@@ -67,7 +70,7 @@ impl Decompressors {
     }
 }
 
-/// A position in a compressed file, with the bytes before it.
+/// A decoder of a compressed file, with a window of its most recent output.
 pub(super) struct Decompressor {
     store: Arc<dyn Store>,
     file: FilePart,
@@ -98,7 +101,7 @@ impl Decompressor {
     }
 
     /// Returns some bytes from `offset` on, or none at the end. Damage is reported only for the
-    /// offsets behind it, so that a section does not depend on how far a node has decoded.
+    /// offsets after the damage, so that a section does not depend on how far a node has decoded.
     pub(super) fn bytes_at(&mut self, offset: u64) -> Result<&[u8], ShardError> {
         if offset < self.window_start {
             *self =

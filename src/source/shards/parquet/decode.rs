@@ -112,20 +112,28 @@ impl Decoder {
         &self.file.groups[self.file.groups.partition_point(|group| group.rows.end <= first)..]
     }
 
-    /// Returns the size of the columns to read.
+    /// Returns the compressed size of the selected columns in `group`.
     fn stored_bytes(&self, group: &Group) -> u64 {
         self.file.chunks(group, &self.layout.leaves).map(|chunk| chunk.end - chunk.start).sum()
     }
 
-    /// Returns the row group at `start`, and those after it that fit into the same section.
+    /// Returns the row group at `start`, and the following groups that fit into the same section.
     fn plan(&self, start: &Position) -> Vec<Group> {
         let groups = self.groups_from(start.offset);
         let mut bytes = 0;
-        let fitting = groups.iter().take_while(|group| {
+        let mut planned = Vec::new();
+        for group in groups {
             bytes += self.stored_bytes(group);
-            bytes <= start.budget && group.rows.end - start.offset <= SECTION_INPUTS as u64
-        });
-        groups.iter().take(fitting.count().max(1)).cloned().collect()
+            if bytes > start.budget || group.rows.end - start.offset > SECTION_INPUTS as u64 {
+                // The first group is read even if it does not fit.
+                if planned.is_empty() {
+                    planned.push(group.clone());
+                }
+                break;
+            }
+            planned.push(group.clone());
+        }
+        planned
     }
 
     /// Fetches `groups` at once, if all of them will be used, and little else lies between.
@@ -143,7 +151,8 @@ impl Decoder {
         }
     }
 
-    /// Moves those of `rows` that are in `group` to `section`, until that is full.
+    /// Appends the `rows` that are in `group` to `section` until it is full, and advances
+    /// `rows.start`.
     fn read(
         &mut self,
         group: &Group,
@@ -155,7 +164,8 @@ impl Decoder {
             None => self.file.scan(group, &self.layout.leaves, rows.start)?,
         };
         let bytes_max = match self.stored_bytes(group) {
-            // It is split anyway. Larger sections would push each other out of the node's memory.
+            // The group is split anyway. Larger sections would push each other out of the node's
+            // memory.
             HELD_BYTES_MAX.. => 2 * SECTION_BYTES,
             // A small file must not make the node hold much, however well it is compressed.
             stored => (SECTION_BYTES + 2 * stored).min(HELD_BYTES_MAX),
@@ -186,7 +196,8 @@ impl Decoder {
     }
 }
 
-/// The decoder asserts some properties of its input, and the sizes in a footer may overflow.
+/// Runs `work`, and reports a panic as a damaged file. The decoder asserts some properties of its
+/// input, and the sizes in a footer may overflow.
 fn without_panic<T>(work: impl FnOnce() -> Result<T, ContentError>) -> Result<T, ContentError> {
     let panicked = |_| Err(ContentError::DamagedParquet("its structure is inconsistent".into()));
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked)

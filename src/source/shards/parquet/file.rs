@@ -24,8 +24,8 @@ const TAIL_BYTES: u64 = 16 << 10;
 /// About this many bytes are decoded at once, and at most this many rows.
 const BATCH_BYTES: u64 = 1 << 20;
 const BATCH_ROWS_MAX: u64 = 256;
-/// A few bytes can stand for billions of nulls, each of which would get an error row. So beyond
-/// this many rows, a file must have a byte for every few of them.
+/// The number of rows that a file of any size may have. Further rows are limited by
+/// [`ROWS_PER_BYTE_MAX`], because a few bytes can encode billions of nulls, each an error row.
 const FREE_ROWS: u64 = 10_000_000;
 const ROWS_PER_BYTE_MAX: u64 = 16;
 
@@ -35,8 +35,9 @@ pub(super) type Leaves = BTreeSet<usize>;
 pub(super) struct ParquetFile {
     pub(super) remote: RemoteFile,
     schema: FileSchema,
-    /// Those that are not empty.
+    /// The row groups that are not empty.
     pub(super) groups: Vec<Group>,
+    /// Whether a scan has begun inside a row group, and has thus tried to load the offset index.
     has_sought: bool,
 }
 
@@ -58,7 +59,7 @@ impl Column {
         self.path.join(".")
     }
 
-    /// Returns its array in `batch`, unless a struct around it is null in this `row`.
+    /// Returns the column's array in `batch`, unless a struct around it is null in this `row`.
     pub(super) fn array<'a>(&self, batch: &'a StructArray, row: usize) -> Option<&'a dyn Array> {
         self.path.iter().try_fold(batch as &dyn Array, |parent, name| {
             let parent = parent.as_struct_opt().filter(|parent| parent.is_valid(row))?;
@@ -85,7 +86,9 @@ impl ParquetFile {
             let count = u32::try_from(group.num_rows()).map_err(|_| invalid())?;
             let rows = start..start + u64::from(count);
             start = rows.end;
-            groups.extend((count > 0).then_some(Group { index, rows }));
+            if count > 0 {
+                groups.push(Group { index, rows });
+            }
         }
         if start.saturating_sub(FREE_ROWS) / ROWS_PER_BYTE_MAX > remote.len() {
             return Err(ContentError::ParquetTooLarge);
@@ -128,7 +131,7 @@ impl ParquetFile {
     /// Returns the leaves of `columns`.
     ///
     /// # Errors
-    /// One of them has a codec that this program lacks.
+    /// A column has a codec that this program lacks.
     pub(super) fn leaves(&self, columns: &[&Column]) -> Result<Leaves, ContentError> {
         let all = self.schema.reading.parquet_schema().columns();
         let leaves = Leaves::from_iter((0..all.len()).filter(|leaf| {
@@ -147,7 +150,7 @@ impl ParquetFile {
         Ok(leaves)
     }
 
-    /// Iterates over the places of the column chunks of `leaves` in `group`.
+    /// Iterates over the byte ranges of the column chunks of `leaves` in `group`.
     pub(super) fn chunks(
         &self,
         group: &Group,
@@ -165,7 +168,8 @@ impl ParquetFile {
         leaves: &Leaves,
         first: u64,
     ) -> Result<Scan, ParquetError> {
-        if first > group.rows.start && !std::mem::replace(&mut self.has_sought, true) {
+        if first > group.rows.start && !self.has_sought {
+            self.has_sought = true;
             // A damaged index only makes seeking slower.
             let _ = self.load_offset_index();
         }
@@ -212,7 +216,7 @@ impl ParquetFile {
 pub(super) struct Scan {
     reader: ParquetRecordBatchReader,
     batch: StructArray,
-    /// From the start of `batch` to the end of the group.
+    /// The row numbers from the start of `batch` to the end of the group.
     rows: Range<u64>,
     row_bytes: u64,
     /// Whether a new scan can skip pages without reading them.
@@ -220,7 +224,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Returns whether it reaches `row` of `file` sooner than a new scan would.
+    /// Returns whether this scan reaches `row` of `file` sooner than a new scan would.
     pub(super) fn is_near(&self, file: &ParquetFile, row: u64) -> bool {
         let skipped = row.saturating_sub(self.rows.start + self.batch.len() as u64);
         self.rows.contains(&row)
@@ -232,7 +236,7 @@ impl Scan {
         let short = || ParquetError::EOF("a column has fewer values than its row group".into());
         while row >= self.rows.start + self.batch.len() as u64 {
             self.rows.start += self.batch.len() as u64;
-            // This frees its pages before the next ones are read.
+            // Free the old batch's pages before the next pages are read.
             self.batch = StructArray::new_empty_fields(0, None);
             self.batch = self.reader.next().ok_or_else(short)??.into();
         }

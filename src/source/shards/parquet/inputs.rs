@@ -11,26 +11,26 @@ use crate::shards::section::{Content, Name};
 
 /// How a column holds each input.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Holding {
+pub(super) enum InputType {
     Text,
     Binary,
     /// Hugging Face's struct. Its field `path` counts where `bytes` is null.
     Struct,
-    /// A writer cannot know the type of a column that has only nulls.
+    /// The column has only nulls, so its writer could not know its type.
     Nothing,
 }
 
-impl Holding {
-    /// Returns `None` if a column of this type cannot hold inputs.
-    pub(super) fn of(kind: &KeptType) -> Option<Holding> {
+impl InputType {
+    /// Returns how a column of type `kind` holds inputs, or `None` if it cannot hold any.
+    pub(super) fn of(kind: &KeptType) -> Option<InputType> {
         match kind.plain() {
-            KeptType::Text => Some(Holding::Text),
-            KeptType::Binary | KeptType::FixedBinary(_) => Some(Holding::Binary),
-            KeptType::Null => Some(Holding::Nothing),
-            KeptType::List(element) => Holding::of(element),
+            KeptType::Text => Some(InputType::Text),
+            KeptType::Binary | KeptType::FixedBinary(_) => Some(InputType::Binary),
+            KeptType::Null => Some(InputType::Nothing),
+            KeptType::List(element) => InputType::of(element),
             KeptType::Struct(fields) => {
                 let (_, bytes) = fields.iter().find(|(name, _)| name == "bytes")?;
-                Holding::of(bytes).map(|_| Holding::Struct)
+                InputType::of(bytes).map(|_| InputType::Struct)
             }
             _ => None,
         }
@@ -85,7 +85,7 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// Interprets it as the value of `column` in `row`, or as this `element` of its list.
+    /// Interprets this input as the value of `column` in `row`, or as this `element` of its list.
     pub(super) fn to_content(self, column: &Column, row: u64, element: Option<u32>) -> Content {
         let invalid = |cause| Content::Invalid { name: Name::of_row(row, element), cause };
         if self.bytes().len() as u64 > FILE_BYTES_MAX {

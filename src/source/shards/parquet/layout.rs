@@ -8,12 +8,13 @@ use dlc_table::{Value, kept_value};
 use parquet::file::metadata::FileMetaData;
 
 use super::file::{Column, Leaves, ParquetFile};
-use super::inputs::{Holding, Input};
+use super::inputs::{Input, InputType};
 use crate::content::ContentError;
 use crate::shards::columns::{self, LABEL_COLUMN, Likeness, SURVEY_ROWS};
 use crate::shards::section::{Content, NAME_BYTES_MAX, Name, truth};
 
-/// All inputs of a row are in one page, which limits their number and their addresses.
+/// The maximum number of inputs in one row. All inputs of a row must fit into one page of the
+/// listing.
 const LIST_INPUTS_MAX: usize = PAGE_INPUTS_MAX / 2;
 const LIST_ADDRESS_BYTES_MAX: usize = PAGE_BYTES_MAX / 4;
 
@@ -23,7 +24,7 @@ pub(super) struct Layout {
     label: Option<Column>,
     /// What the numbers in the label column mean, if the file says.
     class_names: Vec<String>,
-    /// `None` for a column that the file lacks.
+    /// The columns of `--keep`, in order. `None` for a column that the file lacks.
     pub(super) kept: Vec<Option<Column>>,
     pub(super) leaves: Leaves,
 }
@@ -33,14 +34,20 @@ impl Layout {
         file: &mut ParquetFile,
         selection: &Selection,
     ) -> Result<Layout, ContentError> {
-        let name = selection.column.clone().map_or_else(|| choose_input(file), Ok)?;
-        let missing = || match file.groups[..] {
-            [] => ContentError::NoRows,
-            _ => ContentError::MissingColumn { name: name.clone(), found: file.column_names() },
+        let name = match &selection.column {
+            Some(name) => name.clone(),
+            None => choose_input(file)?,
         };
-        let input = file.find(&name)?.ok_or_else(missing)?;
-        let holding = Holding::of(&input.kind).ok_or(ContentError::NotAnInputColumn(name))?;
-        if selection.uploaded.is_some() && matches!(holding, Holding::Binary | Holding::Struct) {
+        let Some(input) = file.find(&name)? else {
+            if file.groups.is_empty() {
+                return Err(ContentError::NoRows);
+            }
+            return Err(ContentError::MissingColumn { name, found: file.column_names() });
+        };
+        let input_type = InputType::of(&input.kind).ok_or(ContentError::NotAnInputColumn(name))?;
+        if selection.uploaded.is_some()
+            && matches!(input_type, InputType::Binary | InputType::Struct)
+        {
             return Err(ContentError::UploadedImages);
         }
         let label =
@@ -53,8 +60,8 @@ impl Layout {
         Ok(Layout { input, label, class_names, kept, leaves })
     }
 
-    /// Returns the inputs at `index` in `batch`, which is this `row` of the file. A list of more than
-    /// `bytes_max` is one invalid input.
+    /// Returns the inputs at `index` in `batch`, which is this `row` of the file. A list of more
+    /// than `bytes_max` is one invalid input.
     pub(super) fn contents(
         &self,
         batch: &StructArray,
@@ -109,16 +116,18 @@ fn value(column: Option<&Column>, batch: &StructArray, index: usize) -> Value {
 
 /// Returns the name of the column that has the inputs.
 fn choose_input(file: &mut ParquetFile) -> Result<String, ContentError> {
-    let candidates = file.columns().filter_map(|column| Some((Holding::of(&column.kind)?, column)));
-    let candidates = Vec::from_iter(candidates.filter(|(holding, _)| *holding != Holding::Nothing));
+    let candidates =
+        file.columns().filter_map(|column| Some((InputType::of(&column.kind)?, column)));
+    let candidates =
+        Vec::from_iter(candidates.filter(|(input_type, _)| *input_type != InputType::Nothing));
     let mut judged = Vec::new();
-    for (holding, column) in &candidates {
+    for (input_type, column) in &candidates {
         let name = column.name();
         // The first values of a column of images can be large, so they are read only if necessary.
         let is_named_so = ["image", "img", "jpg", "jpeg", "png", "webp"].contains(&&*name);
-        let likeness = match holding {
-            Holding::Struct => Likeness::Images,
-            Holding::Binary if is_named_so => Likeness::Images,
+        let likeness = match input_type {
+            InputType::Struct => Likeness::Images,
+            InputType::Binary if is_named_so => Likeness::Images,
             _ => likeness(file, column)?,
         };
         judged.push((name, likeness));

@@ -1,4 +1,5 @@
-//! Parquet files with images, as Hugging Face `datasets` and img2dataset write them, or with addresses.
+//! Parquet files with images, as Hugging Face `datasets` and img2dataset write them, or with
+//! addresses.
 //!
 //! A few bytes of Parquet can make its decoder allocate all memory, so it runs in a sandbox. The
 //! sandbox has no access to the file, and asks the node for each range.
@@ -56,13 +57,13 @@ struct Query {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Task {
-    /// Choose the column, and check that the kept ones exist.
+    /// Choose the column, and check that the kept columns exist.
     Resolve,
     Section(Position),
     Rows(RangeInclusive<u64>),
 }
 
-/// The column of the inputs, and the rows, if the task has any.
+/// The sandbox's reply to a query: the name of the input column, and any rows that were requested.
 type Answer = Result<(String, Section), ContentError>;
 
 #[derive(Serialize, Deserialize)]
@@ -86,7 +87,8 @@ pub(super) fn read_section(
     selection: &Selection,
     start: Position,
 ) -> Result<Section, ShardError> {
-    // The types change while a job runs, which must not end the session.
+    // Send only the names of the kept columns. Their types change while a job runs, and a changed
+    // selection would start a new sandbox.
     let kept = selection.kept.iter().map(|column| KeptColumn::new(&column.name)).collect();
     match ask(store, file, Selection { kept, ..selection.clone() }, Task::Section(start)) {
         Err(ShardError::Content(ContentError::NoRows)) => Ok(Section::default()),
@@ -100,7 +102,8 @@ pub(super) fn read_rows(
     selection: &Selection,
     rows: RangeInclusive<u64>,
 ) -> Result<Section, ShardError> {
-    // With another selection, it does not move the session that lists the file.
+    // A different selection gets its own sandbox, so the sandbox that lists the file keeps its
+    // position.
     let selection = Selection { column: selection.column.clone(), ..Selection::default() };
     Ok(ask(store, file, selection, Task::Rows(rows))?.1)
 }

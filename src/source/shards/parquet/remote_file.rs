@@ -16,12 +16,12 @@ use parquet::file::reader::{ChunkReader, Length};
 
 use super::RANGE_BYTES_MAX;
 
-/// What is fetched for the header of a page, whose length is unknown.
+/// The number of bytes to fetch for the header of a page, whose length is unknown.
 const HEADER_BYTES: u64 = 16 << 10;
-/// What is fetched beyond a page, as far as its column chunk goes.
+/// The number of bytes to fetch beyond a page, as far as its column chunk goes.
 const READ_AHEAD_BYTES: u64 = 1 << 20;
 
-/// Remembers some of what it has fetched. Clones share that.
+/// A file whose byte ranges are fetched on demand and cached. Clones share the cache.
 #[derive(Clone)]
 pub(super) struct RemoteFile {
     size: u64,
@@ -30,13 +30,14 @@ pub(super) struct RemoteFile {
 
 struct Cache {
     fetch: Box<dyn FnMut(ByteRange) -> Vec<u8> + Send>,
-    /// What was prefetched, or read outside the chunks.
+    /// The window for prefetched bytes, and for reads outside the current column chunks.
     common: Window,
     /// The windows of the column chunks that are being read, by the ends of the chunks.
     chunks: BTreeMap<u64, Window>,
-    /// The page headers in these chunks by their offsets, so that skipping them again is free.
+    /// The page headers in the current column chunks by their offsets, so that skipping them again
+    /// is free.
     headers: BTreeMap<u64, Bytes>,
-    /// The size of their largest page so far.
+    /// The size of the largest page that was read from the current column chunks.
     page_bytes: u64,
 }
 
@@ -47,7 +48,7 @@ struct Window {
 }
 
 impl Window {
-    /// Returns what it has from `start` on.
+    /// Returns the buffered bytes from the file offset `start` on, which may be none.
     fn from(&self, start: u64) -> Bytes {
         match start.checked_sub(self.start) {
             Some(skipped) if skipped < self.bytes.len() as u64 => {
@@ -57,7 +58,7 @@ impl Window {
         }
     }
 
-    /// Moves to `range`, and fetches only what it does not have.
+    /// Moves the window to `range`, and fetches only the bytes that are not buffered.
     fn move_to(&mut self, range: Range<u64>, fetch: &mut dyn FnMut(ByteRange) -> Vec<u8>) {
         let mut bytes = std::mem::take(self).from(range.start).to_vec();
         let missing = range.start + bytes.len() as u64..range.end;
@@ -110,13 +111,13 @@ impl RemoteFile {
         self.cache.lock().common = Window::default();
     }
 
-    /// Returns about how many bytes it takes to enter the current chunks anew.
+    /// Estimates how many bytes a new scan of the current column chunks would have to fetch.
     pub(super) fn seek_bytes(&self) -> u64 {
         self.cache.lock().page_bytes + READ_AHEAD_BYTES
     }
 
-    /// Returns the bytes from `start` on. If fewer than `needed` are at hand, it fetches these, and up
-    /// to `extra` more.
+    /// Returns the bytes from `start` on. If fewer than `needed` are at hand, it fetches these, and
+    /// up to `extra` more.
     fn bytes_from(&self, start: u64, needed: u64, extra: u64) -> Result<Bytes, ParquetError> {
         let beyond = || ParquetError::EOF("a page lies beyond the end of the file".into());
         let end = start.checked_add(needed).filter(|end| *end <= self.size).ok_or_else(beyond)?;
@@ -130,7 +131,7 @@ impl RemoteFile {
         if !has_all(window) {
             window.move_to(start..limit.min(end + extra), fetch);
         }
-        has_all(window).then(|| window.from(start)).ok_or_else(beyond)
+        if has_all(window) { Ok(window.from(start)) } else { Err(beyond()) }
     }
 }
 

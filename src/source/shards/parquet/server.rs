@@ -14,12 +14,14 @@ use parking_lot::Mutex;
 use super::decode::Decoder;
 use super::{Query, Response, WORKLOAD};
 
-/// The memory for a small file. A larger one also gets room for a dictionary and two data pages.
+/// The memory limit for a small file. A larger file also gets room for a dictionary and two data
+/// pages.
 const MEMORY_BYTES_MIN: u64 = 2 << 30;
-/// The format has no larger pages.
+/// The largest page that the Parquet format allows.
 const PAGE_BYTES_MAX: u64 = 2 << 30;
-/// The CPU time of one query, which gets another second for this many bytes of its file.
+/// The CPU time limit of a query about a small file.
 const CPU_TIME_MIN: Duration = Duration::from_secs(30);
+/// A query gets another second of CPU time for this many bytes of its file.
 const BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// If this process was started as the sandbox for Parquet files, runs that and exits. Otherwise
@@ -50,12 +52,14 @@ fn serve(file_bytes: u64) -> io::Result<()> {
         // The thread has ended if nobody receives, which the next line reports.
         let _ = messages.send(request.message);
         let response = responses.recv().map_err(|_| SandboxError::MalformedMessage)?;
+        // One time limit covers a whole query, across its requests for ranges.
         running = matches!(response, Response::Need(_)).then_some(limit);
         Ok(encode(&response))
     })
 }
 
-/// Each of the `messages` is a query, unless the decoder has asked for a range.
+/// Runs the decoder thread. Each of the `messages` is a query, unless the decoder has asked for a
+/// range.
 fn answer_queries(messages: Receiver<Vec<u8>>, respond: SyncSender<Response>) -> Option<()> {
     let messages = Arc::new(Mutex::new(messages));
     let ranges = messages.clone();

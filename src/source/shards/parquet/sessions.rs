@@ -21,13 +21,14 @@ use crate::shards::error::ShardError;
 use crate::shards::section::Section;
 use crate::store::Store;
 
-/// At most this many sandboxes wait. The one that would end first makes room.
+/// The maximum number of idle sandboxes. The sandbox that expires first is evicted.
 const IDLE_MAX: usize = 8;
-/// The next section is asked for when the model has nearly finished the last.
+/// How long a sandbox waits for the query about the next section. That query comes only when the
+/// model has nearly finished the previous section.
 const WAIT_FOR_SECTION: Duration = Duration::from_secs(300);
 const WAIT_FOR_ROWS: Duration = Duration::from_secs(10);
 const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
-/// One query reads at most this many times its file, and this many further bytes.
+/// A query may read this many times the size of its file, plus [`EXTRA_BYTES_MAX`].
 const PASSES_MAX: u64 = 4;
 const EXTRA_BYTES_MAX: u64 = 320 << 20;
 /// A request counts as at least this many bytes.
@@ -36,27 +37,28 @@ const REQUEST_BYTES_MIN: u64 = 16 << 10;
 static IDLE: Mutex<Vec<Session>> = Mutex::new(Vec::new());
 
 struct Session {
-    subject: Subject,
+    key: SessionKey,
     sandbox: Sandbox,
     expiry: Instant,
 }
 
+/// The file and the selection that a sandbox serves. Only equal keys reuse a sandbox.
 #[derive(PartialEq)]
-struct Subject {
+struct SessionKey {
     root: PathBuf,
     file: FilePart,
     selection: Selection,
 }
 
-/// Has a sandbox do `task`. Returns the column of the inputs, and the rows.
+/// Runs `task` in an idle or a new sandbox. Returns the name of the input column, and the rows.
 pub(super) fn ask(
     store: &dyn Store,
     file: &FilePart,
     selection: Selection,
     task: Task,
 ) -> Result<(String, Section), ShardError> {
-    let subject = Subject { root: store.path().into(), file: file.clone(), selection };
-    let idle = IDLE.lock().extract_if(.., |session| session.subject == subject).next();
+    let key = SessionKey { root: store.path().into(), file: file.clone(), selection };
+    let idle = IDLE.lock().extract_if(.., |session| session.key == key).next();
     let sandbox = match idle {
         Some(Session { sandbox, .. }) if sandbox.is_running() => sandbox,
         _ => {
@@ -64,21 +66,22 @@ pub(super) fn ask(
             Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, None)?
         }
     };
-    let selection = subject.selection.clone();
+    let selection = key.selection.clone();
     let query =
         Query { file_bytes: file.stamp.bytes, path_bytes: file.path.0.len(), selection, task };
-    let (column, section) = converse(&sandbox, store, file, &query)?;
+    let (column, section) = run_query(&sandbox, store, file, &query)?;
     let wait = match query.task {
         Task::Rows(_) => Some(WAIT_FOR_ROWS),
         _ => section.next.as_ref().map(|_| WAIT_FOR_SECTION),
     };
     if let Some(wait) = wait {
-        keep(Session { subject, sandbox, expiry: Instant::now() + wait });
+        keep(Session { key, sandbox, expiry: Instant::now() + wait });
     }
     Ok((column, section))
 }
 
-fn converse(
+/// Sends `query` to `sandbox`, and serves its requests for byte ranges until it answers.
+fn run_query(
     sandbox: &Sandbox,
     store: &dyn Store,
     file: &FilePart,

@@ -17,8 +17,8 @@ use super::*;
 use crate::shards::section::Content;
 use crate::shards::tests::{image, selection, text};
 
-/// Writes `rows` in groups. The schema has some required columns of bytes, and then one of integers,
-/// whose values are the numbers of the rows.
+/// Writes `rows` in groups. The schema has some required columns of bytes, and then one of
+/// integers, whose values are the numbers of the rows.
 fn parquet_of(schema: &str, rows: &[Vec<Vec<u8>>], group_rows: usize) -> Vec<u8> {
     let names = r#"{"info": {"features": {"label": {"names": ["zero", "one"]}}}}"#.to_string();
     let properties = WriterProperties::builder()

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Returns the caption of each row, `-` for a null and `!` for an error. Each member contains its name.
+/// Returns the caption of each row, `-` for a null and `!` for an error. Each member contains its
+/// name.
 fn captions<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let archive = tar_of(names.into_iter().map(|name| (name, name.into())));
     let caption = |file: &ListedFile| match file.locator.is_ok().then(|| kept(file).pop()) {

@@ -10,10 +10,11 @@ use crate::shards::columns::{self, LABEL_COLUMN, Likeness};
 use crate::shards::error::ShardError;
 use crate::shards::section::{Content, Sample, truth};
 
-/// Excel writes semicolons where the comma is the decimal mark, and Spark names every file `.csv`.
+/// The delimiters to try. Excel writes semicolons where the comma is the decimal mark, and Spark
+/// names every file `.csv`.
 const DELIMITERS: [u8; 4] = *b",;\t|";
 
-/// The indexes of the fields of a record.
+/// The layout of a delimited file: which fields hold the address, the label and the kept values.
 pub(super) struct Fields {
     pub(super) delimiter: Option<u8>,
     /// The name of the column with the addresses. `None` if the first record is an entry too.
@@ -48,6 +49,7 @@ impl Fields {
             (None, Some(name)) => columns::find(&names, name)?,
             (None, None) => choose(&head, &names)?,
         };
+        // This fails if several columns have the chosen name.
         position(&names, &names[address])?;
         let kept = selection.kept.iter().map(|kept| {
             position(&names, &kept.name)?.map_or_else(|| columns::find(&names, &kept.name), Ok)
@@ -69,7 +71,8 @@ impl Fields {
             Err(_) => Err(LineError::NotUtf8),
         };
         let content = match Content::of_entry(record.field(self.address), row) {
-            // Nothing else in a plain line shows that it is intact.
+            // A plain line has no structure that shows it to be intact, so an invalid entry counts
+            // as damage.
             Content::Invalid { cause, .. } if self.delimiter.is_none() => {
                 Content::Malformed { row, cause }
             }
@@ -85,7 +88,8 @@ impl Fields {
     }
 }
 
-/// Returns the first delimiter that splits most of the first records alike, or else the `usual` one.
+/// Returns the first delimiter that splits most of the first records alike, or else the `usual`
+/// delimiter. Also returns those records.
 fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardError> {
     let is_table = |head: &Head| {
         head.first.field_count() > 1 && 2 * head.regular_rows().count() >= head.others.len()
@@ -104,9 +108,10 @@ fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardE
         Err(_) => Vec::new(),
     };
     // Even a few regular records are a better explanation than a single column named `id;path`.
-    let has_rival = usual_head.as_ref().is_ok_and(|head| head.first.field_count() > 1);
+    let usual_splits_header = usual_head.as_ref().is_ok_and(|head| head.first.field_count() > 1);
     let is_likely = |head: &Head| {
-        is_table(head) || !has_rival && head.regular_rows().any(|row| row.field_count() > 1)
+        is_table(head)
+            || !usual_splits_header && head.regular_rows().any(|row| row.field_count() > 1)
     };
     for delimiter in candidates {
         records.delimiter = Some(delimiter);
@@ -129,16 +134,20 @@ fn begins_with_entry(head: &Head) -> bool {
     })
 }
 
+/// Returns the index of the column of addresses, judging by the first records.
 fn choose(head: &Head, names: &[String]) -> Result<usize, ContentError> {
-    let judge = |(index, name): (usize, &String)| {
-        (name.clone(), Likeness::of(head.regular_rows().map(|row| row.field(index))))
-    };
-    let judged = Vec::from_iter(names.iter().enumerate().map(judge));
+    let mut judged = Vec::new();
+    for (index, name) in names.iter().enumerate() {
+        let values = head.regular_rows().map(|row| row.field(index));
+        judged.push((name.clone(), Likeness::of(values)));
+    }
     if head.regular_rows().next().is_none() {
         for row in &head.others {
             row.check(names.len()).map_err(|cause| row.error(cause))?;
         }
-        head.damage.clone().map_or(Ok(()), Err)?;
+        if let Some(damage) = &head.damage {
+            return Err(damage.clone());
+        }
     }
     match &judged[..] {
         [(name, Likeness::Other)] if !columns::is_name_of_addresses(name) => {
@@ -152,9 +161,8 @@ fn choose(head: &Head, names: &[String]) -> Result<usize, ContentError> {
 /// Finds a column. Spaces around its name count only if they tell it from another column.
 fn position(names: &[String], name: &str) -> Result<Option<usize>, ContentError> {
     let is_exact = names.iter().any(|candidate| candidate == name);
-    let mut found = (0..names.len()).filter(|index| match is_exact {
-        true => names[*index] == name,
-        false => names[*index].trim() == name.trim(),
+    let mut found = (0..names.len()).filter(|index| {
+        if is_exact { names[*index] == name } else { names[*index].trim() == name.trim() }
     });
     match (found.next(), found.next()) {
         (index, None) => Ok(index),

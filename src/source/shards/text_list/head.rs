@@ -5,14 +5,16 @@ use crate::content::ContentError;
 use crate::shards::columns::SURVEY_ROWS;
 use crate::shards::error::ShardError;
 
-/// The usual size of a head, and the size after which it takes no third record.
+/// The number of bytes that are fetched at first to read a [`Head`].
 pub(super) const HEAD_BYTES: u64 = 32 << 10;
+/// A [`Head`] ends after this many bytes, once it has two records.
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 
+/// The first records of a list.
 pub(super) struct Head {
     pub(super) first: Record,
     pub(super) others: Vec<Record>,
-    /// What has ended it early.
+    /// The error that has ended the reading of the first records, if any.
     pub(super) damage: Option<ContentError>,
 }
 

@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 
 use crate::content::LineError;
 
-/// The limit for arrays and objects inside each other.
+/// The maximum nesting depth of arrays and objects.
 const DEPTH_MAX: usize = 64;
 const WORDS: [&str; 6] = ["null", "true", "false", "NaN", "Infinity", "-Infinity"];
 
@@ -125,5 +125,7 @@ fn take_children(rest: &mut &str, closing: char, depth: usize) -> Result<(), Lin
 
 /// Removes `mark` if it comes next, and returns whether it does.
 fn take_mark(rest: &mut &str, mark: char) -> bool {
-    rest.trim_ascii_start().strip_prefix(mark).map(|after| *rest = after).is_some()
+    let Some(after) = rest.trim_ascii_start().strip_prefix(mark) else { return false };
+    *rest = after;
+    true
 }

@@ -16,7 +16,7 @@ use crate::shards::columns::{self, LABEL_COLUMN, Likeness, SEARCHED_BYTES};
 use crate::shards::error::ShardError;
 use crate::shards::section::{Content, KEPT_BYTES_MAX, SAMPLE_INPUTS_MAX, Sample, truth};
 
-/// An error about a missing column knows this many of the others.
+/// An error about a missing column lists at most this many existing keys.
 const KEYS_MAX: usize = 30;
 
 /// The members of one line.
@@ -26,15 +26,18 @@ impl<'a> Object<'a> {
     fn parse(record: &'a Record) -> Result<Object<'a>, LineError> {
         record.check(1)?;
         let json = Json::parse(str::from_utf8(record.field(0)).map_err(|_| LineError::NotUtf8)?)?;
-        match Vec::from_iter(json.members().take(FIELDS_MAX + 1)) {
-            _ if json.kind() != JsonKind::Object => Err(LineError::NotJson),
-            members if members.len() > FIELDS_MAX => Err(too_large()),
-            members => Ok(Object(members)),
+        if json.kind() != JsonKind::Object {
+            return Err(LineError::NotJson);
         }
+        let members = Vec::from_iter(json.members().take(FIELDS_MAX + 1));
+        if members.len() > FIELDS_MAX {
+            return Err(too_large());
+        }
+        Ok(Object(members))
     }
 
     /// Finds a column by its name, or a field of an object as `COLUMN.FIELD`. Of equal keys, the
-    /// last one counts, as in Python.
+    /// last key counts, as in Python.
     fn get(&self, name: &str) -> Option<Json<'a>> {
         let column = |name| self.0.iter().rfind(|(key, _)| key == name).map(|(_, value)| *value);
         let mut path = name.split('.');
@@ -103,7 +106,7 @@ pub(super) fn check_columns(
 pub(super) struct JsonColumns {
     /// The name of the column with the addresses.
     pub(super) input: String,
-    /// With the types of the lines so far.
+    /// The kept columns, with the types inferred from the lines so far.
     pub(super) kept: Vec<KeptColumn>,
 }
 
@@ -132,15 +135,17 @@ impl JsonColumns {
             return Err(LineError::KeptTooLarge(KEPT_BYTES_MAX));
         }
         let kept = self.keep(&cells)?;
-        let sample = |entry: Json| {
+        let mut samples = Vec::with_capacity(entries.len());
+        for entry in entries {
             let text = if entry.kind() == JsonKind::String { entry.text()? } else { "".into() };
             let content = Content::of_entry(text.as_bytes(), row);
-            Ok(Sample { content, truth: truth.clone(), kept: kept.clone() })
-        };
-        entries.into_iter().map(sample).collect()
+            samples.push(Sample { content, truth: truth.clone(), kept: kept.clone() });
+        }
+        Ok(samples)
     }
 
-    /// The types change only if all `cells` can be kept.
+    /// Converts `cells` to values, and widens the types of the kept columns. The types change only
+    /// if all `cells` can be kept.
     fn keep(&mut self, cells: &[Json]) -> Result<Vec<Value>, LineError> {
         let converted =
             cells.iter().zip(&self.kept).map(|(cell, column)| json_values::convert(*cell, column));

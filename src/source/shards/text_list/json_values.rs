@@ -55,14 +55,16 @@ fn to_number(text: &str) -> Option<Value> {
     text.parse().ok().map(Value::Integer).or_else(decimal)
 }
 
+/// The state of inferring the type of one JSON value.
 struct Inference {
-    /// That of the whole value.
+    /// The extent of the top-level value, which decides whether a type promotion is lossless.
     extent: Extent,
     fields: usize,
 }
 
 impl Inference {
-    /// Widens `kind` in place, because a copy for each element of a list would take too long.
+    /// Widens `kind` so that it holds `value`, or returns `None` if that is impossible. Works in
+    /// place, because a copy for each element of a list would take too long.
     fn include(&mut self, value: &Value, kind: &mut KeptType) -> Option<()> {
         let found = match (value, &mut *kind) {
             (Value::Null, _) => return Some(()),
@@ -73,7 +75,10 @@ impl Inference {
                 return fields.iter().try_for_each(|(name, field)| {
                     let index = known.iter().take_while(|(other, _)| other != name).count();
                     if index == known.len() {
-                        self.fields = (self.fields < FIELDS_MAX).then_some(self.fields + 1)?;
+                        if self.fields >= FIELDS_MAX {
+                            return None;
+                        }
+                        self.fields += 1;
                         known.push((name.clone(), KeptType::Null));
                     }
                     self.include(field, &mut known[index].1)

@@ -36,7 +36,7 @@ enum Layout {
     Lines(Fields, LabelledLines),
 }
 
-/// Chooses the column, and checks that `file` has those that the selection names.
+/// Chooses the input column, and checks that `file` has the columns that the selection names.
 pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, ShardError> {
     let selection = &*source.selection;
     let kept = selection.kept.iter().map(|kept| &*kept.name);
@@ -112,7 +112,7 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// Returns the offset of the next section.
+    /// Scans the section. Returns the offset of the next section, or `None` at the end of the file.
     fn run(&mut self) -> Result<Option<u64>, ShardError> {
         let mut record = Record::default();
         let mut malformed = 0;

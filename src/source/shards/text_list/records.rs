@@ -7,14 +7,15 @@ use crate::content::{ContentError, LineError};
 use crate::shards::error::ShardError;
 use crate::shards::reader::SectionReader;
 
-/// A larger record gets an error row.
+/// The maximum size of a record. A larger record gets an error row.
 pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
 pub(super) const FIELDS_MAX: usize = 1 << 16;
 /// The file is given up if no record ends within this many bytes.
 const SEARCH_BYTES_MAX: u64 = 64 << 20;
-/// A value may have NUL bytes. But this many in a row are a sector that was never written, and so
-/// are a few at the end of the file.
+/// This many consecutive NUL bytes count as a sector that was never written. A value may have
+/// fewer.
 const SECTOR_BYTES: usize = 512;
+/// The NUL bytes that show that the end of a file was never written.
 const UNWRITTEN_END: [u8; 8] = [0; 8];
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
@@ -25,7 +26,7 @@ pub(super) struct Record {
     pub(super) line: u64,
     bytes: Vec<u8>,
     ends: Vec<usize>,
-    /// If so, its fields are incomplete.
+    /// Whether the record has exceeded a limit, so that its fields are incomplete.
     is_too_large: bool,
     has_quotes: bool,
 }
@@ -44,7 +45,7 @@ impl Record {
         (0..self.field_count()).map(|index| self.field(index))
     }
 
-    /// Checks that it is within the limits, and has the `expected` number of fields.
+    /// Checks that the record is within the limits, and has the `expected` number of fields.
     pub(super) fn check(&self, expected: usize) -> Result<(), LineError> {
         match self.field_count() {
             _ if self.is_too_large => Err(too_large()),
@@ -118,7 +119,8 @@ enum State {
     FieldStart,
     Unquoted,
     Quoted,
-    /// The quote ends the field, or is the first of two.
+    /// After a quote in a quoted field. The quote ends the field, or is the first of an escaped
+    /// pair.
     AfterQuote,
     Ended,
     Invalid,
@@ -127,7 +129,7 @@ enum State {
 /// The records of a file from some offset on.
 pub(super) struct Records<'a> {
     pub(super) reader: SectionReader<'a>,
-    /// Without one, each line is one field, and quotes mean nothing.
+    /// The field delimiter. With `None`, each line is one field, and quotes mean nothing.
     pub(super) delimiter: Option<u8>,
     /// The number of line breaks before the offset.
     pub(super) lines: u64,

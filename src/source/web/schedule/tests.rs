@@ -113,7 +113,7 @@ fn a_rate_limit_costs_no_image() {
         (*count > 10).then_some(WebError::Throttled { status: 429, pause: None })
     });
     assert_eq!(run.images.len(), 300);
-    // Within half as much again as the least possible time and number of requests.
+    // Allow 1.5 times the least possible time and number of requests.
     assert!(run.seconds <= 45 && run.visits.len() <= 450);
 }
 

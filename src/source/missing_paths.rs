@@ -1,7 +1,7 @@
-//! Finds what a glob names, and no file has.
+//! Finds the paths that a glob names explicitly, but that do not exist.
 //!
-//! Unlike `*`, a range such as `{000..127}` promises each of its numbers, and `{train,valid}` each of
-//! its [`alternatives`]. A missing one gets an error row, or keeps its earlier rows.
+//! Unlike `*`, a range such as `{000..127}` promises each of its numbers, and `{train,valid}` each
+//! of its [`alternatives`]. A missing path gets an error row, or keeps its earlier rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,65 +16,70 @@ use crate::source::Source;
 use crate::store::{Entry, EntryKind, Skip};
 use crate::{alternatives, braces};
 
-/// Any further gaps share one row.
-const GAPS_MAX: usize = 1_000;
-/// A summary shows one example of an error, so the message itself names this many gaps.
-const NAMED_GAPS_MAX: usize = 5;
+/// At most this many missing paths get their own error row. All further paths share one row.
+const PATHS_MAX: usize = 1_000;
+/// The number of missing paths that the error message names, because a job's summary shows only one
+/// example of each error.
+const NAMED_PATHS_MAX: usize = 5;
 
 /// A missing file, or a glob without a match.
-struct Gap {
+struct MissingPath {
     key: String,
     kind: IdentityKind,
 }
 
-/// Returns an input for each gap of `source`, which it lists once for each name with a range.
+/// Returns a failed input for each missing path of `source`. Lists the source once for each path
+/// component with a number range.
 pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
     let glob = source.selection.glob.as_deref().unwrap_or_default();
     if braces::groups(glob).is_empty() {
         return Ok(Vec::new());
     }
     let all_series = each_series(glob).map_err(|cause| RootError::Glob(glob.into(), cause))?;
-    let mut gaps = Vec::new();
+    let mut paths = Vec::new();
     for series in &all_series {
         let source = alternatives::narrow(source, series);
-        match alternatives::find_unmatched(&source, series, GAPS_MAX + 1)? {
+        match alternatives::find_unmatched(&source, series, PATHS_MAX + 1)? {
             Some(unmatched) => {
-                gaps.extend(find_in_ranges(&source, series)?);
-                gaps.extend(unmatched.iter().map(|glob| Gap::new("", glob)));
+                paths.extend(find_in_ranges(&source, series)?);
+                paths.extend(unmatched.iter().map(|glob| MissingPath::new("", glob)));
             }
             // A job without any input fails by itself.
             None if all_series.len() == 1 => {}
-            None => gaps.push(Gap::new("", series)),
+            None => paths.push(MissingPath::new("", series)),
         }
-        if gaps.len() > GAPS_MAX {
-            gaps.truncate(GAPS_MAX);
-            gaps.push(Gap::new("", glob));
+        if paths.len() > PATHS_MAX {
+            paths.truncate(PATHS_MAX);
+            paths.push(MissingPath::new("", glob));
             break;
         }
     }
-    let reason = describe(&gaps);
-    let input = |Gap { key, kind }| {
+    let reason = describe(&paths);
+    let mut inputs = Vec::new();
+    for MissingPath { key, kind } in paths {
         let identity = source.selection.run.map(|_| Identity::new(kind, key.as_bytes()));
-        ListedFile { identity, ..ListedFile::new(key, Err(reason.clone())) }
-    };
-    Ok(gaps.into_iter().map(input).collect())
+        inputs.push(ListedFile { identity, ..ListedFile::new(key, Err(reason.clone())) });
+    }
+    Ok(inputs)
 }
 
-/// Returns the missing numbers of `glob`, which is that of `source`. Stops soon after [`GAPS_MAX`].
-fn find_in_ranges(source: &Source, glob: &str) -> Result<Vec<Gap>, RootError> {
+/// Returns the paths that are missing from the number ranges of `glob`, which must be the glob of
+/// `source`. Stops soon after [`PATHS_MAX`].
+fn find_in_ranges(source: &Source, glob: &str) -> Result<Vec<MissingPath>, RootError> {
     let names = Vec::from_iter(glob.split('/').filter(|name| !matches!(*name, "" | ".")));
-    let mut gaps = Vec::new();
+    let mut paths = Vec::new();
     for (depth, name) in names.iter().enumerate().filter(|(_, name)| has_range(name)) {
         for (directory, children) in children_at(source, &names, depth)? {
-            let room = GAPS_MAX + 1 - gaps.len();
+            let room = PATHS_MAX + 1 - paths.len();
             let missing = each_number(name).filter(|wanted| !has_match(&children, wanted));
-            gaps.extend(missing.take(room).map(|name| Gap::new(&directory, &name)));
+            paths.extend(missing.take(room).map(|name| MissingPath::new(&directory, &name)));
         }
     }
-    Ok(gaps)
+    Ok(paths)
 }
 
-/// Returns the listed names that stand for `names[depth]`, by their directory with its final slash.
+/// Returns the listed names that match the glob component `names[depth]`, grouped by their parent
+/// directory, which has a trailing slash.
 fn children_at(
     source: &Source,
     names: &[&str],
@@ -82,13 +87,13 @@ fn children_at(
 ) -> Result<BTreeMap<String, BTreeSet<String>>, RootError> {
     let mut children: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let any_number = crate::Glob::new(names[depth]);
-    // Such a name is only a part of alternatives that contain a slash.
+    // A component fails to compile if it is a fragment of a group with a slash, such as `{a/b,c}`.
     let Ok(any_number) = any_number else { return Ok(children) };
     let may_be_deeper = names[..depth].contains(&"**");
     for entry in source.entries(None)? {
         record_progress();
         let Entry { path, kind } = entry?;
-        // An empty directory, or a file that is no input, does not fill its place.
+        // An empty directory, or a file that is not an input, does not count as present.
         if matches!(kind, EntryKind::Skipped(skip) if skip != Skip::MatchedDirectory) {
             continue;
         }
@@ -114,19 +119,20 @@ fn has_match(names: &BTreeSet<String>, glob: &str) -> bool {
     compile(glob).is_ok_and(|glob| candidates.any(|name| glob.is_match(name)))
 }
 
-impl Gap {
-    fn new(directory: &str, glob: &str) -> Gap {
-        let (kind, name) = match is_literal(glob) {
-            true => (IdentityKind::Unread, literal_start(glob)),
-            false => (IdentityKind::Missing, glob.into()),
+impl MissingPath {
+    fn new(directory: &str, glob: &str) -> MissingPath {
+        let (kind, name) = if is_literal(glob) {
+            (IdentityKind::Unread, literal_start(glob))
+        } else {
+            (IdentityKind::Missing, glob.into())
         };
-        Gap { key: format!("{directory}{name}"), kind }
+        MissingPath { key: format!("{directory}{name}"), kind }
     }
 }
 
-fn describe(gaps: &[Gap]) -> String {
-    let names = Vec::from_iter(gaps.iter().take(NAMED_GAPS_MAX).map(|gap| gap.key.as_str()));
-    let others = if gaps.len() > names.len() { " and others" } else { "" };
+fn describe(paths: &[MissingPath]) -> String {
+    let names = Vec::from_iter(paths.iter().take(NAMED_PATHS_MAX).map(|path| path.key.as_str()));
+    let others = if paths.len() > names.len() { " and others" } else { "" };
     format!(
         "it is missing: restore it, or use * in its place. The dataset lacks {}{others}",
         names.join(", ")

@@ -21,7 +21,8 @@ pub(super) struct ReachabilityCheck {
     joined: WallTime,
     /// When the check started or completed.
     at: Time,
-    /// See [`Membership::check_reachability`].
+    /// Whether the node receives datagrams, or why it must wait: the check is pending or has
+    /// failed.
     result: Result<bool, WaitReason>,
 }
 
@@ -73,6 +74,7 @@ impl Membership {
             }
             Err(reason) => return MembershipReply::Wait(reason),
         };
+        // A new node must first persist the cluster id, and then repeat its request.
         if claimed.is_none() {
             return MembershipReply::SaveCluster { cluster };
         }
@@ -100,13 +102,14 @@ impl Membership {
             return Some(MembershipReply::Absent);
         }
         // Another node may take the name as long as this one is not a member.
-        (is_clone || self.is_member()).then(|| {
-            let refusal = self.refuse_name(now, &member.node, self.me.addr, is_clone);
-            MembershipReply::Refused(refusal)
-        })
+        if !is_clone && !self.is_member() {
+            return None;
+        }
+        let refusal = self.refuse_name(now, &member.node, self.me.addr, is_clone);
+        Some(MembershipReply::Refused(refusal))
     }
 
-    /// Builds the refusal for a name that the node at `holder` owns, and suggests a free one.
+    /// Builds the refusal for a name that the node at `holder` owns, and suggests a free name.
     pub(super) fn refuse_name(
         &mut self,
         now: Time,
@@ -127,12 +130,14 @@ impl Membership {
 
     /// Returns the first unused name among `NAME-2`, `NAME-3` and so on.
     fn free_name(&self, taken: &NodeId) -> NodeId {
-        let numbered = taken.as_str().rsplit_once('-');
-        let base = numbered.filter(|(base, number)| {
-            number.parse::<u32>().is_ok()
-                && NodeId::new(base).is_ok_and(|id| self.is_name_taken(&id))
-        });
-        let base = base.map_or(taken.as_str(), |(base, _)| base);
+        let mut base = taken.as_str();
+        // If `NAME` and `NAME-2` are both taken, suggest `NAME-3` rather than `NAME-2-2`.
+        if let Some((prefix, number)) = base.rsplit_once('-')
+            && number.parse::<u32>().is_ok()
+            && NodeId::new(prefix).is_ok_and(|id| self.is_name_taken(&id))
+        {
+            base = prefix;
+        }
         let names = (2..=u32::MAX).map(|number| {
             let number = format!("-{number}");
             let length = base.len().min(NodeId::LENGTH_MAX - number.len());

@@ -11,7 +11,6 @@ use std::time::Duration;
 use dlc_protocol::membership::{MembershipRequest, Message, ViewDigest};
 use dlc_protocol::types::{Member, MemberState, NodeId, SUCCESSORS, Time};
 
-use crate::members::MemberRecord;
 use crate::{DIVERGENT_VIEWS_MAX, ExchangePurpose, Membership, config};
 
 /// Reconnection attempts are more frequent for this long after startup or the latest removal.
@@ -26,6 +25,7 @@ pub(super) struct DivergentView {
 }
 
 impl Membership {
+    /// Compares the view digest of `sender` with this node's, and schedules or cancels a full sync.
     pub(super) fn compare_digest(
         &mut self,
         now: Time,
@@ -34,28 +34,30 @@ impl Membership {
         digest: ViewDigest,
     ) {
         let record = self.members.record(&sender.node);
-        let is_older = |record: &MemberRecord| record.member.incarnation < sender.incarnation;
-        let unknown = record.is_none_or(is_older);
+        let unknown = record.is_none_or(|record| record.member.incarnation < sender.incarnation);
         let leaving = record.is_some_and(|record| record.member.state == MemberState::Left);
         if !unknown && (leaving || digest == self.members.digest()) {
             self.divergent_views.remove(&sender.node);
             return;
         }
-        let has_room = self.divergent_views.len() < DIVERGENT_VIEWS_MAX;
-        // A sync with an unknown member is due immediately.
-        let since = if unknown { now - config::SYNC_AFTER } else { now };
-        let known = self.divergent_views.get(&sender.node).map(|divergence| divergence.since);
-        if has_room || known.is_some() {
-            let since = known.unwrap_or(since);
-            let addr = from;
-            let divergent = DivergentView { since, digest, addr };
-            self.divergent_views.insert(sender.node.clone(), divergent);
-        }
+        let since = match self.divergent_views.get(&sender.node) {
+            Some(divergent) => divergent.since,
+            None if self.divergent_views.len() >= DIVERGENT_VIEWS_MAX => return,
+            // A sync with an unknown member or incarnation is due immediately.
+            None if unknown => now - config::SYNC_AFTER,
+            None => now,
+        };
+        let divergent = DivergentView { since, digest, addr: from };
+        self.divergent_views.insert(sender.node.clone(), divergent);
     }
 
+    /// Returns when the next full sync is due, or `None` if no view differs or a sync is running.
     pub(super) fn sync_due(&self) -> Option<Time> {
         let since = self.divergent_views.values().map(|divergence| divergence.since).min()?;
-        (!self.is_exchanging(ExchangePurpose::Sync)).then(|| since + config::SYNC_AFTER)
+        if self.is_exchanging(ExchangePurpose::Sync) {
+            return None;
+        }
+        Some(since + config::SYNC_AFTER)
     }
 
     /// Syncs with the member whose view has differed the longest. Only one sync runs at a time.
@@ -92,6 +94,9 @@ impl Membership {
 
     /// Pings one removed member, to heal partitions. Only its ring predecessors do so, which keeps
     /// the cost per member independent of the cluster size.
+    ///
+    /// Also syncs with one former member that has not been seen since startup and, if this node
+    /// receives no datagrams, asks its successor to test that again.
     pub(super) fn reconnect(&mut self, now: Time) {
         let failed: Vec<NodeId> = self
             .members
@@ -139,10 +144,11 @@ impl Membership {
     /// Sends `message` to each configured introducer, and to the same ports on this machine, where
     /// an introducer may have been started without this node's knowledge.
     pub(super) fn send_to_introducers(&mut self, message: &Message) {
-        let configured = self.contacts.introducers.iter();
-        let on_this_machine = |addr: &SocketAddr| SocketAddr::new(self.me.addr.ip(), addr.port());
-        let introducers: BTreeSet<SocketAddr> =
-            configured.flat_map(|addr| [*addr, on_this_machine(addr)]).collect();
+        let mut introducers = BTreeSet::new();
+        for addr in &self.contacts.introducers {
+            introducers.insert(*addr);
+            introducers.insert(SocketAddr::new(self.me.addr.ip(), addr.port()));
+        }
         for introducer in introducers {
             self.transmit(introducer, None, message.clone(), Vec::new());
         }

@@ -1,6 +1,11 @@
 //! Timeouts and limits of the membership protocol. They must be the same on all members.
 //!
-//! Compile-time assertions at the end check the relations that guarantees P1 and P2 depend on.
+//! Compile-time assertions at the end check the relations that two guarantees depend on: all live
+//! members learn of a silent machine within 5 s (P1), and neither 30 % packet loss nor a pause of 1
+//! s removes a live member (P2).
+//!
+//! A member's *monitors* are its ring predecessors, which ping it. *Helpers* probe it on a
+//! monitor's behalf. To *accuse* a member is to declare it suspect.
 
 use std::time::Duration;
 
@@ -25,30 +30,30 @@ pub(crate) const ACK_TIMEOUT: Duration = millis(300);
 pub(crate) const PROBE_WINDOW: Duration = millis(1750);
 /// Interval between TCP probes of a silent target, and the delay before the first one.
 pub(crate) const CONNECT_INTERVAL: Duration = millis(600);
-/// A monitor that received nothing from anyone during a probe may be the faulty one itself. It
-/// extends the probe by this long before it accuses.
+/// Extra time for a probe during which the monitor received nothing from anyone, because the
+/// monitor itself may be the faulty member.
 pub(crate) const ISOLATION_GRACE: Duration = millis(300);
-/// Each point of the local health score lengthens the probe window by this much. The score rises
-/// with each pause of this process and each probe during which it received nothing (Lifeguard,
-/// section 3.1).
+/// Time added to the probe window for each point of the local health score. The score rises with
+/// each pause of this process and each probe during which it received nothing (Lifeguard, section
+/// 3.1).
 pub(crate) const LOCAL_HEALTH_STEP: Duration = millis(100);
 /// Maximum local health score.
 pub(crate) const LOCAL_HEALTH_MAX: u32 = 3;
-/// A suspect is removed after this time unless it refutes the suspicion. A second accusation
+/// Time after which a suspect is removed unless it refutes the suspicion. A second accusation
 /// removes it immediately.
 pub(crate) const SUSPICION_TIMEOUT: Duration = millis(1500);
-/// Replaces `SUSPICION_TIMEOUT` if no third member is left to confirm the suspicion, or if the
-/// suspect's host refuses connections.
+/// Time after which a suspect is removed if no third member is left to confirm the suspicion, or if
+/// the suspect's host refuses connections.
 pub(crate) const SUSPICION_TIMEOUT_SHORT: Duration = millis(300);
 /// Number of helpers asked in each round of indirect probes.
 pub(crate) const HELPERS: usize = 3;
-/// Helpers are chosen from this many nearest predecessors of the target. It is twice the number of
-/// monitors, so that helpers remain if a member and its three monitors fail together.
+/// Number of a target's nearest predecessors from which helpers are chosen. It is twice the number
+/// of monitors, so that helpers remain if a member and its three monitors fail together.
 pub(crate) const HELPER_CANDIDATES: usize = 2 * SUCCESSORS;
 /// A timer that fires later than this indicates that the process was paused. Acks missed during the
 /// pause are not evidence against other members.
 pub(crate) const PAUSE_TOLERANCE: Duration = millis(300);
-/// Two members whose views differ for this long perform a full state sync.
+/// How long the views of two members may differ before they perform a full state sync.
 pub(crate) const SYNC_AFTER: Duration = millis(2000);
 /// Interval at which a member pings one removed member, to heal partitions. Five times as long once
 /// the latest removal is more than a minute old.
@@ -69,7 +74,8 @@ pub(crate) const FORMER_MEMBERS_SAVED_MAX: usize = 10;
 pub(crate) const FORMER_MEMBERS_PER_ROUND: usize = 5;
 /// Number of other members that try to connect to a joining node if the first one cannot.
 pub(crate) const REFERRALS_MAX: usize = 2;
-/// Interval at which a joining node polls a member for the result of its check.
+/// Interval at which a joining node polls a member for the result of the member's reachability
+/// check or name check.
 pub(crate) const CHECK_INTERVAL: Duration = millis(100);
 /// How long a member caches a reachability check, so that repeated join requests are cheap.
 pub(crate) const CHECK_LIFETIME: Duration = millis(5000);
@@ -79,7 +85,7 @@ pub(crate) const CHECKS_MAX: usize = 64;
 pub(crate) const EXCHANGE_TIMEOUT: Duration = millis(3000);
 /// Number of times that a leaving member announces its departure.
 pub(crate) const LEAVE_ROUNDS: u32 = 3;
-/// Interval between those announcements.
+/// Interval between a leaving member's announcements of its departure.
 pub(crate) const LEAVE_INTERVAL: Duration = millis(100);
 /// Maximum number of tombstones (records of removed members). The oldest is dropped first.
 pub(crate) const TOMBSTONES_MAX: usize = 1000;
@@ -94,7 +100,7 @@ pub(crate) const EVENTS_MAX: usize = 1000;
 /// Number of pings and acks on which a member piggybacks each update: enough to reach each of its
 /// six ring neighbours twice.
 pub(crate) const PIGGYBACK_MAX: u32 = 4 * SUCCESSORS as u32;
-/// An update is dropped after this time, even if it was piggybacked fewer times.
+/// Time after which an update leaves the gossip queue, however rarely it was piggybacked.
 pub(crate) const PIGGYBACK_LIFETIME: Duration = millis(10_000);
 
 /// All live members must learn of a silent failure within this time (guarantee P1).

@@ -11,7 +11,6 @@ use dlc_protocol::membership::{
 use dlc_protocol::types::{Member, MemberState, NodeId, Time};
 
 use crate::detector::Requester;
-use crate::members::MemberRecord;
 use crate::{Membership, Output, Phase};
 
 impl Membership {
@@ -30,8 +29,8 @@ impl Membership {
     }
 
     fn handle_member_datagram(&mut self, now: Time, from: SocketAddr, datagram: MemberDatagram) {
-        let own = |cluster| RecipientTag::of(cluster, Some(&self.me.node));
-        if self.cluster.map(own) != Some(datagram.to) {
+        let own_tag = self.cluster.map(|cluster| RecipientTag::of(cluster, Some(&self.me.node)));
+        if own_tag != Some(datagram.to) {
             self.stats.wrong_destination += 1;
             return;
         }
@@ -67,6 +66,7 @@ impl Membership {
                 self.acknowledge(from, sender, sequence, Some(digest));
             }
             Message::Ack { sequence, digest } => {
+                // An ack omits the digest if it equals the digest in the ping.
                 let digest = digest.unwrap_or_else(|| self.members.digest());
                 self.compare_digest(now, from, sender, digest);
                 self.detector.handle_ack(now, &sender.server_id(), sequence);
@@ -94,9 +94,10 @@ impl Membership {
 
     /// Returns the update that tells `sender` it was suspected, removed or replaced, if any.
     fn correction(&self, sender: &Member) -> Vec<Update> {
-        let record = self.members.record(&sender.node);
-        let stale = record.filter(|record| is_stale(&record.member, sender));
-        stale.map(MemberRecord::update).into_iter().collect()
+        match self.members.record(&sender.node) {
+            Some(record) if is_stale(&record.member, sender) => vec![record.update()],
+            _ => Vec::new(),
+        }
     }
 
     /// Acks a ping. `ping_digest` is the view digest that the ping carried.
@@ -123,8 +124,10 @@ impl Membership {
             return;
         };
         let addr = record.member.addr;
-        let is_not_alive = record.member.state != MemberState::Alive;
-        let extra = is_not_alive.then(|| record.update()).into_iter().collect();
+        let mut extra = Vec::new();
+        if record.member.state != MemberState::Alive {
+            extra.push(record.update());
+        }
         let digest = self.members.digest();
         let message = Message::Ping { sequence, digest };
         self.transmit(addr, Some(target), message, extra);

@@ -93,47 +93,53 @@ pub(crate) enum Action {
 /// A member that has asked this node for an indirect probe.
 #[derive(Clone, Debug)]
 pub(crate) struct Requester {
-    /// Its name.
+    /// The requester's name.
     pub(crate) node: NodeId,
     /// The address to relay the ack to.
     pub(crate) addr: SocketAddr,
-    /// Sequence number of its own probe.
+    /// Sequence number of the requester's own probe.
     pub(crate) sequence: u64,
 }
 
+/// A running probe: a series of pings and TCP connections that ends in an ack or a failure.
 #[derive(Clone, Debug)]
 struct Probe {
     sequence: u64,
     started: Time,
     next_ping: Time,
     deadline: Time,
+    /// When to probe the target over TCP next.
     connect_at: Time,
     /// Pings sent so far.
     rounds: u32,
     /// Connections refused so far.
     refused: u32,
-    /// The target's connection was closed, so it is probed over UDP and TCP immediately.
+    /// Whether the target is probed over UDP and TCP immediately, for example because its
+    /// connection was closed.
     urgent: bool,
-    /// Request indirect probes with the very first ping, because the target closed its connection
-    /// to this node. Never set on behalf of another member: two helpers would ask each other
-    /// forever.
+    /// Whether to request indirect probes with the very first ping, because the target closed its
+    /// connection to this node. Never set on behalf of another member: two helpers would ask each
+    /// other forever.
     indirect_immediately: bool,
-    /// The deadline has been extended once, because this node may be isolated.
+    /// Whether the deadline has been extended once, because this node may be isolated.
     extended: bool,
     /// Members to relay an ack to, each with its address and the sequence number of its request.
     requesters: BTreeMap<NodeId, (SocketAddr, u64)>,
 }
 
+/// A member that this node probes, with its running probe and its latest result.
 #[derive(Clone, Debug)]
 struct ProbeTarget {
     server: ServerId,
+    /// Whether the target is a ring successor of this node, and is therefore probed periodically.
     monitored: bool,
     next_probe: Time,
     /// When to start the second probe. Cleared once the first one succeeds.
     second_probe: Option<Time>,
     probe: Option<Probe>,
     failed_at: Option<Time>,
-    /// The last probe failed with refused connections: the host is up, but the process is not.
+    /// Whether the last probe failed with refused connections: the host is up, but the process is
+    /// not.
     refused: bool,
     acked_at: Option<Time>,
 }
@@ -191,13 +197,13 @@ impl Detector {
 
     /// Returns the members that are probed periodically.
     pub(crate) fn monitored(&self) -> impl Iterator<Item = &NodeId> {
-        let monitored = |(_, target): &(&NodeId, &ProbeTarget)| target.monitored;
-        self.targets.iter().filter(monitored).map(|(node, _)| node)
+        self.targets.iter().filter(|(_, target)| target.monitored).map(|(node, _)| node)
     }
 
     /// Sets the monitored members to exactly `successors`.
     ///
-    /// New ones are pinged immediately, because they may have failed while they had no monitor.
+    /// New successors are pinged immediately, because they may have failed while they had no
+    /// monitor.
     pub(crate) fn monitor(&mut self, now: Time, successors: &[ServerId], rng: &mut Rng) {
         for server in successors {
             if let Some(target) = target_mut(&mut self.targets, server) {
@@ -322,8 +328,9 @@ impl Detector {
         self.actions.push(target.fail(now, ProbeFailure::Refused));
     }
 
-    /// Handles a TCP probe whose connection broke. If the target has just closed another one, it is
-    /// probably exiting with its listener still open, and will refuse the next attempt.
+    /// Handles a TCP probe whose connection broke. If the target has just closed another
+    /// connection, it is probably exiting with its listener still open, and will refuse the next
+    /// attempt.
     pub(crate) fn handle_broken_connection(&mut self, now: Time, server: &ServerId, sequence: u64) {
         let probe = target_mut(&mut self.targets, server).and_then(|target| target.probe.as_mut());
         if let Some(probe) = probe.filter(|probe| probe.sequence == sequence && probe.urgent) {
@@ -395,6 +402,8 @@ impl Detector {
         self.targets.values().map(ProbeTarget::due).min()
     }
 
+    /// Takes the steps that are due for `node`: starts a periodic probe, extends or fails an
+    /// expired probe, pings, and connects.
     fn advance(&mut self, now: Time, node: &NodeId, has_other_members: bool) {
         let last_heard = self.last_heard_except(node);
         let Some(target) = self.targets.get_mut(node) else {
@@ -435,6 +444,8 @@ impl Detector {
         }
     }
 
+    /// Returns when this node last heard from a member other than `node`, or time 0 if it never
+    /// has.
     fn last_heard_except(&self, node: &NodeId) -> Time {
         let mut heard = self.heard.iter().flatten();
         let other = heard.find(|(name, _)| name != node);
@@ -504,19 +515,24 @@ impl ProbeTarget {
         }
     }
 
+    /// Returns when the next timer of this target expires.
     fn due(&self) -> Time {
-        match (&self.probe, self.failed_at.or(self.acked_at)) {
-            (Some(probe), _) => probe.next_ping.min(probe.deadline).min(probe.connect_at),
-            (None, _) if self.monitored => self.next_probe,
-            (None, Some(result_at)) => result_at + RESULT_LIFETIME,
-            (None, None) => Time::MAX,
+        if let Some(probe) = &self.probe {
+            return probe.next_ping.min(probe.deadline).min(probe.connect_at);
         }
+        if self.monitored {
+            return self.next_probe;
+        }
+        // An unmonitored target is dropped when its last result expires.
+        let result_at = self.failed_at.or(self.acked_at);
+        result_at.map_or(Time::MAX, |at| at + RESULT_LIFETIME)
     }
 }
 
 impl Probe {
     fn new(now: Time, sequence: u64, monitored: bool, local_health: u32) -> Probe {
-        // The requester has already waited for the ack timeout.
+        // An indirect probe is shorter, because its requester has already waited for the ack
+        // timeout.
         let window = if monitored {
             config::PROBE_WINDOW + config::LOCAL_HEALTH_STEP * local_health
         } else {

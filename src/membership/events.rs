@@ -23,9 +23,9 @@ pub enum ProbeFailure {
 /// Why a member was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemovalReason {
-    /// These members all accused it.
+    /// These members all accused the removed member.
     Agreement(Vec<NodeId>),
-    /// It did not refute the suspicion in time.
+    /// The member did not refute the suspicion in time.
     Expired,
     /// Another member reported the removal.
     Reported,
@@ -47,29 +47,29 @@ impl RemovalReason {
 /// What happened to the member that an [`Event`] is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// It joined the cluster.
+    /// The member joined the cluster.
     Joined,
-    /// It joined and took over the name of the process at this address.
+    /// The member joined and took over the name of the process at this address.
     TookOver(SocketAddr),
-    /// This node's probe of it failed.
+    /// This node's probe of the member failed.
     ProbeFailed(ProbeFailure),
-    /// It was accused by [`Event::by`].
+    /// The member was declared suspect by [`Event::by`].
     Suspected,
-    /// It refuted a suspicion with a higher incarnation.
+    /// The member refuted a suspicion with a higher incarnation.
     Refuted,
-    /// It returned with a higher incarnation after being removed.
+    /// The member returned with a higher incarnation after being removed.
     Returned,
-    /// It was removed as failed.
+    /// The member was removed as failed.
     Removed(RemovalReason),
-    /// It left the cluster gracefully.
+    /// The member left the cluster gracefully.
     Left,
-    /// Its process was stopped on request, and may return.
+    /// The member's process was stopped on request, and may return.
     Stopped,
-    /// It moved to this address.
+    /// The member moved to this address.
     Moved(SocketAddr),
     /// This process was paused for this long, and discarded its evidence against other members.
     Paused(Duration),
-    /// A newer process took over its name.
+    /// A newer process took over the member's name.
     Evicted,
 }
 
@@ -80,7 +80,7 @@ pub struct Event {
     pub at: WallTime,
     /// The member that the event is about.
     pub member: NodeId,
-    /// That member's incarnation.
+    /// The incarnation of the member that the event is about.
     pub(crate) incarnation: Incarnation,
     /// The member that caused or reported the event.
     pub(crate) by: NodeId,

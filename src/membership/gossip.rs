@@ -17,6 +17,7 @@ use crate::config::PIGGYBACK_MAX;
 struct QueuedUpdate {
     update: Update,
     since: Time,
+    /// Number of datagrams on which the update has been piggybacked.
     sent: u32,
 }
 

@@ -4,13 +4,14 @@
 //! only soft state: members announce themselves every second, so it can be restarted or replaced at
 //! any time.
 //!
-//! It also authorizes the bootstrap of a new cluster. It cannot distinguish its first start from a
-//! move to another machine, where it knows no members yet. It therefore authorizes only a node on
-//! its own machine, and only after it has waited for announcements and knows no members.
+//! The introducer also authorizes the bootstrap of a new cluster. It cannot distinguish its first
+//! start from a move to another machine, where it knows no members yet. It therefore authorizes
+//! only a node on its own machine, and only after it has waited for announcements and knows no
+//! members.
 //!
 //! A node can host an introducer, which then also knows whether that node belongs to a cluster.
 //!
-//! It is driven like [`Membership`](super::Membership), but has no timers.
+//! The introducer is driven like [`Membership`](super::Membership), but has no timers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -24,13 +25,14 @@ use dlc_protocol::types::{Rng, ServerId, Time};
 
 /// Grace period after startup for existing members to announce themselves.
 const STARTUP_WAIT: Duration = Duration::from_secs(3);
-/// Unreadable datagrams postpone a new cluster until this long after startup at most, because
-/// anyone can send them. It covers five handshakes of a member that gets no resets.
+/// Maximum time after startup for which unreadable datagrams can postpone a new cluster. There is a
+/// limit because anyone can send them. It leaves time for five handshakes of a member that is never
+/// told that its session was reset.
 const STARTUP_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A member that has not announced itself for this long is no longer considered live.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Once a node is authorized to bootstrap a cluster, no other node is for this long. By then, it
-/// must have persisted the new cluster's log and id.
+/// How long a node's exclusive authorization to bootstrap a cluster lasts. By then, the node must
+/// have persisted the new cluster's log and id.
 pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of addresses stored. The one that has been silent longest is evicted first.
 const MEMBERS_MAX: usize = 5000;
@@ -40,8 +42,8 @@ const REFERRALS_MAX: usize = 5;
 /// A member's latest announcement.
 #[derive(Clone, Copy, Debug)]
 struct Announcement {
-    /// The announcement's destination hash, which is derived from the cluster id and identifies
-    /// it.
+    /// The announcement's recipient tag, which is a hash of the cluster id and so identifies the
+    /// cluster.
     cluster: RecipientTag,
     /// Digest of the member's view.
     digest: ViewDigest,
@@ -52,7 +54,8 @@ struct Announcement {
 #[derive(Clone, Debug)]
 pub struct Introducer {
     started: Time,
-    /// Until then, members may exist whose announcements cannot be decrypted yet.
+    /// The earliest time to authorize a new cluster. Before it, members may exist whose
+    /// announcements cannot be decrypted yet.
     bootstrap_from: Time,
     members: BTreeMap<SocketAddr, Announcement>,
     /// The node authorized to bootstrap a cluster, and when that authorization expires.
@@ -122,8 +125,9 @@ impl Introducer {
     /// Handles a datagram that held no message, such as a handshake or data that cannot be
     /// decrypted.
     ///
-    /// After a restart, that is all that arrives from a member until it has a new session, which
-    /// packet loss or a flood can delay. Nothing arrives at a first start.
+    /// Such a datagram postpones the bootstrap of a new cluster, because it suggests that members
+    /// exist. After the introducer restarts, it can read nothing from a member until they have a
+    /// new session, which packet loss or a flood can delay.
     pub fn handle_unreadable_datagram(&mut self, now: Time) {
         self.bootstrap_from = (now + SILENCE_TIMEOUT).min(self.started + STARTUP_WAIT_MAX);
     }
@@ -169,28 +173,25 @@ impl Introducer {
         own: Option<RecipientTag>,
         requester: SocketAddr,
     ) -> Vec<SocketAddr> {
-        let is_own = |addr: SocketAddr, entry: &Announcement| {
+        let members = self.choose(now, REFERRALS_MAX, |addr, entry| {
             addr != requester && own == Some(entry.cluster)
-        };
-        let members = self.choose(now, REFERRALS_MAX, is_own);
+        });
         if !members.is_empty() {
             return members;
         }
         let mut sizes: BTreeMap<RecipientTag, usize> = BTreeMap::new();
-        let is_other = |(addr, entry): &(&SocketAddr, &Announcement)| {
-            **addr != requester && is_live(entry, now)
-        };
-        for (_, entry) in self.members.iter().filter(is_other) {
-            *sizes.entry(entry.cluster).or_default() += 1;
+        for (addr, entry) in &self.members {
+            if *addr != requester && is_live(entry, now) {
+                *sizes.entry(entry.cluster).or_default() += 1;
+            }
         }
-        let largest = sizes.into_iter().max_by_key(|(_, size)| *size);
-        largest.map_or_else(Vec::new, |(cluster, _)| {
-            let is_in_largest =
-                |addr, entry: &Announcement| addr != requester && entry.cluster == cluster;
-            self.choose(now, REFERRALS_MAX, is_in_largest)
-        })
+        let Some((largest, _)) = sizes.into_iter().max_by_key(|(_, size)| *size) else {
+            return Vec::new();
+        };
+        self.choose(now, REFERRALS_MAX, |addr, entry| addr != requester && entry.cluster == largest)
     }
 
+    /// Returns why the requesting node may not bootstrap a new cluster now, or `None` if it may.
     fn bootstrap_refusal(
         &self,
         now: Time,
@@ -199,20 +200,26 @@ impl Introducer {
     ) -> Option<WaitReason> {
         let others = self.members.iter();
         let others = others.filter(|(addr, _)| **addr != request.member.addr);
-        let last = others.max_by_key(|(_, entry)| entry.heard);
-        let bootstrapping = self.bootstrapping.as_ref();
-        let is_other = |(server, until): &&(ServerId, Time)| {
-            *until > now && *server != request.member.server_id()
-        };
-        if let Some((last, _)) = last {
-            Some(WaitReason::MembersSilent { last: *last })
-        } else if now < self.bootstrap_from || self.host_has_cluster {
-            Some(WaitReason::Starting)
-        } else if !request.is_first_introducer || !is_local || request.member.is_worker {
-            Some(WaitReason::NoMembers)
-        } else {
-            bootstrapping.filter(is_other).map(|_| WaitReason::Forming)
+        // A cluster exists, and its silent members may return.
+        if let Some((last, _)) = others.max_by_key(|(_, entry)| entry.heard) {
+            return Some(WaitReason::MembersSilent { last: *last });
         }
+        // A cluster may exist whose members have not announced themselves yet.
+        if now < self.bootstrap_from || self.host_has_cluster {
+            return Some(WaitReason::Starting);
+        }
+        // The founder must run on the machine of its first introducer, and must be able to vote.
+        if !request.is_first_introducer || !is_local || request.member.is_worker {
+            return Some(WaitReason::NoMembers);
+        }
+        // Another node is already authorized to bootstrap.
+        if let Some((server, until)) = &self.bootstrapping
+            && *until > now
+            && *server != request.member.server_id()
+        {
+            return Some(WaitReason::Forming);
+        }
+        None
     }
 
     /// Returns up to `count` random live members that satisfy `predicate`.
@@ -222,11 +229,12 @@ impl Introducer {
         count: usize,
         predicate: impl Fn(SocketAddr, &Announcement) -> bool,
     ) -> Vec<SocketAddr> {
-        let matches = |(addr, entry): &(&SocketAddr, &Announcement)| {
-            is_live(entry, now) && predicate(**addr, entry)
-        };
-        let found = self.members.iter().filter(matches);
-        let mut found: Vec<SocketAddr> = found.map(|(addr, _)| *addr).collect();
+        let mut found = Vec::new();
+        for (addr, entry) in &self.members {
+            if is_live(entry, now) && predicate(*addr, entry) {
+                found.push(*addr);
+            }
+        }
         let mut chosen = Vec::new();
         while chosen.len() < count && !found.is_empty() {
             let index = self.rng.below(found.len() as u64) as usize;
@@ -235,13 +243,15 @@ impl Introducer {
         chosen
     }
 
+    /// Records an announcement. If the table is full, evicts the member that has been silent
+    /// longest.
     fn add(&mut self, addr: SocketAddr, cluster: RecipientTag, digest: ViewDigest, heard: Time) {
         let entry = Announcement { cluster, digest, heard };
         self.members.insert(addr, entry);
-        if self.members.len() > MEMBERS_MAX {
-            let silent = self.members.iter().min_by_key(|(_, entry)| entry.heard);
-            let silent = silent.map(|(addr, _)| *addr);
-            silent.and_then(|addr| self.members.remove(&addr));
+        if self.members.len() > MEMBERS_MAX
+            && let Some((&oldest, _)) = self.members.iter().min_by_key(|(_, entry)| entry.heard)
+        {
+            self.members.remove(&oldest);
         }
     }
 }

@@ -27,7 +27,8 @@ pub(super) struct Contacts {
     /// Whether the first introducer may authorize a new cluster. False if the first configured
     /// introducer has no address and is missing from the list.
     pub(super) first_may_bootstrap: bool,
-    /// See [`Membership::set_bootstrap_quorum`].
+    /// Number of introducers that must report that they know no cluster before this node may
+    /// bootstrap a cluster. See [`Membership::set_bootstrap_quorum`].
     pub(super) bootstrap_quorum: usize,
     /// Members from before this start. Includes this node's previous address if it has changed: a
     /// process that responds there reveals this data directory as a clone.
@@ -39,27 +40,30 @@ pub(super) struct Contacts {
 /// State of a join in progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct JoinState {
-    /// The user requested a new cluster.
+    /// Whether the user requested a new cluster.
     is_new_cluster: bool,
     /// From this time on, a node that reaches no member of its cluster starts alone.
     pub(super) alone_at: Time,
+    /// When the next join request is due.
     pub(super) next_at: Time,
+    /// Number of unsuccessful rounds so far, which determines the backoff.
     rounds: u32,
     /// Contacts still to try in this round.
     queue: VecDeque<SocketAddr>,
     /// Contacts already tried in this round.
     tried: BTreeSet<SocketAddr>,
-    /// In this round, the first introducer authorized a new cluster.
+    /// Whether the first introducer authorized a new cluster in this round.
     may_bootstrap: bool,
     /// The introducers that reported in this round that they know no cluster.
     without_cluster: BTreeSet<SocketAddr>,
-    /// In this round, a process that may know the cluster told this node to wait.
+    /// Whether a process that may know the cluster told this node to wait in this round.
     must_wait: bool,
-    /// In this round, a member of another cluster replied. Other contacts may serve the right one.
+    /// The refusal from a member of another cluster in this round. The round continues, because
+    /// other contacts may belong to the right cluster.
     wrong_cluster: Option<JoinRefusal>,
     /// For each contact, the latest reason why it did not admit this node.
     reasons: BTreeMap<SocketAddr, WaitReason>,
-    /// The driver is persisting the cluster id.
+    /// Whether the driver is persisting the cluster id.
     saving_cluster_id: bool,
 }
 
@@ -114,8 +118,8 @@ impl Membership {
 
     /// Announces that this process is about to exit on request, and may return.
     ///
-    /// The members remove it like a failed one, but at once and without a suspicion. If the
-    /// datagrams are lost, they detect the exit as a crash.
+    /// The other members remove this node as if it had failed, but at once and without a suspicion.
+    /// If the datagrams are lost, they detect the exit as a crash.
     pub fn handle_stop(&mut self) {
         if self.is_member() {
             self.me.state = MemberState::Failed;
@@ -160,6 +164,7 @@ impl Membership {
         })
     }
 
+    /// Queues the contacts for a round of join requests: all introducers, then some former members.
     fn start_round(&mut self) {
         let mut former = self.contacts.former_members.clone();
         let joining = &mut self.joining;
@@ -204,7 +209,8 @@ impl Membership {
         self.start_exchange(now, to, request, ExchangePurpose::Join);
     }
 
-    /// Ends a round in which no contact admitted this node.
+    /// Ends a round in which no contact admitted this node. The node then gives up, bootstraps a
+    /// cluster, starts alone, or retries after a backoff.
     fn end_round(&mut self, now: Time) {
         let joining = &mut self.joining;
         let wrong_cluster = joining.wrong_cluster.take();
@@ -309,8 +315,10 @@ impl Membership {
     fn try_next(&mut self, members: Vec<SocketAddr>) {
         let own = self.me.addr;
         let joining = &mut self.joining;
-        let is_untried = |addr: &SocketAddr| *addr != own && !joining.tried.contains(addr);
-        for addr in members.into_iter().filter(is_untried) {
+        for addr in members {
+            if addr == own || joining.tried.contains(&addr) {
+                continue;
+            }
             joining.queue.retain(|other| *other != addr);
             joining.queue.push_front(addr);
         }
@@ -349,6 +357,8 @@ impl Membership {
         self.outputs.push_back(Output::JoinRefused { reason });
     }
 
+    /// Completes the join, with the `incarnation` and the member records (`updates`) that the
+    /// admitting member sent. A node that starts alone has no updates.
     fn become_member(
         &mut self,
         now: Time,
@@ -356,6 +366,7 @@ impl Membership {
         incarnation: Incarnation,
         updates: Vec<Update>,
     ) {
+        assert!(matches!(self.phase, Phase::Joining), "only a joining node becomes a member");
         if incarnation > self.me.incarnation && incarnation < INCARNATION_MAX {
             self.me.incarnation = incarnation;
             self.outputs.push_back(Output::SaveIncarnation(incarnation));
@@ -374,6 +385,7 @@ impl Membership {
         let mut new_events = self.events.split_off(recorded);
         new_events.retain(|event| event.kind != EventKind::Joined);
         self.events.append(&mut new_events);
+        // One of the updates may have evicted this node.
         if !self.is_member() {
             return;
         }
@@ -381,6 +393,8 @@ impl Membership {
         self.announce(now);
     }
 
+    /// Announces the departure again if that is due, or emits [`Output::Left`] after the last
+    /// round.
     pub(super) fn advance_leave(&mut self, now: Time) {
         let Phase::Leaving { next_at, rounds } = &mut self.phase else {
             return;

@@ -137,12 +137,12 @@ pub enum Output {
     Joined {
         /// This node's record, as the other members see it.
         member: Member,
-        /// The cluster that it joined.
+        /// The cluster that this node joined.
         cluster: ClusterId,
     },
     /// The join was refused. The node does not retry on its own.
     JoinRefused {
-        /// Why it was refused.
+        /// Why the join was refused.
         reason: JoinRefusal,
     },
     /// This node has finished announcing its departure. The process may exit.
@@ -185,11 +185,14 @@ pub struct Stats {
     pub probes: ProbeStats,
 }
 
+/// The stage of this node's life cycle as a member.
 #[derive(Clone, Debug)]
 enum Phase {
+    /// No join was requested yet, or the last join was refused.
     Idle,
     Joining,
     Member,
+    /// The node has announced its departure `rounds` times, and continues at `next_at`.
     Leaving {
         next_at: Time,
         rounds: u32,
@@ -198,6 +201,7 @@ enum Phase {
     Ended,
 }
 
+/// Why a TCP exchange was started, which determines how its result is handled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ExchangePurpose {
     Join,
@@ -249,11 +253,15 @@ pub struct Membership {
     /// When this node last refuted a report of a live process with its storage id at another
     /// address.
     clone_seen_at: Option<Time>,
+    /// When this member next announces itself to the introducers.
     next_announce: Time,
+    /// When this member next contacts a removed or former member, to heal a partition.
     next_reconnect: Time,
     /// When [`Membership::handle_timeout`] was due. If that is long past, the process was paused.
     timer_due: Time,
+    /// A monotonic time and the wall-clock time of the same instant, for converting between them.
     clock_origin: (Time, WallTime),
+    /// The revision of the view that was last reported as [`Output::ViewChanged`].
     reported_view: u64,
     stats: Stats,
 }
@@ -324,8 +332,9 @@ impl Membership {
 
     /// Lets this node bootstrap a cluster only if `count` introducers report that they know none.
     ///
-    /// By default the first one decides. But an introducer that the node itself hosts has started
-    /// with it, and cannot tell a first start from a lost disk.
+    /// By default the first introducer decides alone. That is not enough if the node hosts that
+    /// introducer: it starts together with the node, so it cannot tell a first start from a lost
+    /// disk.
     pub fn set_bootstrap_quorum(&mut self, count: usize) {
         self.contacts.bootstrap_quorum = count;
     }
@@ -658,7 +667,8 @@ impl Membership {
         self.record_event(now, &self.me.clone(), self.me.node.clone(), kind);
     }
 
-    /// Must be called after handling each input.
+    /// Reports a changed view, and records when the next timer is due so that a pause can be
+    /// detected. Must be called after handling each input.
     fn finish_input(&mut self, now: Time) {
         self.report_view_change(now);
         let due = self.poll_timeout().unwrap_or(Time::MAX);

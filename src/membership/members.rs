@@ -76,12 +76,15 @@ impl MemberRecord {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
+    /// The members' names, by the short hash that identifies the sender of a datagram.
     tags: BTreeMap<SenderTag, NodeId>,
     /// The live members, ordered by ring position.
     ring: BTreeSet<(u64, NodeId)>,
     view: View,
     suspects: BTreeSet<NodeId>,
+    /// The removed members, ordered by the time of their removal.
     tombstones: BTreeSet<(Time, NodeId)>,
+    /// The wrapping sum of the live members' [`fingerprint`]s.
     digest: u64,
 }
 
@@ -106,6 +109,7 @@ impl MemberTable {
         true
     }
 
+    /// Stores a new record of `member`, reported by the node `by`, and updates all derived fields.
     fn replace(&mut self, now: Time, member: Member, by: NodeId) {
         let node = member.node.clone();
         let mut accusers = BTreeSet::new();
@@ -231,7 +235,7 @@ impl MemberTable {
 
     /// Returns a digest that is equal on nodes with the same live members and incarnations.
     ///
-    /// It ignores suspicion, which resolves within seconds.
+    /// The digest ignores suspicion, which resolves within seconds.
     pub(crate) fn digest(&self) -> ViewDigest {
         self.digest.to_be_bytes()
     }
@@ -272,11 +276,13 @@ impl MemberTable {
 /// Adds an accuser to a member that is already suspect in the same incarnation. Returns whether it
 /// was added.
 fn add_accuser(old: &mut MemberRecord, new: &Member, by: NodeId) -> bool {
-    let same = precedence(&old.member) == precedence(new);
-    let suspect =
-        old.member.state == MemberState::Suspect && new.state == MemberState::Suspect && same;
-    let has_room = old.accusers.len() < ACCUSERS_MAX;
-    suspect && has_room && old.accusers.insert(by)
+    let is_same_suspicion = old.member.state == MemberState::Suspect
+        && new.state == MemberState::Suspect
+        && precedence(&old.member) == precedence(new);
+    if !is_same_suspicion || old.accusers.len() >= ACCUSERS_MAX {
+        return false;
+    }
+    old.accusers.insert(by)
 }
 
 /// Returns the member's contribution to the view digest.

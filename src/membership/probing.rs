@@ -12,6 +12,7 @@ use crate::detector::Action;
 use crate::{ExchangeError, ExchangePurpose, Membership, config};
 
 impl Membership {
+    /// Advances the probes that are due, and executes the resulting actions.
     pub(super) fn run_detector(&mut self, now: Time) {
         let has_other_members = self.members.alive_count() > 2;
         self.detector.handle_timeout(now, has_other_members);
@@ -37,6 +38,7 @@ impl Membership {
         }
     }
 
+    /// Asks some of the ring predecessors of `target` to probe it. `round` rotates through them.
     fn request_indirect_probes(
         &mut self,
         now: Time,
@@ -99,6 +101,7 @@ impl Membership {
                     self.compare_digest(now, addr, &member, digest);
                 }
             }
+            // Any other reply means that the target no longer runs at this address.
             Ok(_) | Err(ExchangeError::Refused) => {
                 self.detector.handle_refusal(now, target, sequence);
             }

@@ -16,7 +16,8 @@ use crate::events::{EventKind, ProbeFailure, RemovalReason};
 use crate::members::{MemberRecord, is_live, precedence};
 use crate::{INCARNATION_MAX, Membership, Output, Phase, UPDATES_MAX, config};
 
-/// A live process on a clone of this node's data directory counters a refutation within this time.
+/// Time within which a live process on a clone of this node's data directory answers this node's
+/// refutation with a yet higher incarnation.
 const CLONE_DETECTION_WINDOW: Duration = Duration::from_secs(60);
 
 impl Membership {
@@ -30,8 +31,9 @@ impl Membership {
     ) {
         let record = sender.and_then(|sender| self.members.record(sender));
         if record.is_some_and(|record| !is_live(record.member.state)) {
-            let removes = |update: &Update| update.member.state == MemberState::Failed;
-            updates.retain(|update| update.member.node == self.me.node || !removes(update));
+            updates.retain(|update| {
+                update.member.node == self.me.node || update.member.state != MemberState::Failed
+            });
         }
         self.apply_updates(now, updates);
     }
@@ -200,6 +202,8 @@ impl Membership {
     /// Returns when a suspect is removed unless it refutes the suspicion first.
     pub(super) fn suspicion_expiry(&self, record: &MemberRecord) -> Time {
         let node = &record.member.node;
+        // Waiting is pointless if no third member can confirm, or if the process is known to be
+        // gone.
         let certain = self.members.alive_count() <= 1 || self.detector.was_refused(node);
         let timeout =
             if certain { config::SUSPICION_TIMEOUT_SHORT } else { config::SUSPICION_TIMEOUT };
@@ -261,6 +265,7 @@ impl Membership {
     /// Broadcasts this node's record with an incarnation above `known`, the highest that other
     /// members may have seen.
     pub(super) fn raise_incarnation(&mut self, now: Time, known: Incarnation) {
+        assert!(self.is_member(), "only a member announces a new incarnation");
         let incarnation = Incarnation(known.0 + 1);
         self.me.incarnation = incarnation;
         self.outputs.push_back(Output::SaveIncarnation(incarnation));
@@ -286,33 +291,45 @@ impl Membership {
     }
 }
 
-/// Returns the event to record when the node `by` replaces `old` with `new`, or `None` if the change
-/// is not noteworthy, such as the removal of a member that was not live here.
+/// Returns the event to record when the node `by` replaces `old` with `new`, or `None` if the
+/// change is not noteworthy, such as the removal of a member that was not live here.
 fn event_for_change(
     old: Option<&Member>,
     new: &Member,
     by: &NodeId,
     reason: RemovalReason,
 ) -> Option<EventKind> {
-    let process = |member: &Member| (member.storage, member.joined);
-    let same_process = old.filter(|old| process(old) == process(new));
-    let live = old.filter(|old| is_live(old.state));
-    Some(match (new.state, same_process.map(|old| old.state)) {
-        (MemberState::Suspect, _) => EventKind::Suspected,
-        (MemberState::Failed | MemberState::Left, _) if live.is_none() => return None,
-        (MemberState::Failed, _) if *by == new.node => EventKind::Stopped,
-        (MemberState::Failed, _) => EventKind::Removed(reason),
-        (MemberState::Left, _) => EventKind::Left,
-        (MemberState::Alive, Some(_)) if old.is_some_and(|old| old.addr != new.addr) => {
-            EventKind::Moved(new.addr)
+    let was_live = old.is_some_and(|old| is_live(old.state));
+    match new.state {
+        MemberState::Alive => event_for_alive(old, new),
+        MemberState::Suspect => Some(EventKind::Suspected),
+        MemberState::Failed | MemberState::Left if !was_live => None,
+        // A member reports its own failure only when it is stopped on request.
+        MemberState::Failed if *by == new.node => Some(EventKind::Stopped),
+        MemberState::Failed => Some(EventKind::Removed(reason)),
+        MemberState::Left => Some(EventKind::Left),
+    }
+}
+
+/// Returns the event to record, if any, when the record `old` is replaced by `new`, which is alive.
+fn event_for_alive(old: Option<&Member>, new: &Member) -> Option<EventKind> {
+    let Some(old) = old else {
+        return Some(EventKind::Joined);
+    };
+    let is_same_process = old.storage == new.storage && old.joined == new.joined;
+    if !is_same_process {
+        if is_live(old.state) && old.addr != new.addr {
+            return Some(EventKind::TookOver(old.addr));
         }
-        (MemberState::Alive, Some(MemberState::Suspect)) => EventKind::Refuted,
-        // Its health changed, or it refuted a suspicion that this node never saw.
-        (MemberState::Alive, Some(MemberState::Alive)) => return None,
-        (MemberState::Alive, Some(MemberState::Failed | MemberState::Left)) => EventKind::Returned,
-        (MemberState::Alive, _) => match live {
-            Some(old) if old.addr != new.addr => EventKind::TookOver(old.addr),
-            _ => EventKind::Joined,
-        },
-    })
+        return Some(EventKind::Joined);
+    }
+    if old.addr != new.addr {
+        return Some(EventKind::Moved(new.addr));
+    }
+    match old.state {
+        // The member's health changed, or it refuted a suspicion that this node never saw.
+        MemberState::Alive => None,
+        MemberState::Suspect => Some(EventKind::Refuted),
+        MemberState::Failed | MemberState::Left => Some(EventKind::Returned),
+    }
 }

@@ -21,9 +21,9 @@ use crate::state::ReplicatedState;
 /// A client whose reply is deferred.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WaitingClient {
-    /// Identifies its request.
+    /// Identifies the client's request.
     pub(crate) token: RequestToken,
-    /// It gets its reply by this time at the latest.
+    /// The latest time at which the client gets its reply.
     pub(crate) deadline: Time,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Context {
     pub(crate) now: Time,
     /// When the node started.
     pub(super) started: Time,
-    /// The same instant on the wall clock.
+    /// When the node started, by the wall clock.
     pub(super) started_wall: WallTime,
     /// When the last log entry was applied.
     pub(super) applied_at: Time,
@@ -105,7 +105,7 @@ impl Context {
         LocatedBlob::from_holders(&record.blob, &record.replicas, &self.view)
     }
 
-    /// Like [`Context::locate_blob`], with the version number.
+    /// Returns the version number and the blob of `record`, with the blob's live holders.
     pub(crate) fn locate_version(&self, record: &VersionRecord) -> LocatedVersion {
         LocatedVersion { version: record.version, file: self.locate_blob(record) }
     }
@@ -136,19 +136,18 @@ impl Context {
                 _ => Reply::Refused(Refusal::NotFound(name.clone())),
             };
         }
-        let located = versions.iter().map(|record| self.locate_version(record));
-        let located: Vec<LocatedVersion> = located.collect();
-        let lost = located.iter().position(|version| version.file.holders.is_empty());
-        match lost.map(|at| versions[at]) {
-            Some(record) => {
-                let holders = record.replicas.iter();
-                Reply::Refused(Refusal::NoReplicas {
+        let mut located = Vec::with_capacity(versions.len());
+        for record in versions {
+            let version = self.locate_version(record);
+            if version.file.holders.is_empty() {
+                return Reply::Refused(Refusal::NoReplicas {
                     name: name.clone(),
                     version: record.version,
-                    holders: holders.map(|server| server.node.clone()).collect(),
-                })
+                    holders: record.replicas.iter().map(|server| server.node.clone()).collect(),
+                });
             }
-            None => Reply::Located(located),
+            located.push(version);
         }
+        Reply::Located(located)
     }
 }

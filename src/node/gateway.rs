@@ -9,7 +9,7 @@ use dlc_protocol::client::{Refusal, Reply, Request};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::types::{DiskState, NodeId, ServerId, Time};
+use dlc_protocol::types::{DiskState, NodeId, Time};
 
 use crate::Node;
 use crate::io::RequestToken;
@@ -37,11 +37,10 @@ impl PendingRequest {
     /// Returns when the request times out, which is sooner while no leader is known.
     fn deadline(&self, leaderless_since: Option<Time>) -> Time {
         let deadline = self.enqueued_at + REQUEST_TIMEOUT;
-        // The wait for an election begins with the later of the two, so that an older request does
-        // not fail the moment that its leader dies.
-        leaderless_since.map_or(deadline, |since| {
-            deadline.min(self.enqueued_at.max(since) + LEADERLESS_TIMEOUT)
-        })
+        let Some(leaderless_since) = leaderless_since else { return deadline };
+        // The wait for an election counts from the request or from the loss of the leader,
+        // whichever is later, so that an older request does not fail as soon as its leader dies.
+        deadline.min(self.enqueued_at.max(leaderless_since) + LEADERLESS_TIMEOUT)
     }
 }
 
@@ -117,9 +116,8 @@ impl Gateway {
     /// Removes the requests that have timed out, and returns their clients.
     pub(crate) fn take_expired(&mut self, now: Time) -> Vec<RequestToken> {
         let leaderless_since = self.leaderless_since;
-        let is_expired =
-            |_: &u64, pending: &mut PendingRequest| pending.deadline(leaderless_since) <= now;
-        let expired = self.pending.extract_if(.., is_expired);
+        let expired =
+            self.pending.extract_if(.., |_, pending| pending.deadline(leaderless_since) <= now);
         expired.map(|(_, pending)| pending.client).collect()
     }
 
@@ -160,11 +158,13 @@ impl Node {
     fn missing_voters(&self) -> Vec<NodeId> {
         let raft = &self.ctx.raft;
         let view = &self.ctx.view;
-        let is_missing = |voter: &&ServerId| {
-            view.live_member(voter).is_none_or(|member| member.health.disk == DiskState::Hanging)
-        };
-        let missing = raft.voters().iter().filter(is_missing);
-        let mut missing: BTreeSet<NodeId> = missing.map(|voter| voter.node.clone()).collect();
+        let mut missing = BTreeSet::new();
+        for voter in raft.voters() {
+            let member = view.live_member(voter);
+            if member.is_none_or(|member| member.health.disk == DiskState::Hanging) {
+                missing.insert(voter.node.clone());
+            }
+        }
         // Only a voter hears from the other voters.
         if raft.leader().is_none() && raft.voters().contains(&self.ctx.me) {
             missing

@@ -16,7 +16,8 @@ use crate::io::Output;
 
 /// A disk counts as failing while it has lost this many replicas within [`LOSS_WINDOW`].
 const LOSSES_MAX: usize = 5;
-/// Long enough for the scrubber to read every replica twice.
+/// The period in which lost replicas count toward [`LOSSES_MAX`]. The scrubber reads every replica
+/// twice in this time.
 const LOSS_WINDOW: Duration = Duration::from_secs(48 * 3600);
 
 /// A local replica that was found corrupt or missing.
@@ -50,7 +51,8 @@ impl Node {
         self.losses.truncate(LOST_REPLICAS_MAX);
     }
 
-    /// Lists the losses after the first `skip`.
+    /// Lists the local replicas that were recently found corrupt or missing, without the first
+    /// `skip` losses since the node started.
     pub(super) fn list_losses(&self, skip: u64) -> LostReplicas {
         let recent = self.losses.iter().take(self.lost_replicas.saturating_sub(skip) as usize);
         let versions = recent

@@ -1,5 +1,6 @@
-//! This node's side of [holding rows](dlc_protocol::held): it writes parts on the coordinator's
-//! orders, shows its rows to clients, and *drains* before it stops or leaves.
+//! This node's side of [holding rows](dlc_protocol::held) in memory: it writes them as parts on the
+//! coordinator's orders, and shows them to clients. Before the node stops or leaves, it *drains*:
+//! it takes no further task, and waits until its rows are stored.
 
 use std::time::Duration;
 
@@ -13,26 +14,27 @@ use dlc_scheduler::row_store::OrderAction;
 use crate::Node;
 use crate::io::Output;
 
-/// A node goes after this time even if its rows are not stored. Kubernetes and Slurm kill a process
-/// 30 s after SIGTERM.
+/// How long a stopping or leaving node waits for its rows to be stored. Kubernetes and Slurm kill a
+/// process 30 s after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// A node also goes once it has known no coordinator for this long, which suffices for an election.
+/// How long a stopping or leaving node waits while it knows no coordinator. This time suffices for
+/// an election.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How far a node has come in getting rid of its rows.
+/// The progress of storing a node's held rows before the node stops or leaves.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Drain {
-    /// The node stays.
+    /// The node has not been asked to stop or to leave.
     NotBegun,
-    /// The node waits for the coordinator's permission.
+    /// The node waits for the coordinator to confirm that the rows are stored.
     Waiting { since: Time, leader_seen_at: Time },
-    /// The node may go.
+    /// The rows are stored, or the wait has timed out, so the node may stop or leave.
     Ended,
 }
 
 impl Node {
     pub(super) fn handle_part_order(&mut self, from: ServerId, order: Box<PartOrder>) {
-        // A deposed coordinator could not commit the part (guarantee P10).
+        // The order is from a deposed coordinator, which could not commit the part.
         if order.id.term < self.ctx.raft.term() {
             return;
         }

@@ -50,11 +50,11 @@ pub struct StartupState {
     pub snapshot_bytes: usize,
     /// The number of images that this machine processes concurrently.
     pub parallelism: u16,
-    /// Whether it runs models and decoders without their sandbox.
+    /// Whether the node runs models and decoders without their sandbox.
     pub is_unconfined: bool,
     /// The directories that jobs may read in place, normalized like [`Source::root`].
     pub shares: Vec<String>,
-    /// Those below which jobs may write parts.
+    /// The directories below which jobs may write their tables.
     pub writable: Vec<String>,
 }
 
@@ -71,9 +71,9 @@ pub enum NodeEvent {
     },
     /// This node has become a member.
     Joined {
-        /// Its member record.
+        /// This node's member record.
         member: Member,
-        /// The cluster that it has joined.
+        /// The cluster that this node has joined.
         cluster: ClusterId,
     },
     /// Whether this node receives unsolicited datagrams. Initially true; sent on every change.
@@ -90,26 +90,27 @@ pub enum NodeEvent {
     Message {
         /// The sender, as authenticated by its connection.
         from: ServerId,
-        /// What it has sent. Messages may be lost or repeated.
+        /// The received message. Messages may be lost or repeated.
         message: PeerMessage,
     },
     /// The reachability of a live member.
     Reachability {
         /// The member that the driver has tried to connect to.
         to: ServerId,
-        /// True if the driver has connected to it; false if it has failed to for some time.
+        /// True if the driver has connected to the member; false if connecting has failed for some
+        /// time.
         is_reachable: bool,
     },
     /// A client request.
     Request {
-        /// Echoed in the reply.
+        /// Identifies the request in its [`Output::Reply`].
         token: RequestToken,
         /// What the client asks for.
         request: Request,
     },
     /// Uploaded blobs are synced to this node's disk. The node replies with [`Reply::Done`].
     Stored {
-        /// Echoed in the reply.
+        /// Identifies the event in its [`Output::Reply`].
         token: RequestToken,
         /// The new local replicas.
         blobs: Vec<BlobId>,
@@ -137,7 +138,7 @@ pub enum NodeEvent {
         job: JobId,
         /// The index of the page's first input.
         first: u32,
-        /// Its inputs; `None` if no replica could be read.
+        /// The page's inputs, or `None` if no replica could be read.
         files: Option<Arc<[ListedFile]>>,
     },
     /// Completes an [`Output::Remove`].
@@ -156,12 +157,12 @@ pub enum NodeEvent {
     SourceChecked {
         /// The job whose directory was checked.
         job: JobId,
-        /// Whether this node can read its directory.
+        /// Whether this node can read the job's directory.
         access: Access,
     },
     /// Completes an [`Output::List`].
     Listed {
-        /// Echoed from the output.
+        /// The request of the [`Output::List`] that this event completes.
         request: ListRequest,
         /// What the node has found, or `None` if it cannot read the directory.
         listed: Option<Box<Listed>>,
@@ -174,7 +175,7 @@ pub enum NodeEvent {
     ModelLoaded {
         /// The version that was to be loaded.
         model: ModelKey,
-        /// What it runs on, if it is loaded now.
+        /// The device on which the model is now loaded, or why loading has failed.
         result: Result<DeviceName, LoadFailure>,
     },
     /// These models were evicted to make room for another one, or their runner has exited.
@@ -191,11 +192,11 @@ pub enum NodeEvent {
 pub struct JobFileUpload {
     /// What the driver must encode and upload.
     pub file: Arc<JobFile>,
-    /// Its blob id and its targets.
+    /// The file's blob id, and the nodes to upload it to.
     pub placement: Placement,
     /// How the job's rows are encoded.
     pub format: PartFormat,
-    /// See [`PartOrder::labels`].
+    /// The SDFS file that names the classes of the job's model. See [`PartOrder::labels`].
     pub labels: Option<LocatedBlob>,
 }
 
@@ -228,7 +229,7 @@ pub enum Output {
     },
     /// Reply to a [`NodeEvent::Request`] or a [`NodeEvent::Stored`].
     Reply {
-        /// Echoed from the event.
+        /// The token of the event that this output replies to.
         token: RequestToken,
         /// The result of the request, or its refusal.
         reply: Reply,
@@ -243,7 +244,8 @@ pub enum Output {
         /// The blobs and their holders. A blob without holders is a lost file of a model, which the
         /// driver looks for in its model directory.
         blobs: Vec<LocatedBlob>,
-        /// A client or a job waits for them: they belong to an uncommitted upload, or are lost.
+        /// Whether a client or a job waits for the blobs, because they belong to an uncommitted
+        /// upload or to a lost model.
         are_urgent: bool,
     },
     /// Upload a job's file, as a client would. Completes with [`NodeEvent::Pushed`].
@@ -253,7 +255,7 @@ pub enum Output {
     WritePart {
         /// The coordinator's order.
         order: Box<PartOrder>,
-        /// The rows that it names, in input order.
+        /// The rows that the order names, in input order.
         rows: Vec<Row>,
     },
     /// Limit the time for encoding the parts of this job, which was cancelled. There is no reply.
@@ -282,7 +284,7 @@ pub enum Output {
     CheckSource {
         /// The job that needs the directory.
         job: JobId,
-        /// The directory, with the witnesses by which to recognize it.
+        /// The directory, with the sample files (witnesses) by which to recognize it.
         source: Source,
     },
     /// List a page of a job's directory. Completes with [`NodeEvent::Listed`], even if the mount
@@ -293,7 +295,7 @@ pub enum Output {
     /// Give these orders to the writer of their job, which starts if there is none. It sends
     /// [`NodeEvent::Writer`] until it is stopped.
     Write(Box<WriterOrders>),
-    /// Stop the writer of this job, whenever its current access returns. There is no reply.
+    /// Stop the writer of this job, once its current storage operation returns. There is no reply.
     StopWriter(JobId),
     /// Fetch, load and warm up a model. Completes with [`NodeEvent::ModelLoaded`].
     Load {

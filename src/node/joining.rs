@@ -23,7 +23,7 @@ pub(super) struct Joining {
     pub(super) member: Option<Member>,
     /// Why the join is delayed or was refused.
     pub(super) status: Option<JoinStatus>,
-    /// This node receives no unsolicited datagrams.
+    /// Whether unsolicited datagrams fail to reach this node.
     pub(super) lacks_datagrams: bool,
     /// The cluster that this node joins as soon as its log is ready.
     cluster: Option<ClusterId>,
@@ -104,8 +104,7 @@ impl Node {
             }
         }
         let now = self.ctx.now;
-        let is_expired = |client: &mut WaitingClient| client.deadline <= now;
-        for client in self.joining.clients.extract_if(.., is_expired) {
+        for client in self.joining.clients.extract_if(.., |client| client.deadline <= now) {
             let reason = match &self.joining.member {
                 Some(_) => missing_log_reason.clone(),
                 None => self.joining.status.clone(),

@@ -37,12 +37,12 @@ pub(super) struct Leaving {
     /// The waiting clients, and when each one is due a progress reply.
     clients: Vec<(RequestToken, Time)>,
     needed: NeededReplicas,
-    /// See [`Reply::Leaving`].
+    /// The bytes that members have pulled during the handoff, for [`Reply::Leaving`].
     copied_bytes: u64,
     check_at: Time,
     /// The node leaves at this time even if some files are still under-replicated.
     deadline: Time,
-    /// Membership has been told to leave.
+    /// Whether membership has been told to leave.
     is_announced: bool,
 }
 
@@ -106,8 +106,7 @@ impl Node {
             }
             leaving.needed = needed;
         }
-        let is_due = |(_, at): &mut (RequestToken, Time)| *at <= now;
-        for (client, _) in leaving.clients.extract_if(.., is_due) {
+        for (client, _) in leaving.clients.extract_if(.., |(_, at)| *at <= now) {
             self.ctx.reply(
                 client,
                 Reply::Leaving {

@@ -100,13 +100,13 @@ pub struct Node {
     report_id: u64,
     /// The number of replicas found corrupt or missing since the start.
     lost_replicas: u64,
-    /// The most recent of those losses, newest first.
+    /// The replicas that were most recently found corrupt or missing, newest first.
     losses: VecDeque<Loss>,
     /// The files of a discarded log that the cluster's catalog may never have contained.
     discarded: Vec<LocatedVersion>,
-    /// The last [`NodeEvent::Disk`].
+    /// The state of this node's disk, from the last [`NodeEvent::Disk`].
     disk: DiskState,
-    /// The last [`NodeEvent::SlowLink`].
+    /// Whether this node's link is slow, from the last [`NodeEvent::SlowLink`].
     is_slow: bool,
     /// See [`StartupState::snapshot_bytes`].
     snapshot_bytes: usize,
@@ -541,12 +541,11 @@ impl Node {
         let workers = view.members.values().filter(|member| member.is_worker);
         self.ctx.raft.handle_observers(self.ctx.now, workers.map(Member::server_id).collect());
         // Replies must not wait for a disk that hangs, or for a slow link (guarantees P13 and P17).
-        let hangs = |member: &&Member| {
+        let hanging = members().filter(|member| {
             member.health.disk == DiskState::Hanging
                 && !failpoints::is_active(Failpoint::WaitForBadDisks)
-        };
-        let hanging = members().filter(hangs).map(Member::server_id).collect();
-        self.ctx.raft.handle_stalled_disks(hanging);
+        });
+        self.ctx.raft.handle_stalled_disks(hanging.map(Member::server_id).collect());
         let slow = members().filter(|member| member.health.is_slow && view.should_avoid(member));
         self.ctx.raft.handle_slow_links(slow.map(Member::server_id).collect());
         for (node, Member { health: new, .. }) in &view.members {
@@ -630,6 +629,8 @@ impl Node {
         }
     }
 
+    /// Applies a committed log entry to the replicated state, and tells the coordinator.
+    ///
     /// # Panics
     /// If the entry cannot be decoded, which stops the process. Skipping it would make this node's
     /// state diverge from the others', and the next snapshot would make that permanent.

@@ -27,12 +27,12 @@ impl Node {
                 let catalog = &self.ctx.state.catalog;
                 // An upload waits for a blob that is not listed yet, and jobs wait for a lost
                 // model, which has no holders. Nothing waits for a repair.
-                let is_repair = |located: &LocatedBlob| {
-                    catalog.record(&located.blob.id).is_some() && !located.holders.is_empty()
-                };
-                let (repairs, urgent) = blobs.into_iter().partition(is_repair);
+                let (repairs, urgent): (Vec<LocatedBlob>, Vec<LocatedBlob>) =
+                    blobs.into_iter().partition(|located| {
+                        catalog.record(&located.blob.id).is_some() && !located.holders.is_empty()
+                    });
                 for (blobs, are_urgent) in [(repairs, false), (urgent, true)] {
-                    if !Vec::is_empty(&blobs) {
+                    if !blobs.is_empty() {
                         self.ctx.outputs.push_back(Output::Fetch { blobs, are_urgent });
                     }
                 }
@@ -42,8 +42,8 @@ impl Node {
                 self.remove_blobs(removed);
             }
             report => {
-                if let (SdfsMessage::PullProgress(bytes), Some(leaving)) =
-                    (&report, &mut self.leaving)
+                if let SdfsMessage::PullProgress(bytes) = &report
+                    && let Some(leaving) = &mut self.leaving
                 {
                     leaving.handle_pull_progress(self.ctx.now, *bytes);
                 }

@@ -69,7 +69,8 @@ impl Node {
     fn members(&self) -> Vec<MemberInfo> {
         let voters = self.ctx.raft.voters();
         let leader = self.ctx.raft.leader();
-        let info = |member: &Member| {
+        let mut members = Vec::new();
+        for member in self.ctx.view.members.values() {
             let server = member.server_id();
             let role = if leader == Some(&server) {
                 Role::Coordinator
@@ -80,7 +81,7 @@ impl Node {
             } else {
                 Role::Member
             };
-            MemberInfo {
+            members.push(MemberInfo {
                 id: member.process_id(),
                 name: member.node.clone(),
                 addr: member.addr,
@@ -91,9 +92,9 @@ impl Node {
                 slow: member.health.is_slow,
                 reachable: !self.ctx.unreachable.contains(&server),
                 gets_datagrams: !self.joining.lacks_datagrams || server != self.ctx.me,
-            }
-        };
-        self.ctx.view.members.values().map(info).collect()
+            });
+        }
+        members
     }
 
     fn log_state(&self) -> LogState {
@@ -168,7 +169,7 @@ impl Node {
         stored_versions
     }
 
-    /// Lists the local replicas in one shard.
+    /// Lists the local replicas in one of the [`BLOB_SHARDS`] partitions of the blob ids.
     fn shard_replicas(&self, shard: u8) -> ShardReplicas {
         let shards = u64::from(BLOB_SHARDS);
         let blobs = self.replicas.held();

@@ -8,7 +8,7 @@
 use dlc_protocol::client::PUT_FILES_MAX;
 use dlc_protocol::sdfs::SdfsMessage;
 use dlc_protocol::types::FileRole;
-use dlc_sdfs::catalog::{Catalog, VersionRecord};
+use dlc_sdfs::catalog::Catalog;
 
 use crate::Node;
 
@@ -21,10 +21,11 @@ impl Node {
              are lost"
         );
         // Skip result files: a job of the cluster may have the same id, and needs that file name.
-        let is_file =
-            |record: &&VersionRecord| !record.deleted && record.blob.name.role() == FileRole::User;
-        let files = previous.records().filter(is_file);
-        self.discarded.extend(files.map(|record| self.ctx.locate_version(record)));
+        for record in previous.records() {
+            if !record.deleted && record.blob.name.role() == FileRole::User {
+                self.discarded.push(self.ctx.locate_version(record));
+            }
+        }
     }
 
     /// Reports the salvaged files that the coordinator's catalog has never contained.
@@ -39,7 +40,7 @@ impl Node {
         if self.discarded.is_empty() {
             return;
         }
-        // They stay in the list until the catalog has them, because the report may be lost.
+        // The files stay in the list until the catalog has them, because the report may be lost.
         let files = self.discarded.iter().take(PUT_FILES_MAX).cloned();
         self.ctx.report(SdfsMessage::Discarded(files.collect()));
     }

@@ -24,7 +24,8 @@ impl Node {
         self.stop_waiters.push(client);
     }
 
-    /// Begins to hand over the vote, once the node's last part no longer needs the coordinator.
+    /// Once the node's rows are stored, begins to hand over its vote if it is the sole voter. Any
+    /// other node tells the waiting clients that it can stop.
     pub(super) fn begin_handover(&mut self) {
         if self.drain != Drain::Ended {
             return;

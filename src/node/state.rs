@@ -61,7 +61,7 @@ pub(crate) enum ApplyOutcome {
 }
 
 impl ApplyOutcome {
-    /// Returns how much it counts towards [`OUTCOMES_MAX`].
+    /// Returns how much this outcome counts towards [`OUTCOMES_MAX`].
     fn weight(&self) -> usize {
         match self {
             ApplyOutcome::Put(files) => files.len().max(1),
@@ -91,7 +91,7 @@ pub struct ReplicatedState {
     pub(crate) publications: Publications,
     /// The index of the last applied entry.
     pub applied: Index,
-    /// The term of that entry.
+    /// The term of the last applied entry.
     pub term: Term,
     /// Whether a `rebuild` is in progress, so that the catalog may lack files that are on disk.
     ///
@@ -132,7 +132,7 @@ impl ReplicatedState {
     }
 
     fn apply_command(&mut self, index: Index, command: LogCommand) -> ApplyOutcome {
-        // A new leader's estimate may be behind that of its predecessor.
+        // A new leader's estimate of the uptime may be behind its predecessor's.
         self.jobs.uptime = self.jobs.uptime.max(command.uptime);
         // The coordinator checks this too, but only here is it certain that no copy of the request
         // is earlier in the log.
@@ -201,11 +201,14 @@ impl ReplicatedState {
                 let files = blobs.map(|(blob, version)| (blob.name.clone(), blob.id, version));
                 return Ok(ApplyOutcome::Put(files.collect()));
             }
-            CatalogCommand::Delete(names) => match (versions.len(), names.first()) {
-                (0, Some(name)) => return Err(Refusal::NotFound(name.clone())),
-                (0, None) => {}
-                (count, _) => return Ok(ApplyOutcome::Deleted(count as u64)),
-            },
+            CatalogCommand::Delete(names) => {
+                if !versions.is_empty() {
+                    return Ok(ApplyOutcome::Deleted(versions.len() as u64));
+                }
+                if let Some(name) = names.first() {
+                    return Err(Refusal::NotFound(name.clone()));
+                }
+            }
             CatalogCommand::Adopt(files) => {
                 // New jobs must not reuse the ids of lost jobs whose result files are adopted.
                 for job in files.iter().filter_map(|file| file.blob.name.owner()) {
@@ -219,8 +222,9 @@ impl ReplicatedState {
         Ok(ApplyOutcome::Done)
     }
 
-    /// Deletes those of the new `files` that nothing would delete later. A put may be committed after
-    /// its publication has ended or its temporary dataset has expired, and `rebuild` adopts any file.
+    /// Deletes the model files and temporary files among the new `files` that have no owner to
+    /// delete them later. A put may be committed after its publication has ended or its temporary
+    /// dataset has expired, and `rebuild` adopts any file.
     fn delete_ownerless(&mut self, files: &[UploadedFile]) {
         let names = || files.iter().map(|file| &file.blob.name);
         if names().any(|name| name.role() == FileRole::Model) {
@@ -281,8 +285,8 @@ impl ReplicatedState {
                 splits.into_iter().for_each(|split| self.add_split(split))
             }
             JobCommand::CommitPart(part) => {
-                // Readers find parts in the catalog, so a part that the job refuses must stay
-                // out of it (guarantee P7). Its replicas are collected as garbage.
+                // Readers find parts in the catalog, so listing a part that the job refuses could
+                // give an input two rows (guarantee P7). Its replicas are collected as garbage.
                 if self.jobs.commit_part(&part) && part.kind.is_in_sdfs() {
                     self.put_job_file(part.file);
                 }
@@ -400,8 +404,9 @@ impl ReplicatedState {
         }
     }
 
-    /// Deletes from SDFS the parts that are in the table, and the pages of their inputs.
-    /// Opening may leave out some SDFS files of the job.
+    /// Applies an event of the writer of `job`, and deletes from SDFS the parts and pages that the
+    /// job no longer needs. Opening the table may remove unchanged files from the job's inputs, and
+    /// those files are unpinned.
     fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
         let parts = |jobs: &Jobs| -> BTreeSet<FileName> {
             let parts = jobs.job(job).into_iter().flat_map(|job| job.parts.values());
@@ -435,7 +440,9 @@ impl ReplicatedState {
         if !self.jobs.complete(job, at) {
             return;
         }
-        summary.into_iter().for_each(|file| self.put_job_file(file));
+        if let Some(file) = summary {
+            self.put_job_file(file);
+        }
         self.delete_pages(&pages);
         self.catalog.unpin(&blobs);
         if let Some(dataset) = self.jobs.job(job).and_then(|job| job.spec.temporary_dataset()) {

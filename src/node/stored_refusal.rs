@@ -9,7 +9,8 @@ pub(crate) fn serialize<S: Serializer>(refusal: &Refusal, to: S) -> Result<S::Ok
     to.serialize_str(&serde_json::to_string(refusal).map_err(S::Error::custom)?)
 }
 
-/// A variant that this release does not know is still a refusal, so the request is not executed.
+/// Decodes a refusal from JSON. A variant that this release does not know becomes
+/// [`Refusal::Failed`], so that a retry of the request is still refused.
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Refusal, D::Error> {
     let json = String::deserialize(from)?;
     let unknown = |_| Refusal::Failed(format!("an earlier release refused this request: {json}"));

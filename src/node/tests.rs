@@ -289,7 +289,7 @@ fn a_change_that_would_not_decode_never_enters_the_log() {
     assert_eq!(cluster.request(NodeRequest::ForceNewCluster), Reply::Done);
     let mut impossible = upload("a", blob(7, 0), &[0]);
     impossible.blob.bytes = u64::MAX;
-    // Its request fits into a frame, but an `Append` with its entry does not.
+    // The request of this upload fits into a frame, but an `Append` with its entry does not.
     let mut oversized = upload("a", blob(7, 0), &[0]);
     let replica_bytes = dlc_protocol::encode(&server(0)).len();
     oversized.replicas = vec![server(0); (FRAME_MAX - 128) / replica_bytes];

@@ -21,11 +21,12 @@ use rangemap::RangeSet;
 use crate::context::Context;
 use crate::io::Output;
 
-/// The orders are made again this often, because the replicas of their parts move.
+/// The interval at which the writers' orders are rebuilt, because the replicas of their parts move.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// A writer without a report for this long is stuck in an access.
+/// A writer without a report for this long counts as stuck in a storage operation.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// The claims of a job over SDFS files must fit into one log entry.
+/// Maximum number of ranges of earlier rows that a job over SDFS files may keep or replace. The
+/// ranges must fit into one log entry.
 const CLAIMED_RANGES_MAX: usize = 500_000;
 
 /// The writers on this node, by their jobs.
@@ -43,9 +44,10 @@ struct WriterRecord {
     orders: WriterOrders,
     status: WriterStatus,
     reported_at: Time,
-    /// Dropped when the listing has ended.
+    /// The index of the rows of earlier runs, which answers lookups. Dropped when the listing ends.
     earlier: Option<Arc<EarlierRows>>,
-    /// The last request, until this node has applied the pages before it.
+    /// The last lookup request and its sender. The request waits here until this node has applied
+    /// the pages before it.
     lookup: Option<(ServerId, LookupRequest)>,
 }
 
@@ -67,22 +69,20 @@ impl Writers {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        (!self.records.is_empty()).then_some(self.refresh_at)
+        if self.records.is_empty() { None } else { Some(self.refresh_at) }
     }
 
+    /// Starts, updates and stops writers to match the replicated state.
     fn follow(&mut self, ctx: &mut Context) {
         let jobs = ctx.state.jobs.unfinished();
         let wanted = BTreeMap::from_iter(jobs.filter_map(|job| Some((job.id, orders(ctx, job)?))));
-        let has_ended = |job: &JobId, record: &mut WriterRecord| {
-            let current = &record.orders;
-            // A node that is assigned again starts a new writer, because another node may have
-            // written in between.
-            let is_same = |new: &WriterOrders| {
-                new.generation == current.generation && new.parts == current.parts
-            };
-            !wanted.get(job).is_some_and(is_same)
-        };
-        for (job, _) in self.records.extract_if(.., has_ended) {
+        // A node that is assigned again starts a new writer, because another node may have written
+        // in between.
+        let ended = self.records.extract_if(.., |job, record| {
+            let Some(new) = wanted.get(job) else { return true };
+            new.generation != record.orders.generation || new.parts != record.orders.parts
+        });
+        for (job, _) in ended {
             ctx.outputs.push_back(Output::StopWriter(job));
             self.has_changed = true;
         }
@@ -120,11 +120,10 @@ impl Writers {
             }
             Some(opened)
         });
-        if status
-            .opened
-            .take_if(|opened| opened.claimed.len() + opened.replaced.len() > CLAIMED_RANGES_MAX)
-            .is_some()
+        if let Some(opened) = &status.opened
+            && opened.claimed.len() + opened.replaced.len() > CLAIMED_RANGES_MAX
         {
+            status.opened = None;
             status.activity = WriterActivity::Refused(format!(
                 "the uploaded dataset lacks or changes too many of the files in {}: choose another directory \
                  for --out",
@@ -155,7 +154,8 @@ impl WriterRecord {
         }
     }
 
-    /// Frees what the job no longer needs, and notices silence. Returns whether the status has changed.
+    /// Frees what the job no longer needs, and marks a writer that has stopped reporting as
+    /// failing. Returns whether the status has changed.
     fn refresh(&mut self, ctx: &Context) -> bool {
         let is_open = self.orders.first_epoch.is_some();
         let is_listing = ctx.state.jobs.job(self.orders.job).is_some_and(Job::is_listing);
@@ -180,15 +180,15 @@ impl WriterRecord {
         is_stuck
     }
 
+    /// Replies to the pending lookup, once this node has applied all pages before it.
     fn answer(&mut self, ctx: &mut Context) {
         let job = self.orders.job;
         let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
         let Some((listing, earlier)) = listing.zip(self.earlier.as_ref()) else { return };
-        // The answer needs the claims of exactly the pages before it. So a request waits while this
-        // node's log is behind, and is dropped if its page is committed already.
-        let is_due =
-            |(_, request): &mut (_, LookupRequest)| request.page_number <= listing.page_count;
-        let Some((to, request)) = self.lookup.take_if(is_due) else { return };
+        // The answer depends on which earlier rows the preceding pages have matched. So a request
+        // waits while this node's log is behind, and is dropped if its page is committed already.
+        let due = self.lookup.take_if(|(_, request)| request.page_number <= listing.page_count);
+        let Some((to, request)) = due else { return };
         if request.page_number == listing.page_count {
             let verdicts = earlier.lookup(&request.inputs, &listing.claimed);
             let reply = LookupReply { job, request: request.digest(), verdicts };
@@ -240,7 +240,8 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
 
 /// Returns the committed parts of `job` that are not in its table yet, oldest first.
 fn pending_parts(ctx: &Context, job: &Job, writing: &Writing) -> Vec<PendingPart> {
-    // Such a job has segments instead. It fails, and the next run computes their rows.
+    // Release 0.2 stored rows in another format. Its unfinished jobs fail, and the next run
+    // computes those rows again.
     if job.spec.is_from_v2 {
         return Vec::new();
     }
@@ -268,7 +269,8 @@ fn add_replaced(replaced: &mut Vec<ReplacedRows>, input: u32, serial: u64) {
     replaced.push(ReplacedRows { inputs: input..input + 1, first_serial: serial });
 }
 
-/// Records in `opened` what the table has for the SDFS files of `job`.
+/// Looks up each SDFS file of `job` among the `earlier` rows, and records in `opened` which files
+/// are unchanged, which keep their result, and which replace an earlier row.
 fn judge_files(job: JobId, list: &StoredInputs, earlier: &EarlierRows, opened: &mut Opened) {
     let mut unchanged = vec![0; list.files.len().div_ceil(8)];
     let mut retained = unchanged.clone();

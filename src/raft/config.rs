@@ -4,7 +4,8 @@ use std::time::Duration;
 
 /// Interval between the leader's heartbeats. Heartbeats also trigger retransmission.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between the heartbeats for observers, of which a cluster may have hundreds.
+/// Interval between the heartbeats for observers (servers that only read the log), of which a
+/// cluster may have hundreds.
 pub(super) const OBSERVER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// Lower bound of the randomized election timeout. A follower that has heard from its leader within
 /// this time refuses all votes (leader stickiness).
@@ -20,7 +21,7 @@ pub const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 // A single lost heartbeat must not trigger an election.
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 <= ELECTION_TIMEOUT_MIN.as_millis());
-// Nor must it make an observer forget the leader.
+// A single lost heartbeat must not make an observer forget the leader.
 const _: () =
     assert!(OBSERVER_HEARTBEAT_INTERVAL.as_millis() * 3 <= ELECTION_TIMEOUT_MIN.as_millis());
 // Without randomization, two candidates could split the vote indefinitely.
@@ -35,14 +36,14 @@ pub struct Config {
     pub in_flight_max: usize,
     /// Maximum number of outstanding disk writes. Further changes are batched into the next one.
     pub writes_max: usize,
-    /// A server that lags by more entries than this cannot be promoted to voter.
+    /// Maximum number of entries by which a server may lag and still be promoted to voter.
     pub promotion_lag_max: u64,
     /// Bytes of entries retained in memory after compaction, so that a slightly lagging server can
     /// catch up without a snapshot.
     pub retained_bytes: usize,
     /// Maximum size of a snapshot chunk, in bytes.
     pub chunk_bytes: usize,
-    /// A snapshot chunk is retransmitted if it is not acknowledged within this time.
+    /// Time after which an unacknowledged snapshot chunk is retransmitted.
     pub chunk_timeout: Duration,
 }
 

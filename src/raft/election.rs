@@ -54,7 +54,8 @@ impl Election {
 }
 
 impl Raft {
-    /// Resets the election timer.
+    /// Draws a new election deadline: a short delay by rank if the leader has just failed, or else
+    /// the usual randomized timeout.
     pub(super) fn reset_election_timer(&mut self, now: Time) {
         let wait = match self.election_rank(now) {
             Some(rank) => {
@@ -69,6 +70,8 @@ impl Raft {
         self.election.deadline = now + wait;
     }
 
+    /// Returns the upper bound of the randomized election timeout.
+    ///
     /// A vote requires a write on both the candidate and the voter. The timeout therefore grows
     /// with write latency, or candidates with slow disks would keep preempting each other.
     fn longest_election_timeout(&self) -> Duration {
@@ -87,8 +90,8 @@ impl Raft {
 
     /// Reports that this server processed no input during the last `duration`.
     ///
-    /// It cannot tell which peers were silent in that time, so all timeouts are extended by as
-    /// much.
+    /// The server cannot tell which peers were silent in that time, so all timeouts are extended by
+    /// as much.
     pub fn handle_stall(&mut self, now: Time, duration: Duration) {
         let later = |heard: Time| now.min(heard + duration);
         self.election.leader_heard = self.election.leader_heard.map(later);
@@ -125,8 +128,8 @@ impl Raft {
         live.position(|member| *member == self.me).map(|rank| rank as u32)
     }
 
-    /// Leader stickiness: a server in contact with a leader grants no votes (thesis, section
-    /// 4.2.3).
+    /// Returns whether this server is the leader or has recently heard from the leader. Such a
+    /// server grants no votes (leader stickiness; thesis, section 4.2.3).
     fn has_live_leader(&self, now: Time) -> bool {
         self.role == Role::Leader
             || self
@@ -158,6 +161,7 @@ impl Raft {
 
     /// Polls the voters without incrementing the term (thesis, section 9.6).
     pub(super) fn start_pre_vote(&mut self, now: Time) {
+        assert_ne!(self.role, Role::Leader, "a leader must step down before it campaigns");
         self.role = Role::PreCandidate;
         self.election.pre_votes = [self.me.clone()].into();
         self.reset_election_timer(now);
@@ -192,6 +196,7 @@ impl Raft {
             || failpoints::is_active(Failpoint::VoteForShorterLog)
     }
 
+    /// Sends `request` to the other voters and, during a rebuild, to all other live members too.
     fn send_to_voters(&mut self, request: MessageBody) {
         let mut voters: BTreeSet<ServerId> = self.log.voters().iter().cloned().collect();
         if self.election.rebuild.is_some() {
@@ -322,6 +327,7 @@ impl Raft {
         }
     }
 
+    /// Records a granted vote, and makes this server the leader if that wins the election.
     fn count_vote(&mut self, now: Time, from: ServerId) {
         let Some(votes) = &mut self.election.votes else {
             return;
@@ -345,6 +351,7 @@ impl Raft {
         quorum_value(majority(voters.len()), replied)
     }
 
+    /// Returns when `voter` last replied to this leader. The leader's own reply never expires.
     fn last_reply(&self, voter: &ServerId) -> Time {
         if *voter == self.me {
             return Time::MAX;
@@ -354,20 +361,19 @@ impl Raft {
 
     /// Returns whether this server, or the leader it follows, can reach a majority of the voters.
     pub fn is_quorum_reachable(&self, now: Time) -> bool {
-        match self.role {
-            Role::Leader => self
-                .majority_replied()
-                .is_some_and(|replied| now.since(replied) < ELECTION_TIMEOUT_MIN),
-            _ if self.has_live_leader(now) => true,
-            _ => {
-                let silent = self.unreachable_voters(now);
-                let is_reachable = |voter: &&ServerId| {
-                    self.members.live.contains(*voter) && !silent.contains(*voter)
-                };
-                let voters = self.log.voters();
-                voters.iter().filter(is_reachable).count() >= majority(voters.len())
-            }
+        if self.role == Role::Leader {
+            let replied = self.majority_replied();
+            return replied.is_some_and(|replied| now.since(replied) < ELECTION_TIMEOUT_MIN);
         }
+        if self.has_live_leader(now) {
+            return true;
+        }
+        let silent = self.unreachable_voters(now);
+        let voters = self.log.voters();
+        let reachable = voters
+            .iter()
+            .filter(|voter| self.members.live.contains(*voter) && !silent.contains(*voter));
+        reachable.count() >= majority(voters.len())
     }
 
     /// Returns the voters that have been silent recently, to explain to users why there is no
@@ -377,14 +383,13 @@ impl Raft {
     pub fn unreachable_voters(&self, now: Time) -> Vec<ServerId> {
         // Without a leader, voters exchange messages only once per election timeout.
         let timeout = ELECTION_TIMEOUT_MAX * 2;
-        let silent = |voter: &&ServerId| {
-            **voter != self.me
-                && self
-                    .members
-                    .last_heard
-                    .get(*voter)
-                    .is_none_or(|heard| now.since(*heard) >= timeout)
-        };
-        self.log.voters().iter().filter(silent).cloned().collect()
+        let mut silent = Vec::new();
+        for voter in self.log.voters() {
+            let last_heard = self.members.last_heard.get(voter);
+            if *voter != self.me && last_heard.is_none_or(|heard| now.since(*heard) >= timeout) {
+                silent.push(voter.clone());
+            }
+        }
+        silent
     }
 }

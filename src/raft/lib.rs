@@ -66,7 +66,8 @@ use self::reads::Reads;
 use self::snapshots::{PartialSnapshot, PendingInstall};
 use self::writes::Writes;
 
-/// Messages with a higher term are rejected as invalid: no real cluster gets that far.
+/// The highest valid term. Messages with a higher term are rejected as invalid: no real cluster
+/// gets that far.
 const TERM_MAX: Term = Term(u64::MAX / 2);
 /// Maximum number of messages waiting for a write. Beyond it the oldest is dropped, which Raft
 /// tolerates like any other message loss.
@@ -148,11 +149,12 @@ impl PersistentState {
 pub struct LogWrite {
     /// Sequence number of this write. Consecutive writes have consecutive tickets.
     pub ticket: u64,
-    /// If set, the whole log on disk is replaced by this snapshot, the hard state and `entries`.
+    /// A snapshot that, together with the hard state and `entries`, replaces the whole log on disk.
     pub snapshot: Option<Arc<Snapshot>>,
     /// The term and vote, if they changed or if this write contains a snapshot.
     pub hard_state: Option<HardState>,
-    /// Deletes this entry and all later ones before `entries` are appended.
+    /// The first entry to delete. This entry and all later entries are deleted before `entries` are
+    /// appended.
     ///
     /// In a write with a snapshot, this matters only if the disk has no room for the snapshot: the
     /// driver then skips the snapshot and updates the old log instead. `None` forbids that
@@ -176,7 +178,7 @@ pub enum Output {
         /// The message to send.
         message: Message,
     },
-    /// Write this to disk, after all earlier writes.
+    /// Write this update to disk, after all earlier writes.
     Persist(LogWrite),
     /// Apply this entry, which is committed and on the local disk. Entries are emitted in order,
     /// without gaps, and once per process lifetime.
@@ -187,7 +189,7 @@ pub enum Output {
     Restore(Arc<Snapshot>),
     /// Leader only: all entries up to this index may be acknowledged to clients.
     ///
-    /// They are committed, applied, and persisted on min(4, n) of the n live members with
+    /// The entries are committed, applied, and persisted on min(4, n) of the n live members with
     /// responsive disks. A new leader reports them again, starting from the first entry.
     Durable(Index),
     /// Serve a read: every entry that was committed when it began has been applied.
@@ -204,7 +206,7 @@ pub enum Output {
     Leader {
         /// The current term, which is already on disk.
         term: Term,
-        /// The leader of that term, if known.
+        /// The leader of the current term, if known.
         leader: Option<ServerId>,
     },
 }
@@ -255,8 +257,10 @@ pub struct Raft {
     follower_state: FollowerState,
     reads: Reads,
 
-    /// Outgoing messages, each with the ticket of the write that must complete first.
+    /// Outgoing messages, each with the ticket (sequence number) of the write that must complete
+    /// first.
     outbox: VecDeque<(u64, ServerId, Message)>,
+    /// Number of messages dropped because they were invalid or the outbox was full.
     dropped: u64,
 }
 
@@ -265,11 +269,11 @@ pub struct Raft {
 struct Members {
     /// The live members, including this server. Empty until the driver reports them.
     live: BTreeSet<ServerId>,
-    /// Further servers that receive the log, but count toward nothing.
+    /// Servers that receive the log, but count neither toward a quorum nor as replicas.
     observers: BTreeSet<ServerId>,
     /// Members whose disks are stalled. Client acknowledgements do not wait for them.
     stalled_disks: BTreeSet<ServerId>,
-    /// Members behind slow links, always a minority. Acknowledgements do not wait for them either.
+    /// Members behind slow links, always a minority. Client acknowledgements do not wait for them.
     slow_links: BTreeSet<ServerId>,
     /// Time of the last message from each voter and live member.
     last_heard: BTreeMap<ServerId, Time>,
@@ -283,21 +287,23 @@ struct LeaderState {
     /// Index of the first entry of this term.
     term_start: Index,
     next_heartbeat: Time,
-    /// The observers skip the heartbeats before this time.
+    /// When the observers are next due a heartbeat. They get fewer heartbeats than other peers.
     next_observer_heartbeat: Time,
     /// The last index reported as [`Output::Durable`].
     durable: Index,
-    /// No append has carried the latest round yet, so new reads can still share it.
+    /// Whether the latest heartbeat round has not been sent in any append yet, so that new reads
+    /// can still share it.
     round_unsent: bool,
 }
 
 /// Volatile state of a server that is not the leader.
 #[derive(Debug, Default)]
 struct FollowerState {
-    /// The local log is known to match the leader's up to this index.
+    /// The index up to which the local log is known to match the leader's, persisted or not.
     verified: Index,
     /// The last index reported to the leader as persisted.
     acknowledged: Index,
+    /// When this server last accepted an append that had entries.
     entries_received: Time,
     /// A snapshot whose chunks are still arriving.
     incoming: Option<PartialSnapshot>,
@@ -310,8 +316,8 @@ struct FollowerState {
 impl Raft {
     /// Creates the server `me` as a follower.
     ///
-    /// It then waits for a leader, for its election timeout, or for [`Raft::bootstrap`]. `seed`
-    /// determines the random election timeouts.
+    /// The server then waits for a leader, for its election timeout, or for [`Raft::bootstrap`].
+    /// `seed` determines the random election timeouts.
     ///
     /// # Panics
     ///
@@ -383,11 +389,12 @@ impl Raft {
     /// The log is replicated to all of them, and their number determines how many replicas an entry
     /// needs before it is reported as [`Output::Durable`].
     pub fn handle_members(&mut self, now: Time, live: BTreeSet<ServerId>) {
-        let was_live =
-            |leader: &ServerId| self.members.live.contains(leader) && !live.contains(leader);
-        let is_lost = self.leader.as_ref().is_some_and(was_live);
+        let has_leader_failed = self
+            .leader
+            .as_ref()
+            .is_some_and(|leader| self.members.live.contains(leader) && !live.contains(leader));
         self.members.live = live;
-        if is_lost && self.role == Role::Follower {
+        if has_leader_failed && self.role == Role::Follower {
             self.handle_leader_failure(now);
         }
         self.sync_peers(now);
@@ -398,7 +405,8 @@ impl Raft {
             .retain(|server, _| live.contains(server) || voters.contains(server));
     }
 
-    /// Updates the set of observers, which are not among the live members.
+    /// Updates the set of observers: servers, such as `--worker` nodes, that only read the log.
+    /// They are not among the live members of [`Raft::handle_members`].
     ///
     /// The log is replicated to them, but neither [`Output::Durable`] nor a rebuild waits for them
     /// or counts them.
@@ -505,6 +513,7 @@ impl Raft {
             .or_else(|| self.next_read_ready())
     }
 
+    /// Reports a change of the term or the leader, once the current term and vote are on disk.
     fn next_leader_change(&mut self) -> Option<Output> {
         if self.election.announced.0 == self.term && self.election.announced.1 == self.leader {
             return None;
@@ -516,12 +525,14 @@ impl Raft {
         Some(Output::Leader { term: self.term, leader: self.leader.clone() })
     }
 
+    /// Returns the oldest queued message, if the write that it depends on is on disk.
     fn next_queued_message(&mut self) -> Option<Output> {
         let (_, to, message) =
             self.outbox.pop_front_if(|(ticket, _, _)| *ticket <= self.writes.persisted_ticket)?;
         Some(Output::Send { to, message })
     }
 
+    /// Returns the next entry to apply, if it is both committed and on the local disk.
     fn next_apply(&mut self) -> Option<Output> {
         if self.applied >= self.commit.min(self.log.persisted()) {
             return None;
@@ -553,8 +564,10 @@ impl Raft {
     /// one message. The caller must limit the number of pending commands.
     pub fn propose(&mut self, now: Time, command: Arc<[u8]>) -> Option<Index> {
         self.now = now;
-        let is_leader = self.role == Role::Leader;
-        is_leader.then(|| self.append_as_leader(Payload::Command(command)))
+        if self.role != Role::Leader {
+            return None;
+        }
+        Some(self.append_as_leader(Payload::Command(command)))
     }
 
     /// Appends a no-op entry and returns its index.
@@ -576,21 +589,23 @@ impl Raft {
     /// unsafe.
     pub fn propose_voters(&mut self, now: Time, voters: BTreeSet<ServerId>) -> bool {
         self.now = now;
+        if self.role != Role::Leader || voters.is_empty() {
+            return false;
+        }
         let current: BTreeSet<ServerId> = self.log.voters().iter().cloned().collect();
         // With a larger change, the old and new configurations could have disjoint majorities.
-        let is_one_server = voters.symmetric_difference(&current).count() == 1;
+        if voters.symmetric_difference(&current).count() != 1 {
+            return false;
+        }
         // The previous change is uncommitted, or the leader has not committed an entry of its own
         // term yet (Ongaro's 2015 correction to single-server changes).
         let is_early =
             self.log.voters_index() > self.commit || self.commit < self.leader_state.term_start;
+        if is_early && !failpoints::is_active(Failpoint::PrematureVoterChange) {
+            return false;
+        }
         // A lagging voter could delay every commit.
-        let is_caught_up = voters.difference(&current).all(|new| self.is_caught_up(new));
-        if self.role != Role::Leader
-            || voters.is_empty()
-            || !is_one_server
-            || is_early && !failpoints::is_active(Failpoint::PrematureVoterChange)
-            || !is_caught_up
-        {
+        if !voters.difference(&current).all(|new| self.is_caught_up(new)) {
             return false;
         }
         self.append_as_leader(Payload::Voters(voters.into_iter().collect()));

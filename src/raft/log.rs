@@ -16,7 +16,7 @@ use crate::{CORRUPT_LOG_ADVICE, LogWrite};
 #[derive(Debug)]
 struct PendingWrite {
     ticket: u64,
-    /// Completing the write persists the entries up to this index. Truncation lowers it.
+    /// The last entry that is on disk once the write completes. Truncation lowers this index.
     through: Index,
 }
 
@@ -28,7 +28,7 @@ pub(super) struct Log {
     /// All entries after `offset`, without gaps. Their terms never decrease.
     entries: Vec<Entry>,
     snapshot: Option<Arc<Snapshot>>,
-    /// The snapshot is newer than the one on disk.
+    /// Whether `snapshot` has yet to be handed to the driver.
     snapshot_due: bool,
     /// Voter configurations, oldest first. At most one of them is at or before `offset`.
     voters: Vec<(Index, Vec<ServerId>)>,
@@ -36,12 +36,14 @@ pub(super) struct Log {
     written: Index,
     /// Entries up to this index are on disk.
     persisted: Index,
-    /// The next write deletes this entry and all later ones.
+    /// The index from which the next write deletes the entries on disk.
     truncate_from: Option<Index>,
     pending_writes: VecDeque<PendingWrite>,
 }
 
 impl Log {
+    /// Builds the log from the snapshot and the entries read at startup. Panics if an index is
+    /// skipped or a term decreases.
     pub(super) fn recovered(snapshot: Option<Arc<Snapshot>>, entries: Vec<Entry>) -> Log {
         let mut log = Log::default();
         if let Some(snapshot) = snapshot {
@@ -93,11 +95,14 @@ impl Log {
         self.snapshot_due = true;
         let covered = (index.0 - self.offset.0) as usize;
         let mut total_bytes = 0;
-        let fits = |entry: &&Entry| {
+        let mut fitting = 0;
+        for entry in self.entries[..covered].iter().rev() {
             total_bytes += entry_size(entry);
-            total_bytes <= retained
-        };
-        let fitting = self.entries[..covered].iter().rev().take_while(fits).count();
+            if total_bytes > retained {
+                break;
+            }
+            fitting += 1;
+        }
         let Some(dropped) = (covered - fitting).checked_sub(1) else {
             return;
         };
@@ -106,10 +111,12 @@ impl Log {
         self.offset_term = last.term;
         self.entries.drain(..=dropped);
         let offset = self.offset;
+        // Keep the configuration that is in effect at `offset`, and drop the older ones.
         let before = self.voters.partition_point(|(index, _)| *index <= offset);
         self.voters.drain(..before.saturating_sub(1));
     }
 
+    /// Returns the index of the last entry that was dropped from memory.
     pub(super) fn offset(&self) -> Index {
         self.offset
     }
@@ -130,6 +137,7 @@ impl Log {
         self.entries.last().map_or(self.offset_term, |e| e.term)
     }
 
+    /// Returns the index of the last entry that is on disk.
     pub(super) fn persisted(&self) -> Index {
         self.persisted
     }
@@ -254,6 +262,7 @@ impl Log {
         self.pending_writes.push_back(PendingWrite { ticket, through: self.written });
     }
 
+    /// Records that the write `ticket` and all earlier writes are on disk.
     pub(super) fn finish_writes(&mut self, ticket: u64) {
         while let Some(write) = self.pending_writes.pop_front_if(|write| write.ticket <= ticket) {
             self.persisted = self.persisted.max(write.through);

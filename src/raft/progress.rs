@@ -8,17 +8,19 @@ use dlc_protocol::types::{Index, Time};
 
 use crate::{MessageBody, Snapshot};
 
+/// The leader's record of how far its log is replicated to one peer.
 #[derive(Debug)]
 pub(super) struct Progress {
     /// Raft's `matchIndex`: the peer has persisted the leader's entries up to this index.
     pub(super) matched: Index,
     /// Raft's `nextIndex`: the next entry to send.
     pub(super) next: Index,
-    /// The peer's log matches up to `next`, so appends are pipelined.
+    /// Whether appends are pipelined. If not, the leader is still probing for the last matching
+    /// entry.
     pub(super) streaming: bool,
     /// The last index of each unacknowledged append, in ascending order.
     pub(super) in_flight: VecDeque<Index>,
-    /// An append is due even if it has no entries.
+    /// Whether an append must be sent even if it has no entries, for example as a heartbeat.
     pub(super) append_due: bool,
     pub(super) transfer: Option<SnapshotTransfer>,
     /// Time of the last reply in this term, or of the peer's addition if it has not replied yet.
@@ -72,8 +74,9 @@ pub(super) struct SnapshotTransfer {
     pub(super) snapshot: Arc<Snapshot>,
     /// Number of bytes that the peer has acknowledged.
     pub(super) offset: u64,
-    /// The next message carries a chunk instead of being an empty heartbeat.
+    /// Whether the next message carries a chunk instead of being an empty heartbeat.
     chunk_due: bool,
+    /// When the latest chunk was scheduled, which starts its retransmission timeout.
     chunk_due_since: Option<Time>,
 }
 
@@ -95,6 +98,8 @@ impl SnapshotTransfer {
         self.chunk_due
     }
 
+    /// Returns the next chunk of at most `chunk_bytes` if a chunk is due, or else an empty
+    /// heartbeat.
     pub(super) fn next_message(&mut self, chunk_bytes: usize, round: u64) -> MessageBody {
         let Snapshot { index, term, voters, state } = &*self.snapshot;
         let start = self.offset as usize;

@@ -9,6 +9,7 @@ use dlc_protocol::types::Index;
 use crate::quorum::{majority, quorum_value};
 use crate::{Output, Raft, ReadId, Role};
 
+/// The linearizable reads whose outcome has not been reported to the driver yet.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     pub(super) pending: VecDeque<PendingRead>,
@@ -21,8 +22,8 @@ pub(super) struct PendingRead {
     pub(super) id: ReadId,
     /// The read index: the read waits until this entry is applied.
     index: Index,
-    /// The read waits until a majority acknowledges this round, which was sent after the read
-    /// began.
+    /// The heartbeat round that a majority must acknowledge before the read is served. The round is
+    /// first sent after the read began.
     round: u64,
 }
 

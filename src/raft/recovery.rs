@@ -24,6 +24,7 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(5);
 /// A sole voter skips a random number of terms below this bound in each election.
 const SOLE_VOTER_TERM_SKIP: u64 = 1 << 24;
 
+/// A call of [`Raft::rebuild`] whose election has not been won yet.
 #[derive(Debug)]
 pub(super) struct PendingRebuild {
     deadline: Time,
@@ -56,7 +57,9 @@ impl Raft {
     }
 
     pub(super) fn expire_rebuild(&mut self, now: Time) {
-        self.election.rebuild = self.election.rebuild.take_if(|rebuild| now < rebuild.deadline);
+        if self.election.rebuild.as_ref().is_some_and(|rebuild| rebuild.deadline <= now) {
+            self.election.rebuild = None;
+        }
     }
 
     /// Returns whether these votes win the election, which takes a majority of the voters or,
@@ -68,6 +71,8 @@ impl Raft {
         }
     }
 
+    /// Chooses the term of this server's next candidacy. A rebuild skips far ahead, so that its log
+    /// wins against the old log if the lost voters return.
     pub(super) fn next_term(&mut self) -> Term {
         let skipped = match self.election.rebuild {
             Some(_) => Term::REBUILD_SKIP + self.election.rng.below(Term::REBUILD_SKIP),
@@ -92,6 +97,8 @@ impl Raft {
             }
     }
 
+    /// Returns whether an append's `previous` entry, or any of its `entries`, conflicts with a
+    /// locally committed entry.
     pub(super) fn append_conflicts_with_committed(
         &self,
         previous: (Index, Term),
@@ -104,6 +111,7 @@ impl Raft {
 
     /// Replaces the log with an empty one, in memory and on disk. The leader then sends its own.
     pub(super) fn discard_log(&mut self) {
+        assert_eq!(self.role, Role::Follower, "only a follower discards its log");
         self.follower_state.incoming = None;
         self.follower_state.verified = Index(0);
         self.follower_state.acknowledged = Index(0);

@@ -9,8 +9,9 @@
 //! Lost appends need no retransmission timer: each heartbeat identifies the entry before the next
 //! one to send, and a peer that lacks that entry rejects the heartbeat.
 //!
-//! Nothing waits for an observer, so observers get their entries only with the heartbeats. The
-//! leader's work for a hundred observers then does not grow with the number of entries.
+//! An *observer* only reads the log. No commit or acknowledgement waits for it, so observers get
+//! their entries only with the heartbeats. The leader's work for a hundred observers then does not
+//! grow with the number of entries.
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
@@ -26,6 +27,7 @@ impl Raft {
     /// Starts the term with a no-op entry, which commits the entries of earlier terms (Raft,
     /// section 8).
     pub(super) fn become_leader(&mut self, now: Time) {
+        assert!(self.is_hard_state_persisted(), "a leader's term and vote must be on disk");
         self.role = Role::Leader;
         self.leader = Some(self.me.clone());
         self.election.leader_lost = None;
@@ -39,6 +41,7 @@ impl Raft {
         self.leader_state.term_start = Index(self.log.last_index().0 + 1);
         self.sync_peers(now);
         if let Some(rebuild) = self.election.rebuild.take() {
+            // The old voters can commit nothing, so this server becomes the only voter.
             if !has_quorum {
                 let voters = vec![self.me.clone()];
                 self.append_as_leader(Payload::Voters(voters));
@@ -84,7 +87,9 @@ impl Raft {
         }
     }
 
+    /// Appends an entry of the current term to the leader's log, and returns its index.
     pub(super) fn append_as_leader(&mut self, payload: Payload) -> Index {
+        assert_eq!(self.role, Role::Leader, "only the leader creates entries");
         let index = Index(self.log.last_index().0 + 1);
         self.log.append(Entry { term: self.term, index, payload });
         index
@@ -109,6 +114,7 @@ impl Raft {
         let term = self.term;
         let round = self.round;
         self.leader_state.round_unsent = false;
+        // The peer needs an entry that has been compacted, so it gets a snapshot instead.
         if progress.next <= offset
             && let Some(newest) = self.log.snapshot()
         {
@@ -138,6 +144,8 @@ impl Raft {
         Some(Output::Send { to, message })
     }
 
+    /// Handles a peer's acceptance of an append. The peer's log equals the leader's up to
+    /// `verified`, and is on disk up to `matched`.
     pub(super) fn handle_appended(
         &mut self,
         now: Time,
@@ -160,9 +168,11 @@ impl Raft {
         };
         progress.record_reply(now, round);
         progress.matched = progress.matched.max(matched);
+        // The logs match right up to the next entry to send, so probing is over.
         if verified.0 + 1 >= progress.next.0 {
             progress.streaming = true;
         }
+        // All entries that the peer lacks are in memory, so it needs no snapshot.
         if verified >= self.log.offset() {
             progress.transfer = None;
         }
@@ -171,17 +181,20 @@ impl Raft {
         self.advance_commit(now);
     }
 
+    /// Handles a peer's rejection of the append after `previous_index`, by probing at an earlier
+    /// entry. The hint is the peer's last entry that may still match the leader's log.
     pub(super) fn handle_rejected(
         &mut self,
         now: Time,
         from: &ServerId,
         term: Term,
         previous_index: Index,
-        hint: (Index, Term),
+        (hint_index, hint_term): (Index, Term),
         round: u64,
     ) {
-        let bound = hint.0.min(Index(previous_index.0.saturating_sub(1)));
-        let candidate = bound.min(self.log.last_at_most(bound, hint.1).0);
+        // Entries with a term above the hint's cannot match, so skip them all at once.
+        let bound = hint_index.min(Index(previous_index.0.saturating_sub(1)));
+        let candidate = bound.min(self.log.last_at_most(bound, hint_term).0);
         let Some(progress) = self.record_reply(now, from, term, round) else {
             return;
         };
@@ -238,6 +251,7 @@ impl Raft {
     /// from the current term (Raft, section 5.4.2). A leader steps down once its own removal is
     /// committed.
     pub(super) fn advance_commit(&mut self, now: Time) {
+        assert_eq!(self.role, Role::Leader, "only the leader commits by counting replicas");
         let voters = self.log.voters();
         let on_disk = voters.iter().map(|voter| self.matched(voter));
         let reached = quorum_value(majority(voters.len()), on_disk).unwrap_or_default();
@@ -259,7 +273,8 @@ impl Raft {
         }
     }
 
-    /// See [`Output::Durable`].
+    /// Returns [`Output::Durable`] if more entries have enough replicas to be acknowledged to
+    /// clients.
     pub(super) fn next_durable(&mut self) -> Option<Output> {
         if self.role != Role::Leader || self.leader_state.durable == self.applied {
             return None;
@@ -282,9 +297,9 @@ impl Raft {
 
     /// Leader only: returns whether client acknowledgements wait for the replica on `server`.
     ///
-    /// They do not wait for a server whose disk is stalled or that has not replied for a long time.
-    /// Such a server may still be a live member if only its link to the leader is down. The timeout
-    /// is generous because packet loss can delay replies by several seconds.
+    /// Acknowledgements do not wait for a server whose disk is stalled or that has not replied for
+    /// a long time. Such a server may still be a live member if only its link to the leader is
+    /// down. The timeout is generous because packet loss can delay replies by several seconds.
     pub fn is_responsive(&self, server: &ServerId) -> bool {
         !self.members.stalled_disks.contains(server)
             && self
@@ -324,6 +339,7 @@ impl Raft {
 
 /// Replication on a follower.
 impl Raft {
+    /// Handles a [`MessageBody::Append`], which is Raft's `AppendEntries` request.
     pub(super) fn handle_append(
         &mut self,
         now: Time,
@@ -342,9 +358,11 @@ impl Raft {
         if !self.accept_leader(now, &from, term, previous_index, round) {
             return;
         }
+        // A snapshot is about to replace the log. The leader resends the entries later.
         if self.follower_state.installing.is_some() {
             return;
         }
+        // The histories have diverged, as after a rebuild (see `recovery`). The leader's log wins.
         if self.append_conflicts_with_committed((previous_index, previous_term), &entries) {
             return self.discard_log();
         }
@@ -374,6 +392,7 @@ impl Raft {
         }
         self.follower_state.verified = self.follower_state.verified.max(verified);
         self.commit = self.commit.max(commit.min(self.follower_state.verified));
+        // The commit index is written along with entries, and on its own only if none arrive.
         let is_quiet = now.since(self.follower_state.entries_received) >= HEARTBEAT_INTERVAL;
         self.writes.commit_due = is_quiet && self.commit > self.writes.commit;
         self.acknowledge(from);
@@ -430,6 +449,8 @@ impl Raft {
         true
     }
 
+    /// Rejects the append after `previous_index`. `hint_index` is the last local entry that may
+    /// match the leader's log.
     pub(super) fn reject(&mut self, to: ServerId, previous_index: Index, hint_index: Index) {
         let hint_term = self.log.term(hint_index).unwrap_or_default();
         let round = self.round;
@@ -470,12 +491,14 @@ fn is_well_formed(
     previous_term: Term,
     entries: &[Entry],
 ) -> bool {
-    let mut last = (previous_index.0, previous_term);
-    entries.iter().all(|entry| {
-        let follows = last.0.checked_add(1) == Some(entry.index.0)
-            && entry.term >= last.1
-            && entry.term <= term;
-        last = (entry.index.0, entry.term);
-        follows
-    }) && previous_term <= term
+    let mut last_index = previous_index;
+    let mut last_term = previous_term;
+    for entry in entries {
+        if last_index.0.checked_add(1) != Some(entry.index.0) || entry.term < last_term {
+            return false;
+        }
+        last_index = entry.index;
+        last_term = entry.term;
+    }
+    last_term <= term
 }

@@ -25,7 +25,9 @@ const STATE_BYTES_MAX: u64 = 4 << 30;
 pub(super) struct PartialSnapshot {
     index: Index,
     last_term: Term,
+    /// Size of the complete state, in bytes.
     bytes: u64,
+    /// The bytes received so far.
     state: Vec<u8>,
 }
 
@@ -81,6 +83,9 @@ impl Raft {
 
 /// Sending snapshots, on the leader.
 impl Raft {
+    /// Returns the next message of a peer's snapshot transfer. A running transfer continues as long
+    /// as its snapshot covers an entry that the peer lacks. Otherwise a transfer of `newest`
+    /// begins.
     pub(super) fn snapshot_message(
         progress: &mut Progress,
         newest: &Arc<Snapshot>,
@@ -94,6 +99,7 @@ impl Raft {
         progress.transfer.insert(transfer).next_message(chunk_bytes, round)
     }
 
+    /// Handles a peer's report that it has `offset` bytes of the snapshot at `index`.
     pub(super) fn handle_snapshot_received(
         &mut self,
         now: Time,
@@ -119,6 +125,7 @@ impl Raft {
 
 /// Receiving snapshots, on a follower.
 impl Raft {
+    /// Handles a [`MessageBody::Snapshot`], which is one chunk of Raft's `InstallSnapshot` request.
     pub(super) fn handle_snapshot(
         &mut self,
         now: Time,
@@ -173,11 +180,11 @@ impl Raft {
         offset: u64,
         chunk: &[u8],
     ) {
-        let is_same = |incoming: &mut PartialSnapshot| {
-            (incoming.index, incoming.last_term, incoming.bytes)
-                == (empty.index, empty.last_term, empty.bytes)
-        };
-        let incoming = self.follower_state.incoming.take_if(is_same);
+        let incoming = self.follower_state.incoming.take_if(|incoming| {
+            incoming.index == empty.index
+                && incoming.last_term == empty.last_term
+                && incoming.bytes == empty.bytes
+        });
         let mut incoming = incoming.unwrap_or(empty);
         if offset == incoming.state.len() as u64 {
             incoming.state.extend_from_slice(chunk);
@@ -189,7 +196,10 @@ impl Raft {
         }
     }
 
+    /// Queues a complete snapshot for the next write. The snapshot replaces the log once it is on
+    /// disk.
     fn install(&mut self, incoming: PartialSnapshot, voters: Vec<ServerId>) {
+        assert!(self.follower_state.installing.is_none(), "a snapshot is already being installed");
         let snapshot = Snapshot {
             index: incoming.index,
             term: incoming.last_term,
@@ -200,15 +210,17 @@ impl Raft {
             snapshot: Arc::new(snapshot),
             ticket: failpoints::is_active(Failpoint::SnapshotBeforeFsync).then_some(0),
         });
+        // Real tickets start at 1, so this call has an effect only under the failpoint.
         self.finish_installing(0);
     }
 
     /// Completes the installation if the snapshot was in one of the writes up to `ticket`.
     pub(super) fn finish_installing(&mut self, ticket: u64) {
-        let is_done =
-            |installing: &mut PendingInstall| installing.ticket.is_some_and(|own| own <= ticket);
-        let Some(PendingInstall { snapshot, .. }) = self.follower_state.installing.take_if(is_done)
-        else {
+        let persisted = self
+            .follower_state
+            .installing
+            .take_if(|installing| installing.ticket.is_some_and(|own| own <= ticket));
+        let Some(PendingInstall { snapshot, .. }) = persisted else {
             return;
         };
         debug_assert_ne!(self.role, Role::Leader);
@@ -221,6 +233,7 @@ impl Raft {
         self.log.reset(snapshot.clone());
         let is_log_discarded = snapshot.index == Index(0);
         self.follower_state.installed = Some(snapshot);
+        // Rejecting index 0 makes the leader replicate its log from the beginning.
         if is_log_discarded && let Some(leader) = self.leader.clone() {
             self.reject(leader, Index(0), Index(0));
         }

@@ -15,17 +15,20 @@ use crate::{HardState, LogWrite, Output, Raft, Role};
 /// A disk that writes a snapshot slower than this, in bytes per second, is considered stalled.
 const SNAPSHOT_RATE_MIN: u64 = 16 << 20;
 
+/// The state of the disk writes. A *ticket* is the sequence number of a write, counted from 1.
 #[derive(Debug)]
 pub(super) struct Writes {
     pub(super) next_ticket: u64,
+    /// The ticket of the last completed write, or 0 if there is none.
     pub(super) persisted_ticket: u64,
-    /// The term or the vote has changed since the last write.
+    /// Whether the term or the vote has changed since the last write.
     hard_state_dirty: bool,
-    /// The write that makes the current term and vote durable.
+    /// The ticket of the write that makes the current term and vote durable.
     pub(super) hard_state_ticket: u64,
     /// The commit index that will be on disk once the pending writes complete.
     pub(super) commit: Index,
-    /// The commit index needs its own write, because there were no recent entries to piggyback on.
+    /// Whether the commit index needs its own write, because there were no recent entries to
+    /// piggyback on.
     pub(super) commit_due: bool,
     /// When the disk last completed a write or stopped being idle. `None` if no write is pending.
     pub(super) busy_since: Option<Time>,
@@ -61,8 +64,10 @@ impl Raft {
         self.writes.persisted_ticket = ticket;
         self.log.finish_writes(ticket);
         let is_busy = self.log.pending_writes() > 0;
-        let started = std::mem::replace(&mut self.writes.busy_since, is_busy.then_some(now));
-        if !is_busy {
+        let started = self.writes.busy_since.take();
+        if is_busy {
+            self.writes.busy_since = Some(now);
+        } else {
             self.writes.snapshot_allowance = Duration::ZERO;
         }
         if let Some(started) = started {
@@ -88,6 +93,8 @@ impl Raft {
         self.disk_deadline().is_some_and(|deadline| deadline <= now)
     }
 
+    /// Batches all unwritten changes into one write. Returns `None` if there are no changes, or if
+    /// too many writes are outstanding.
     pub(super) fn next_write(&mut self) -> Option<Output> {
         let installing = self.follower_state.installing.as_mut();
         // A snapshot is about to replace the log, so its entries no longer need to be written.
@@ -139,6 +146,7 @@ impl Raft {
 
     /// Sets the term and the vote. A new term drops all messages still waiting for the disk.
     pub(super) fn set_hard_state(&mut self, term: Term, vote: Option<ServerId>) {
+        assert!(term >= self.term, "the term must not decrease");
         if term > self.term {
             self.outbox.clear();
         }

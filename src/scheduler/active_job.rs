@@ -19,8 +19,8 @@ use dlc_protocol::types::{NodeId, Term, Time};
 
 /// `status` warns about a node only if it has waited longer than this for a job's files.
 const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
-/// A job gets no new task while the log has yet to apply accepted rows of this size. The limits for
-/// each worker count only the rows that the log knows.
+/// Maximum size of a job's rows that are accepted but not yet applied by the log. At this size the
+/// job gets no new task. The limits per worker do not cover these rows.
 const UNLOGGED_BYTES_MAX: usize = 256 << 20;
 
 /// One node's statistics for one job in this term.
@@ -28,9 +28,9 @@ const UNLOGGED_BYTES_MAX: usize = 256 << 20;
 pub(crate) struct NodeStats {
     /// When the node was last assigned a task.
     pub(crate) last_assigned: Time,
-    /// The tiles or boxes that its last task has left.
+    /// The number of tiles or boxes that remained to be computed after the node's last task.
     pub(crate) regions_left: u32,
-    // Totals over its finished tasks.
+    // The next three fields are totals over the node's finished tasks.
     pub(crate) queries: u32,
     pub(crate) elapsed: Duration,
     /// See [`TaskResult::waited`](dlc_protocol::task::TaskResult::waited).
@@ -88,7 +88,7 @@ impl ActiveJob {
         self.paused || self.is_ahead_of_writer || unlogged_bytes >= UNLOGGED_BYTES_MAX
     }
 
-    /// Estimates the size of a row. Rows are opaque here, so only the earlier rows can tell.
+    /// Returns the mean size of the rows accepted so far, as an estimate for the job's next rows.
     pub(crate) fn row_bytes(&self) -> usize {
         self.accepted_bytes.div_ceil(self.accepted_rows.max(1))
     }
@@ -104,7 +104,7 @@ impl ActiveJob {
         self.has_urls || !self.in_memory.is_empty()
     }
 
-    /// Returns the free inputs that the leader can describe to a node.
+    /// Returns the free inputs that the leader can lease now, because their pages are open.
     pub(crate) fn leasable(&self) -> InputSet {
         self.leases.free.common(&self.described)
     }
@@ -118,7 +118,7 @@ impl ActiveJob {
         !self.has_urls && self.has_leasable() || self.has_stealable_files()
     }
 
-    /// Returns whether some node could start a task that is no retry.
+    /// Returns whether some node could start a task, not counting retries.
     pub(crate) fn has_work(&self) -> bool {
         if self.is_throttled() {
             return false;
@@ -168,17 +168,21 @@ impl ActiveJob {
         }
         let stats = self.node_stats.get(name)?;
         let is_fetch_bound = stats.waited > FETCH_WAIT_WARNING.max(stats.elapsed / 2);
-        is_fetch_bound
-            .then(|| "waits for files from other nodes most of the time: check its link".into())
+        if !is_fetch_bound {
+            return None;
+        }
+        Some("waits for files from other nodes most of the time: check its link".into())
     }
 
     /// Estimates the time per query on `node` from that node's tasks. If the node has finished no
     /// task, the tasks of all nodes count. Returns `None` before the first result.
     pub(crate) fn query_time(&self, node: &NodeId) -> Option<Duration> {
-        let own = self.node_stats.get(node);
-        own.and_then(|stats| stats.elapsed.checked_div(stats.queries)).or_else(|| {
-            let elapsed: Duration = self.node_stats.values().map(|stats| stats.elapsed).sum();
-            elapsed.checked_div(self.node_stats.values().map(|stats| stats.queries).sum())
-        })
+        if let Some(stats) = self.node_stats.get(node)
+            && let Some(time) = stats.elapsed.checked_div(stats.queries)
+        {
+            return Some(time);
+        }
+        let elapsed: Duration = self.node_stats.values().map(|stats| stats.elapsed).sum();
+        elapsed.checked_div(self.node_stats.values().map(|stats| stats.queries).sum())
     }
 }

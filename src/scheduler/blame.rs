@@ -1,8 +1,9 @@
-//! Decides whether an input or a shard that cannot be read gets an error row (guarantee P19).
+//! Decides when an input or a shard that cannot be read gets an error row, so that it does not keep
+//! its job from ending (guarantee P19).
 //!
 //! An error code does not say whether the input, the node or the whole source is at fault, so only
-//! evidence counts. An input that fails is *set aside* while the others go on. Each retry comes with
-//! a [control](crate::controls): an input that the job has read before. If the node reads the
+//! evidence counts. An input that fails is *set aside* while the others go on. Each retry comes
+//! with a [control](crate::controls): an input that the job has read before. If the node reads the
 //! control but not the input, the failure is *confirmed*. An input gets an error row once it has
 //! several confirmations, over some time, and from every node that can read the source.
 //!
@@ -24,26 +25,27 @@ const CONFIRMATIONS_MIN: u32 = 3;
 /// An error row needs this many confirmations once a confirmation has turned out wrong in the job,
 /// because the source may then fail at random.
 const CONFIRMATIONS_MIN_IF_FLAKY: u32 = 10;
-/// In a large cluster, the confirmations of this many nodes are enough.
+/// The number of nodes whose confirmations suffice for an error row, however large the cluster is.
 pub(crate) const NODES_MAX: usize = 8;
-/// Counted from the first failure of the job.
+/// How long a job that has never read an input keeps retrying, counted from its first failure.
 const NEVER_READ_PATIENCE: Duration = Duration::from_secs(45);
 /// How long an input waits for the nodes that are still loading the model or checking the source.
 pub(crate) const STARTUP_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The timing of retries, which depends on where the inputs are.
 struct Timing {
-    /// How long an input must keep failing.
+    /// How long an input must keep failing before it gets an error row.
     patience: Duration,
     /// The longest pause between two retries.
     interval: Duration,
 }
 
 impl Timing {
-    /// A store may charge for each request.
+    /// The timing for inputs in a share. Retries are rare, because an object store may charge for
+    /// each request.
     const IN_PLACE: Timing =
         Timing { patience: Duration::from_secs(15), interval: Duration::from_secs(15) };
-    /// A node with a replica may take a minute to restart.
+    /// The timing for inputs in SDFS, where a node with a replica may take a minute to restart.
     const IN_CLUSTER: Timing =
         Timing { patience: Duration::from_secs(60), interval: Duration::from_secs(2) };
 
@@ -52,14 +54,14 @@ impl Timing {
     }
 }
 
-/// What a task has shown about its source.
+/// What a task with failed reads shows about the health of the job's source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Evidence {
-    /// It has read its control.
+    /// The task has read its control input, so the failed inputs themselves are at fault.
     SourceWorks,
-    /// It has failed on its control too, or had none.
+    /// The task failed on its control input too, or had none, so the whole source may be down.
     Inconclusive,
-    /// The job has no control yet.
+    /// The job has never read an input, so it has no control input to compare with.
     NeverRead,
 }
 
@@ -68,7 +70,7 @@ pub(crate) enum Evidence {
 pub(crate) struct Readers {
     /// The nodes that can run the job and read its source, in order of their names.
     pub(crate) nodes: Vec<NodeId>,
-    /// The number of other nodes that may soon be able to.
+    /// The number of other nodes that are still loading the model or checking the source.
     pub(crate) starting: usize,
 }
 
@@ -87,7 +89,7 @@ pub(crate) struct Attempt<'a> {
     pub(crate) readers: &'a Readers,
 }
 
-/// The history of an input that is set aside.
+/// The failed attempts to read one input or shard.
 #[derive(Clone, Debug, Default)]
 struct History {
     attempts: u32,
@@ -100,25 +102,26 @@ struct History {
 impl History {
     /// Returns the nodes whose confirmation is missing.
     fn untried<'a>(&self, readers: &'a Readers, best_reader: Option<&NodeId>) -> Vec<&'a NodeId> {
-        // The best reader has read what others could not, so it is asked however many have failed.
-        let is_needed =
-            |node: &&NodeId| self.confirmed_by.len() < NODES_MAX || best_reader == Some(node);
-        readers
-            .nodes
-            .iter()
-            .filter(|node| !self.confirmed_by.contains(node))
-            .filter(is_needed)
-            .collect()
+        let mut untried = Vec::new();
+        for node in &readers.nodes {
+            // The best reader has read what others could not, so it is asked however many nodes
+            // have failed.
+            let is_needed = self.confirmed_by.len() < NODES_MAX || best_reader == Some(node);
+            if is_needed && !self.confirmed_by.contains(node) {
+                untried.push(node);
+            }
+        }
+        untried
     }
 }
 
-/// The evidence against the inputs or the shards of one job, which `K` identifies.
+/// The read failures of one job's inputs or shards. `K` identifies an input or a shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Blame<K> {
     histories: BTreeMap<K, History>,
     first_failure: Option<Time>,
-    /// The last node that has read an input with a confirmation. It may have a mount that others
-    /// lack.
+    /// The last node that has read an input whose failure was already confirmed. That node may have
+    /// a mount that the others lack.
     best_reader: Option<NodeId>,
 }
 
@@ -201,7 +204,8 @@ impl<K: Copy + Ord + Into<u32>> Blame<K> {
             self.histories.remove(&input);
             return true;
         }
-        // Only the last confirmation has to wait.
+        // Confirmations are collected without a pause, except for the last one, which is useful
+        // only after the deadline.
         if have_all_tried && history.confirmations + 1 >= confirmations_min {
             let later = now + timing.interval;
             history.retry_at = if now < deadline { later.min(deadline) } else { later };
@@ -221,9 +225,14 @@ impl<K: Copy + Ord + Into<u32>> Blame<K> {
         if candidates.is_empty() {
             candidates.extend(&readers.nodes);
         }
-        // The index spreads the inputs over the nodes, and the attempts move each input on.
+        if let Some(best_reader) = &self.best_reader
+            && candidates.contains(&best_reader)
+        {
+            return Some(best_reader.clone());
+        }
+        // Round robin: the index spreads the inputs over the nodes, and each attempt moves an
+        // input to the next node.
         let turn = history.attempts as usize + input.into() as usize;
-        let in_turn = candidates.get(turn.checked_rem(candidates.len())?).copied();
-        self.best_reader.as_ref().filter(|node| candidates.contains(node)).or(in_turn).cloned()
+        Some(candidates[turn.checked_rem(candidates.len())?].clone())
     }
 }

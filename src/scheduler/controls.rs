@@ -24,16 +24,18 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The state of a node whose last task of a job has read nothing.
 #[derive(Clone, Debug)]
 pub(crate) struct FailedReads {
-    /// Why an input of that task was not read.
+    /// The error of one of the failed reads.
     reason: String,
     /// When the next probe is due, if the node is cut off.
     probe_at: Option<Time>,
 }
 
-/// The leader's use of the controls of one job.
+/// The leader's state for rotating and renewing one job's controls: the inputs that are read again
+/// to test whether the source works.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Controls {
-    /// How often a control has failed. It may have been deleted, so the next control is used then.
+    /// The number of failed reads of controls. Each failure rotates to the next control, because
+    /// the failed control may have been deleted.
     failures: usize,
     /// When to log a newer control.
     renew_at: Time,
@@ -68,7 +70,7 @@ impl WorkerRecord {
         failed.probe_at.map(|_| failed.reason.as_str())
     }
 
-    /// Returns whether the node has neither refused the job, nor got ready for it.
+    /// Returns whether the node is still loading the job's model or checking the job's source.
     pub(crate) fn is_starting(&self, active: &ActiveJob) -> bool {
         if self.is_ready_for(active) || self.is_draining() {
             return false;
@@ -96,7 +98,8 @@ impl Scheduler {
         readers
     }
 
-    /// Returns the probe of a free node, if a probe is due.
+    /// Returns a probe, if one is due: a small task that tests whether a free node can read a job's
+    /// source again.
     pub(crate) fn next_probe(&mut self, now: Time, jobs: &Jobs) -> Option<NextTask> {
         let (node, job) = self.due_probe(now)?;
         let inputs = self.lease_for_probe(now, jobs.job(job)?, &node);
@@ -140,7 +143,8 @@ impl Scheduler {
         active.leases.of(node).ready.clone()
     }
 
-    /// Returns the control that a task with these `inputs` needs on `node`, and its holders.
+    /// Returns the control that a task with these `inputs` must also read on `node`, and the nodes
+    /// that have its replicas. Returns `None` if no control is needed or available.
     pub(crate) fn choose_control(
         &self,
         job: &Job,

@@ -1,5 +1,6 @@
 //! Gives each free node its next task: the next inputs of its lease, in the job that is furthest
-//! behind (guarantee P9; see [`fairness`](crate::fairness) for the bound).
+//! behind. Jobs thus get query rates in proportion to their weights (guarantee P9; see
+//! [`fairness`](crate::fairness) for the bound).
 //!
 //! An image with hundreds of tiles takes longer than a task may. It stays in its lease as
 //! *unfinished*, and the node gets no other input of that job meanwhile. Equal query rates would
@@ -31,24 +32,26 @@ const PREFETCH_TASKS: usize = 2;
 /// A node reads at least this many objects or entries of a list ahead. That hides 160 ms of latency
 /// on a node that classifies 300 images/s.
 const PREFETCH_OBJECTS_MIN: usize = 48;
-/// A node has memory for this many decoded inputs per image that it processes in parallel, which
-/// the jobs share. Larger tasks hide their own reads.
+/// The number of inputs that a node may decode ahead for all jobs together, as a multiple of its
+/// parallelism. A larger task overlaps reading and inference by itself.
 const PREFETCH_ROUNDS: usize = 8;
-/// The limits of that number for one job.
+/// The number of inputs that each job may decode ahead, however many jobs share the node.
 const PREFETCH_INPUTS_MIN: usize = 256;
+/// Maximum number of inputs that a node decodes ahead for one job.
 const PREFETCH_INPUTS_MAX: usize = 2_048;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
-/// Without a batch size, a task has at most this many images per compute thread while other jobs run.
-/// Fairness is only as fine as the tasks. Those of a job that runs alone grow further, so that the gaps
-/// between them matter little.
+/// Maximum number of images per compute thread in a task, if the job has no batch size and other
+/// jobs are running. Small tasks keep fairness fine-grained. The tasks of a job that runs alone
+/// grow further, to amortize the idle time between them.
 const AUTOMATIC_ROUNDS_MAX: usize = 8;
-/// Those tasks may have this many rounds even if that exceeds [`BATCH_MAX`], up to this many inputs.
-/// Eight GPUs would otherwise run empty seven times per second.
+/// The number of images per compute thread that an automatically sized task may have, even if that
+/// exceeds [`BATCH_MAX`]. Eight GPUs would otherwise run empty seven times per second.
 const LARGE_TASK_ROUNDS: usize = 16;
+/// Maximum number of inputs in an automatically sized task.
 const LARGE_TASK_INPUTS_MAX: usize = 4_096;
-/// The task size of a job whose reads have all failed. Failures take long too, but a task has them
-/// concurrently.
+/// Minimum task size of a job whose reads have all failed. A read may take long to fail, and the
+/// reads of one task wait concurrently.
 const FAILING_TASK_INPUTS: usize = 16;
 
 impl Scheduler {
@@ -114,7 +117,8 @@ impl Scheduler {
         )
     }
 
-    /// Returns the largest task that a job without a batch size has had, or gets beside other jobs.
+    /// Returns the batch size to display for a job that has none: its largest task so far, or the
+    /// task size while other jobs run, whichever is larger.
     pub(super) fn automatic_batch(&self, job: &Job) -> u32 {
         let parallelism = self.statuses().map(|(_, status)| status.parallelism).max();
         let size = AUTOMATIC_ROUNDS_MAX as u32 * u32::from(parallelism.unwrap_or(1));
@@ -152,8 +156,9 @@ impl Scheduler {
             // cannot hold for it.
             let competing = runnable && able.all(|is_able| is_able);
             if (runnable && !active.runnable) || (competing && !active.competing) {
-                // Its pass is out of date, and must not count as the smallest when it enters below.
-                // Otherwise it would take all nodes until it had caught up (guarantee P9).
+                // The job's pass is out of date, and must not count as the smallest when the job
+                // enters below. Otherwise the job would unfairly take all nodes until it had caught
+                // up.
                 entering.push((*id, runnable, competing));
                 active.runnable = false;
                 active.competing = false;
@@ -185,7 +190,8 @@ impl Scheduler {
             .or_else(|| least(&mut self.jobs.values().filter(|active| active.runnable)))
     }
 
-    /// Selects the job with the smallest pass. Ties go to the newest job, which may be short.
+    /// Selects the job with the smallest [pass](crate::fairness) among the jobs that have work for
+    /// `node`. Ties go to the newest job, which may be short.
     pub(super) fn choose_job(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
@@ -238,8 +244,9 @@ impl Scheduler {
         self.outputs.push_back(SchedulerOutput::Assign(node, assignment.into()));
     }
 
-    /// Returns for how long `node` has waited for its next task of `job`. A free node gets a task as
-    /// soon as there are inputs, so it has waited for any listing or downloads that are going on.
+    /// Returns how long `node` has been idle between two tasks of `job`. A free node gets a task as
+    /// soon as there are inputs, so the time counts as reading if the job is listing or
+    /// downloading.
     fn idle_time(&self, now: Time, node: &NodeId, job: &Job) -> StageTimes {
         let mut times = StageTimes::default();
         if let Some((_, since)) = self.nodes[node].idle_since.filter(|(last, _)| *last == job.id) {
@@ -264,7 +271,8 @@ impl Scheduler {
         self.nodes.entry(node.clone()).or_default().task = Some(task);
     }
 
-    /// Returns the jobs with the smallest passes, in the order of [`Scheduler::choose_job`].
+    /// Returns the jobs for which `node` should decode ahead: the jobs with the smallest passes, in
+    /// the order of [`Scheduler::choose_job`].
     fn upcoming_jobs(&self, node: &NodeId) -> Vec<UpcomingJob> {
         let record = &self.nodes[node];
         // Only the best few are kept, to avoid sorting all jobs for every assignment.
@@ -289,7 +297,7 @@ impl Scheduler {
 }
 
 impl WorkerRecord {
-    /// Returns the size of its largest task of a job without a batch size.
+    /// Returns the maximum task size on this node for a job without a batch size.
     pub(super) fn task_size_max(&self) -> usize {
         (LARGE_TASK_ROUNDS * self.parallelism()).clamp(BATCH_MAX as usize, LARGE_TASK_INPUTS_MAX)
     }
@@ -300,7 +308,7 @@ impl WorkerRecord {
 }
 
 impl ActiveJob {
-    /// Returns up to `size` ready inputs of the lease of `node`.
+    /// Returns up to `size` ready inputs of the lease of `node`. Retries have priority.
     fn next_inputs(&self, node: &NodeId, size: usize) -> InputSet {
         let ready = &self.leases.by_node[node].ready;
         let mut inputs = ready.common(&self.leases.failed).lowest(size);
@@ -322,9 +330,10 @@ impl ActiveJob {
         (PREFETCH_TASKS * size).clamp(depth_min, PREFETCH_INPUTS_MAX)
     }
 
-    /// Returns the task size for `node`, one of `nodes`: a batch, or what it processes in
-    /// [`TASK_DURATION_MAX`] if that is less. Until a task of the job has been timed, and for a slow
-    /// model, this is the number of images that the node processes in parallel.
+    /// Returns the task size for `node` in a cluster of `nodes` nodes: the batch size, or what the
+    /// node processes in [`TASK_DURATION_MAX`] if that is less. Until a task of the job has been
+    /// timed, and for a slow model, this is the number of images that the node processes in
+    /// parallel.
     fn task_size(
         &self,
         node: &NodeId,
@@ -337,10 +346,11 @@ impl ActiveJob {
         let queries_in_time =
             query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;
         let waiting = self.leases.waiting();
-        // Use whole rounds, so that no compute thread is idle during the last one.
+        // A round is one image per compute thread. With whole rounds, no thread idles at the end.
         let mut rounds = queries_in_time.min(waiting) / parallelism;
         if self.batch.is_none() {
-            // A task at most doubles what the node has done, because it may be slower than the others.
+            // A task at most doubles what the node has done, because it may be slower than the
+            // others.
             let finished = self.node_stats.get(node).map_or(0, |stats| stats.queries as usize);
             // Beside other jobs tasks stay small, because fairness is only as fine as a task.
             let sole = if is_alone { finished } else { 0 };

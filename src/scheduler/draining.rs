@@ -16,7 +16,8 @@ impl WorkerRecord {
 }
 
 impl Scheduler {
-    /// Tells the draining nodes when they may go. Each of their reports repeats this.
+    /// Tells the draining nodes that they may stop, once all their rows are stored. Each report of
+    /// a draining node triggers this again, so a lost message is repeated.
     pub(crate) fn plan_drains(&mut self, jobs: &Jobs) {
         let draining = Vec::from_iter(self.nodes.iter().filter(|(_, node)| node.is_draining()));
         for (name, node) in &draining {
@@ -29,7 +30,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns whether `job` could lose rows if `node` went now.
+    /// Returns whether `job` could lose rows if `node` stopped now.
     fn needs(&self, job: &Job, node: &NodeId) -> bool {
         if job.logs_rows() {
             return false;
@@ -40,7 +41,7 @@ impl Scheduler {
             return true;
         }
         let Some(writing) = &job.writing else { return false };
-        // The job is about to release its lease, so that the next run need not wait.
+        // The job is about to release the lease of its table, so that the next run need not wait.
         if job.cancelled {
             return true;
         }
@@ -60,7 +61,9 @@ impl Scheduler {
         self.jobs.get(&job).is_some_and(|active| active.leases.finished.contains(&input))
     }
 
-    /// See [`JobSummary::has_unstored_rows`](dlc_protocol::client::JobSummary::has_unstored_rows).
+    /// Returns whether some rows of `job` are being computed, are held by workers, or wait for the
+    /// job's writer. See
+    /// [`JobSummary::has_unstored_rows`](dlc_protocol::client::JobSummary::has_unstored_rows).
     pub fn has_unstored_rows(&self, job: &Job) -> bool {
         if job.logs_rows() {
             return false;

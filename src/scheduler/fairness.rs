@@ -36,13 +36,16 @@ const ROUNDING_MAX: i128 = SCALE / 1_000_000;
 pub(crate) struct StrideState {
     /// Maximum number of queries in one dispatch.
     pub(crate) batch: u32,
-    /// The job's weight, at least 1. After a change, the job must [enter](StrideState::enter) again.
+    /// The job's weight, at least 1. After a change, the job must [enter](StrideState::enter)
+    /// again.
     pub(crate) weight: u32,
     /// Number of queries that are completed or in flight.
     pub(crate) served: u64,
     /// The job's virtual time, in fixed point. The job with the smallest pass is served next.
     pub(crate) pass: i128,
+    /// The number of failed queries that later dispatches have not made up for.
     credit: u64,
+    /// The number of queries that were charged without a dispatch since the last dispatch.
     surplus: u64,
 }
 
@@ -65,8 +68,8 @@ impl StrideState {
         self.surplus = 0;
     }
 
-    /// Corrects [`StrideState::served`] outside a dispatch. It falls when a task fails, and rises when
-    /// the late result of a lost task arrives.
+    /// Corrects [`StrideState::served`] outside a dispatch. It falls when a task fails, and rises
+    /// when the late result of a lost task arrives.
     pub(crate) fn set_served(&mut self, served: u64) {
         if served < self.served {
             let fewer = self.served - served;
@@ -89,7 +92,8 @@ impl StrideState {
         self.surplus += queries;
     }
 
-    /// Keeps a job that has only retries left from catching up on the time between them.
+    /// Raises the job's pass to at least the pass of `smallest`. A job that has only retries left
+    /// would otherwise gain priority while it waits between them.
     pub(crate) fn give_up_lag(&mut self, smallest: &StrideState) {
         self.pass = self.pass.max(smallest.pass);
     }

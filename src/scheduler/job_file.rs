@@ -17,7 +17,7 @@ use rangemap::RangeSet;
 /// A file that belongs to a job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobFile {
-    /// The job whose inputs, rows or summary it holds.
+    /// The job that the file belongs to.
     pub job: JobId,
     /// What the file holds.
     pub content: JobFileContent,
@@ -28,7 +28,7 @@ pub struct JobFile {
 pub enum JobFileContent {
     /// A page of inputs.
     Page {
-        /// At least one input.
+        /// The inputs of the page. Never empty.
         files: Vec<ListedFile>,
         /// The number of the job's earlier pages.
         number: u64,
@@ -37,14 +37,15 @@ pub enum JobFileContent {
     },
     /// A part with logged rows. There is at least one row, and they are in input order.
     Part(Vec<Row>),
-    /// The rows of a [`PartKind::Deferred`]. There is at least one row, and they are in input order.
+    /// Deferred rows ([`PartKind::Deferred`]), which the job's writer reconciles with the results
+    /// of earlier runs. There is at least one row, and they are in input order.
     Deferred(Vec<Row>),
     /// The file `JOB.csv`. The driver completes it from the files of the job's model.
     Summary(Box<ResultSummary>),
 }
 
 impl JobFile {
-    /// Returns its name in SDFS.
+    /// Returns the file's name in SDFS.
     pub fn name(&self) -> FileName {
         match &self.content {
             JobFileContent::Page { number, .. } => page_name(self.job, *number),
@@ -56,8 +57,8 @@ impl JobFile {
         }
     }
 
-    /// Returns the command that commits it, once it is replicated as `file`. `accuracy` is what the
-    /// driver has found in the rows of a part.
+    /// Returns the log command that commits this file, once it is replicated as `file`. For a part,
+    /// `accuracy` is how its rows compare with the true labels.
     pub fn command(&self, file: UploadedFile, accuracy: Accuracy, at: WallTime) -> JobCommand {
         let job = self.job;
         let (rows, kind) = match &self.content {

@@ -54,7 +54,7 @@ pub const UNFINISHED_INPUTS_MAX: u64 = 20_000_000;
 /// Maximum number of ended jobs in the history. The oldest is evicted, but its result file stays in
 /// SDFS.
 pub(crate) const HISTORY_MAX: usize = 1_000;
-/// The number of controls that a job keeps.
+/// The number of recently read inputs that a job keeps as [controls](crate::controls).
 pub(crate) const CONTROLS_MAX: usize = 8;
 /// Maximum number of published model names. Publishing under a new name is then refused.
 pub const MODELS_MAX: usize = 1_000;
@@ -159,7 +159,8 @@ impl Jobs {
         id
     }
 
-    /// Calls `change` with `job` if it has not ended, and returns whether it has changed the job.
+    /// Applies `change` to `job`, unless the job has ended. `change` returns whether it has
+    /// modified the job, and this method passes that result on.
     fn update(&mut self, job: JobId, change: impl FnOnce(&mut Job) -> bool) -> bool {
         let Some(job) = self.jobs.get_mut(&job).filter(|job| job.completed.is_none()) else {
             return false;
@@ -226,7 +227,8 @@ impl Jobs {
         job.forget_splits(&written)
     }
 
-    /// Iterates over the unfinished jobs whose destination is `root`, or is inside or around it.
+    /// Iterates over the unfinished jobs whose destination is `root`, is below `root`, or contains
+    /// it.
     pub fn writing_to<'a>(&'a self, root: &'a str) -> impl Iterator<Item = &'a Job> {
         let overlaps = move |other: &str| is_below(root, other) || is_below(other, root);
         self.unfinished()
@@ -238,7 +240,7 @@ impl Jobs {
         self.update(job, |job| job.fail(reason));
     }
 
-    /// Returns the equal input list of an unfinished job, for a new job to share.
+    /// Returns an unfinished job's input list that equals `inputs`, so that a new job can share it.
     pub fn shared_inputs(&self, inputs: &StoredInputs) -> Option<Arc<StoredInputs>> {
         self.stored_inputs().find(|list| ***list == *inputs).cloned()
     }
@@ -322,12 +324,17 @@ impl Jobs {
     /// # Errors
     /// [`Refusal::KeyReused`] if that job came from another request.
     pub fn find_submitted(&self, key: &IdempotencyKey) -> Result<Option<JobId>, Refusal> {
-        let mut keys =
-            self.jobs().filter_map(|job| Some((job.id, job.spec.idempotency_key.as_ref()?)));
-        match keys.find(|(_, earlier)| earlier.key == key.key) {
-            Some((job, earlier)) if earlier.request != key.request => Err(Refusal::KeyReused(job)),
-            found => Ok(found.map(|(job, _)| job)),
+        for job in self.jobs() {
+            if let Some(earlier) = &job.spec.idempotency_key
+                && earlier.key == key.key
+            {
+                if earlier.request != key.request {
+                    return Err(Refusal::KeyReused(job.id));
+                }
+                return Ok(Some(job.id));
+            }
         }
+        Ok(None)
     }
 
     /// Iterates over the unfinished jobs and the history, in order of id.
@@ -342,11 +349,13 @@ impl Jobs {
 
     /// Admission control: returns whether a job over `inputs` may start.
     pub fn has_room(&self, inputs: &Inputs) -> bool {
-        let has_room_for = |new: &Arc<StoredInputs>| {
-            let lists = self.stored_inputs().chain([new]);
-            lists.map(|list| list.files.len() as u64).sum::<u64>() <= UNFINISHED_INPUTS_MAX
-        };
-        self.unfinished().count() < UNFINISHED_MAX && inputs.stored().is_none_or(has_room_for)
+        if self.unfinished().count() >= UNFINISHED_MAX {
+            return false;
+        }
+        // Only the input lists of jobs over SDFS files stay in memory.
+        let Some(new_list) = inputs.stored() else { return true };
+        let lists = self.stored_inputs().chain([new_list]);
+        lists.map(|list| list.files.len() as u64).sum::<u64>() <= UNFINISHED_INPUTS_MAX
     }
 
     /// Iterates over the blobs that only `job` keeps pinned, which are its inputs until it ends.

@@ -71,12 +71,13 @@ impl LatencyHistogram {
     /// clamped to the observed range.
     fn at_rank(&self, rank: u64) -> f64 {
         let mut seen = 0;
-        let found = self.bins.iter().find(|(_, queries)| {
-            seen += **queries;
-            rank < seen
-        });
-        let midpoint = found.map_or(0.0, |(bin, _)| midpoint(*bin));
-        midpoint.clamp(self.min as f64, self.max as f64)
+        for (bin, queries) in &self.bins {
+            seen += *queries;
+            if rank < seen {
+                return midpoint(*bin).clamp(self.min as f64, self.max as f64);
+            }
+        }
+        self.min as f64
     }
 }
 

@@ -28,27 +28,28 @@ use dlc_protocol::types::{NodeId, Time};
 /// The inputs of one job that one node owns.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lease {
-    /// All inputs of the lease. The next four sets are subsets of this set.
+    /// All inputs of the lease. `ready`, `running`, `unfinished` and `spare` are subsets.
     pub(crate) inputs: InputSet,
     /// The inputs that the node's next task may have.
     pub(crate) ready: InputSet,
     /// The inputs of the node's current task.
     pub(crate) running: InputSet,
-    /// See [`LeaseReport::unfinished`].
+    /// The images of which the node has computed only some tiles or boxes.
     pub(crate) unfinished: InputSet,
-    /// See [`LeaseReport::spare`].
+    /// The URLs that the node has not requested yet, and offers to other nodes.
     pub(crate) spare: InputSet,
     /// The inputs that have left the lease without a row. The node may still be decoding them.
     pub(crate) withdrawn: InputSet,
-    /// See [`LeaseReport::delay`].
+    /// What the node's downloads are waiting for. See [`LeaseReport::delay`].
     pub(crate) delay: Option<String>,
     /// When the lease ends, if its node cannot run the job.
     pub(crate) expires_at: Option<Time>,
-    /// Set if the node must get an update.
+    /// The additions for the node's next update. `None` if the lease has not changed since the last
+    /// update.
     pub(crate) unsent: Option<Additions>,
-    /// The last update that this leader has sent.
+    /// The version of the last update that this leader has sent.
     pub(crate) version: Option<LeaseVersion>,
-    /// When to send that update again. It is `None` once the node has confirmed the update.
+    /// When to retransmit the last update. `None` once the node has confirmed the update.
     pub(crate) resend_at: Option<Time>,
 }
 
@@ -78,7 +79,7 @@ impl Lease {
         self.running.count().max(self.unfinished.count())
     }
 
-    /// Returns the additions for the next update, which is now due.
+    /// Marks the lease as needing an update, and returns the additions that the update will carry.
     pub(crate) fn mark_changed(&mut self) -> &mut Additions {
         self.unsent.get_or_insert_default()
     }
@@ -98,7 +99,7 @@ pub(crate) struct Leases {
     pub(crate) failed: InputSet,
     /// The number of the job's inputs when the leases last caught up with the log.
     pub(crate) total: u32,
-    /// The job's [`Job::drop_count`] at that time.
+    /// The job's [`Job::drop_count`] when the leases last caught up with the log.
     pub(crate) drop_count: u32,
 }
 
@@ -144,7 +145,7 @@ impl Leases {
         lease.ready.iter().any(|inputs| self.failed.gaps(inputs).next().is_some())
     }
 
-    /// Returns the lease of `node`, which begins empty.
+    /// Returns the lease of `node`, and creates an empty lease if the node has none.
     pub(crate) fn of(&mut self, node: &NodeId) -> &mut Lease {
         self.by_node.entry(node.clone()).or_default()
     }
@@ -173,7 +174,8 @@ impl Leases {
         lease.mark_changed().reads.push(read);
     }
 
-    /// Takes `inputs` away from `node`, as far as the node owns them.
+    /// Takes `inputs` away from `node`. They become free, or are set aside if they have failed
+    /// before. Inputs that the node does not own are ignored.
     pub(crate) fn revoke(&mut self, node: &NodeId, inputs: &InputSet) {
         let Some(lease) = self.by_node.get_mut(node) else { return };
         let mut revoked = lease.remove(inputs);
@@ -196,8 +198,8 @@ impl Leases {
         lease.ready.subtract(inputs);
     }
 
-    /// Records that the task of `node` has ended. Its other inputs are ready again once the node
-    /// reports that it still has them.
+    /// Records that the task of `node` has ended. The inputs that got no row become ready again
+    /// once the node reports that it still has them.
     pub(crate) fn stop(&mut self, node: &NodeId) {
         self.of(node).running = InputSet::default();
     }
@@ -228,7 +230,8 @@ impl Leases {
         self.set_aside.add(&inputs);
     }
 
-    /// Removes `inputs` from their states, and returns them, apart from the finished inputs.
+    /// Removes `inputs` from the free, set-aside and leased sets, and returns the inputs that were
+    /// in one of these sets.
     fn take(&mut self, inputs: &InputSet) -> InputSet {
         let mut taken = self.free.subtract(inputs);
         taken.add(&self.set_aside.subtract(inputs));
@@ -265,7 +268,7 @@ impl Leases {
         lease.spare = lease.inputs.common(&report.spare);
         lease.delay = report.delay;
 
-        // Until the node has the last update, it is no wonder that some inputs are missing.
+        // The node's inputs can be compared with the lease only once the node has the last update.
         if lease.version != Some(report.version) || lease.unsent.is_some() {
             return;
         }
@@ -285,7 +288,8 @@ impl Leases {
         for lease in self.by_node.values_mut() {
             lease.withdrawn.subtract(&job.done);
         }
-        // Usually all new rows are rows that this leader has accepted.
+        // Fast path: if this leader has accepted all new rows itself, every input is accounted for.
+        // Otherwise the free set is rebuilt from the log.
         let accounted = self.outstanding() + self.finished.count() + job.done.count();
         if accounted == total as usize && self.drop_count == job.drop_count {
             return;

@@ -33,10 +33,12 @@ const UPDATE_BYTES_MAX: usize = FRAME_MAX / 4;
 /// A node chooses its SDFS files from this many times as many free inputs, and from at least
 /// [`LOCALITY_WINDOW_MIN`], to find files of which it has a replica.
 const LOCALITY_WINDOW_FACTOR: usize = 16;
+/// Minimum number of free inputs that are searched for files with a local replica.
 const LOCALITY_WINDOW_MIN: usize = 256;
 /// A node owns at most this many URLs of a job. It can look that far past a slow host.
 const URLS_MAX: usize = 20_000;
-/// A node may own this many URLs even if that exceeds its fair share, because some URLs are silent.
+/// A node may own this many URLs even if that exceeds its fair share, because some servers never
+/// respond.
 const URLS_MIN: usize = 96;
 /// A node gets this many URLs with one update.
 const URLS_PER_UPDATE: usize = 1_024;
@@ -126,9 +128,9 @@ impl Scheduler {
     fn expire_leases(&mut self, now: Time, job: JobId, timer: &mut Timer) {
         let active = self.jobs.get_mut(&job).expect("the job is active");
         // In an outage no node would do better, and each node keeps what it has read.
-        let has_heir = self.nodes.iter().any(|(name, node)| active.admits(name, node));
+        let has_able_node = self.nodes.iter().any(|(name, node)| active.admits(name, node));
         for (name, node) in &self.nodes {
-            let keeps_lease = !has_heir || active.admits(name, node);
+            let keeps_lease = !has_able_node || active.admits(name, node);
             let patience = patience(active, node);
             let Some(lease) = active.leases.by_node.get_mut(name) else { continue };
             if keeps_lease || lease.inputs.count() == lease.running.count() {
@@ -247,7 +249,7 @@ fn patience(active: &ActiveJob, node: &WorkerRecord) -> Duration {
     if node.is_starting(active) { RELOADING_TIME_MAX } else { Duration::ZERO }
 }
 
-/// Returns an update that describes no input.
+/// Returns a lease update that names `inputs`, without any descriptions or shard reads.
 fn update(job: JobId, version: LeaseVersion, inputs: &InputSet) -> LeaseUpdate {
     LeaseUpdate { job, version, inputs: inputs.clone(), described: Vec::new(), reads: Vec::new() }
 }

@@ -115,8 +115,8 @@ use self::timer::Timer;
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
 const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
-/// The leader pauses between two visits of all jobs, for a millisecond per this many jobs and
-/// nodes.
+/// Rate limit of [visits](visit): the pause between two visits is the number of jobs and nodes
+/// divided by this value, in milliseconds.
 const VISITED_PER_MILLISECOND: usize = 16;
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
 /// Otherwise it would assign inputs that are already running.
@@ -128,7 +128,7 @@ const DEADLINE_UNMEASURED: Duration = Duration::from_secs(120);
 /// A task is late once it takes this multiple of its duration at the job's slowest query time.
 const DEADLINE_FACTOR: u32 = 8;
 
-/// Returns the live nodes that have a replica of a file.
+/// A function that returns the live nodes that have a replica of a blob.
 pub(crate) type Holders<'a> = &'a dyn Fn(BlobId) -> Vec<NodeId>;
 
 /// The live members that are not leaving.
@@ -159,10 +159,11 @@ pub enum SchedulerOutput {
     /// Have the worker write the part, append the part to the log, and call
     /// [`Scheduler::handle_part`].
     WritePart(PartRequest),
-    /// Tell this draining node that it may go.
+    /// Tell this draining node that its rows are stored, so that it may stop or leave.
     Drained(NodeId),
 }
 
+/// The leader's record of the task that a node is running, or has been told to run.
 #[derive(Clone, Debug)]
 struct AssignedTask {
     id: AssignmentId,
@@ -172,11 +173,12 @@ struct AssignedTask {
     /// Whether the task also reads a [control](controls).
     has_control: bool,
     dispatched: Time,
-    /// The time between the node's previous task, if it was of the same job, and this one.
+    /// How long the node was idle before this task, if its previous task was of the same job.
     idle: StageTimes,
     /// Whether the deadline has passed, so that the node has lost its leases.
     late: bool,
-    /// When to resend which assignment. `None` once a status has confirmed the task.
+    /// The time of the next retransmission, and the assignment to retransmit. `None` once the
+    /// node's status has confirmed the task.
     resend: Option<(Time, Assignment)>,
 }
 
@@ -203,19 +205,21 @@ impl AssignedTask {
     }
 }
 
+/// What the leader knows about the worker on one live node.
 #[derive(Clone, Debug, Default)]
 struct WorkerRecord {
     /// The node's last status in this term.
     status: Option<WorkerStatus>,
     task: Option<AssignedTask>,
-    /// The job of its last task, and when the result arrived.
+    /// The job of the node's last task, and when the result of that task arrived.
     idle_since: Option<(JobId, Time)>,
-    /// The last row that was accepted from it, by its job and its input.
+    /// The job and the input index of the last row that the leader accepted from the node.
     last_row: Option<(JobId, u32)>,
+    /// The jobs whose last task on this node could not read any input.
     failed_reads: BTreeMap<JobId, FailedReads>,
-    /// The jobs of which it has read an input.
+    /// The jobs for which the node has successfully read at least one input.
     has_read: BTreeSet<JobId>,
-    /// Until then, other work goes before the unfinished inputs of the node.
+    /// The time until which other jobs have priority over the node's partly computed images.
     continue_at: Time,
 }
 
@@ -225,10 +229,12 @@ impl WorkerRecord {
         status.is_some_and(|status| status.models.contains_key(model))
     }
 
-    /// Returns whether the node has loaded the job's model, has its directory, and stays.
+    /// Returns whether the node has loaded the job's model, can access the job's directory, and is
+    /// not draining.
     fn is_ready_for(&self, job: &ActiveJob) -> bool {
-        // A node that finds no witness still gets tasks, because witnesses can be deleted. If its
-        // mount is wrong, its failed reads cut it off.
+        // `Unconfirmed` means that the node finds none of the witnesses, the sample files that
+        // identify the directory. The node still gets tasks, because those files may have been
+        // deleted. If its mount is wrong, its reads fail and it is cut off (see `controls`).
         let has_access =
             matches!(self.access(job.id), Some(Access::Ready | Access::Unconfirmed(_)));
         self.has_loaded(&job.model) && (has_access || !job.is_listed) && !self.is_draining()
@@ -238,7 +244,7 @@ impl WorkerRecord {
         self.task.as_ref().is_some_and(|task| task.late)
     }
 
-    /// Returns whether the node gets the ordinary tasks of the job.
+    /// Returns whether the node may get regular tasks of the job, and not only [probes](controls).
     fn can_run(&self, job: &ActiveJob) -> bool {
         self.is_ready_for(job) && self.cut_off(job.id).is_none()
     }
@@ -249,32 +255,34 @@ impl WorkerRecord {
 struct ActiveJob {
     id: JobId,
     model: ModelKey,
-    /// Whether its inputs are read in place.
+    /// Whether the job reads its inputs in place from a share, and not from SDFS.
     is_listed: bool,
-    /// Whether its inputs are cut into tiles. Each may be huge, and has work for a whole node.
+    /// Whether the job cuts its images into tiles. One such image may keep a whole node busy.
     is_tiled: bool,
-    /// When a task last left one of the inputs unfinished.
+    /// When a task last ended with only some tiles or boxes of an image computed.
     last_unfinished: Option<Time>,
     decoding: Decoding,
-    /// Whether each input may need a request of its own.
+    /// Whether reading each input may need its own network request.
     may_be_remote: bool,
     fairness: StrideState,
     /// See [`JobSpec::batch_size`](dlc_protocol::job::JobSpec::batch_size).
     batch: Option<u32>,
-    /// The number of rows that were accepted in this term, and their size.
+    /// The number of rows that the leader has accepted in this term.
     accepted_rows: usize,
+    /// The total size of the rows that the leader has accepted in this term.
     accepted_bytes: usize,
     leases: Leases,
-    /// The inputs that the leader can describe to a node, because their [pages] are open.
+    /// The inputs whose names and locations the leader can send to a node, because their [pages]
+    /// are open.
     described: InputSet,
     /// The inputs that a node can get only by reading their shards.
     in_shards: InputSet,
-    /// The inputs whose images their first owner has in memory. These are the inputs `in_shards`,
-    /// and the members of the few shards that need pages.
+    /// The inputs whose images are in the memory of the node that first read their shard. This
+    /// includes `in_shards`, and the members of the few shards that need pages.
     in_memory: InputSet,
     /// Whether some inputs are URLs.
     has_urls: bool,
-    /// The inputs that have run on a second node. No third node gets them.
+    /// The inputs that have run speculatively on a second node. They are not duplicated again.
     duplicated: InputSet,
     /// The inputs that may have killed a node. See [`suspects`].
     suspects: InputSet,
@@ -283,7 +291,7 @@ struct ActiveJob {
     settled: SettledRows,
     retries: Retries,
     controls: Controls,
-    /// Where and why an input was last not read.
+    /// The node and the cause of the latest failure to read an input, as text for the user.
     last_read_failure: Option<String>,
     /// The nodes that get no task until they have written their rows. See [`part_orders`].
     blocked_nodes: BTreeSet<NodeId>,
@@ -291,7 +299,8 @@ struct ActiveJob {
     /// Longest time per query of a finished task.
     slowest_query: Option<Duration>,
     node_stats: BTreeMap<NodeId, NodeStats>,
-    /// Whether it was listing or downloading when a node last became free, and nothing else held it up.
+    /// Whether the job was listing or downloading, and was not throttled, when its last task ended.
+    /// The idle time of nodes then counts as reading time.
     awaits_source: bool,
     /// Whether a user has paused the job, so that no further tasks are assigned.
     paused: bool,
@@ -307,7 +316,8 @@ struct ActiveJob {
 struct NextTask {
     node: NodeId,
     job: JobId,
-    /// Inputs of the node's lease. A probe may have only its control.
+    /// The inputs to compute, from the node's lease. Empty for a [probe](controls) that reads only
+    /// its control input.
     inputs: InputSet,
 }
 
@@ -316,11 +326,14 @@ struct NextTask {
 pub struct Scheduler {
     term: Term,
     elected_at: Time,
+    /// The last sequence number that was used for an assignment or a lease update.
     counter: u64,
+    /// The [`Jobs::revision`] with which the scheduler has last caught up.
     revision: Option<u64>,
     nodes: Nodes,
     jobs: BTreeMap<JobId, ActiveJob>,
-    /// Unlike `jobs`, this includes cancelled jobs, whose rows must still be sealed.
+    /// The state of each unfinished job's pages and parts. Unlike `jobs`, this map includes
+    /// cancelled jobs, whose rows must still be stored.
     files: BTreeMap<JobId, JobFiles>,
     /// Whether some job may need a [`visit`] before `visit_timer` fires.
     needs_visit: bool,
@@ -329,8 +342,9 @@ pub struct Scheduler {
     visit_allowed_at: Time,
     /// The outputs that have not been polled yet.
     outputs: VecDeque<SchedulerOutput>,
+    /// The finished tasks that are not proposed to the log yet.
     finished: VecDeque<FinishedTask>,
-    /// The ranges of shards that are read, and not proposed yet.
+    /// The ranges of shards that nodes have read, and that are not proposed to the log yet.
     found: Vec<LoggedSplit>,
     /// When `finished` and `found` are proposed at the latest.
     propose_at: Time,
@@ -407,21 +421,24 @@ impl Scheduler {
 
     /// Returns the nodes that are stalled or slow on a job, each with the reason.
     pub fn late_nodes(&self, now: Time) -> Vec<Straggler> {
-        let late = |(name, node): (&NodeId, &WorkerRecord)| {
+        let mut stragglers = Vec::new();
+        for (name, node) in &self.nodes {
             let task = node.task.as_ref();
             let seconds = task.map_or(0, |task| now.since(task.dispatched).as_secs());
             let reason = if node.is_late() {
-                format!(
+                Some(format!(
                     "has made no progress for {seconds} s, so its task was reassigned. Restart it \
                      if this persists"
-                )
+                ))
             } else {
                 let mut jobs = self.jobs.values().filter(|active| !active.paused);
-                jobs.find_map(|active| active.diagnose(name, node))?
+                jobs.find_map(|active| active.diagnose(name, node))
             };
-            Some(Straggler { name: name.clone(), seconds, reason })
-        };
-        self.nodes.iter().filter_map(late).collect()
+            if let Some(reason) = reason {
+                stragglers.push(Straggler { name: name.clone(), seconds, reason });
+            }
+        }
+        stragglers
     }
 
     /// Returns the nodes whose sandbox is off.
@@ -430,7 +447,7 @@ impl Scheduler {
         unconfined.map(|(node, _)| node.clone()).collect()
     }
 
-    /// Returns what each node has loaded.
+    /// Returns the models that each node has loaded, with the device that runs each model.
     pub fn devices(&self) -> Vec<ModelDevice> {
         let mut devices = Vec::new();
         for (node, status) in self.statuses() {
@@ -489,21 +506,25 @@ impl Scheduler {
             self.nodes.entry(node.clone()).or_default();
         }
         self.competition_stale = true;
-        // More nodes may open more pages.
+        // The limit on open pages depends on the number of nodes.
         self.refresh(jobs);
     }
 
     /// Ends the leases of the nodes whose tasks are late, and fires the other timers.
     pub fn handle_timeout(&mut self, now: Time, jobs: &Jobs) {
         self.handle_applied(jobs);
-        let is_due = |task: &AssignedTask| self.deadline(task).is_some_and(|at| at <= now);
-        let late = self.tasks().filter(|(_, task)| is_due(task));
-        for node in late.map(|(node, _)| node.clone()).collect::<Vec<_>>() {
+        let mut late_nodes = Vec::new();
+        for (node, task) in self.tasks() {
+            if self.deadline(task).is_some_and(|at| at <= now) {
+                late_nodes.push(node.clone());
+            }
+        }
+        for node in late_nodes {
             let record = self.nodes.get_mut(&node);
             let task =
                 record.and_then(|record| record.task.as_mut()).expect("the node has a late task");
-            // The node keeps the task: it can run no other (guarantee P8), and its result may still
-            // be the first to arrive.
+            // The node keeps the task, because it runs one task at a time (guarantee P8), and its
+            // result may still be the first to arrive.
             task.late = true;
             // An input may have hung the decoder, and would hang the next node too.
             self.suspect_leases(&node);
@@ -517,22 +538,22 @@ impl Scheduler {
 
     /// Returns when `task` becomes late, or `None` if it already is.
     fn deadline(&self, task: &AssignedTask) -> Option<Time> {
-        let active = self.jobs.get(&task.job);
-        let time = match active.map(|active| active.slowest_query) {
-            // The slowest query counts and not the mean, so that a slow machine does not look hung.
-            Some(Some(query)) => {
-                query
-                    * (task.inputs.count() + usize::from(task.has_control)) as u32
-                    * DEADLINE_FACTOR
-            }
-            Some(None) => DEADLINE_UNMEASURED,
+        if task.late {
+            return None;
+        }
+        let Some(active) = self.jobs.get(&task.job) else {
             // The job has ended without this task.
-            None => Duration::ZERO,
+            return Some(task.dispatched + DEADLINE_MIN);
+        };
+        let queries = (task.inputs.count() + usize::from(task.has_control)) as u32;
+        let time = match active.slowest_query {
+            // The slowest query counts and not the mean, so that a slow machine does not look hung.
+            Some(query_time) => query_time * queries * DEADLINE_FACTOR,
+            None => DEADLINE_UNMEASURED,
         };
         // Earlier images say nothing about how long it takes to read and decode 400 megapixels.
-        let is_tiled = active.is_some_and(|active| active.is_tiled);
-        let time_min = if is_tiled { DEADLINE_UNMEASURED } else { DEADLINE_MIN };
-        (!task.late).then(|| task.dispatched + time.max(time_min))
+        let time_min = if active.is_tiled { DEADLINE_UNMEASURED } else { DEADLINE_MIN };
+        Some(task.dispatched + time.max(time_min))
     }
 
     /// Returns the next output. After each event, call it until it returns `None`.
@@ -576,20 +597,26 @@ impl Scheduler {
         true
     }
 
+    /// Returns an unconfirmed assignment whose retransmission is due, and restarts its timer.
     fn next_resend(&mut self, now: Time) -> Option<SchedulerOutput> {
-        self.nodes.iter_mut().find_map(|(name, node)| {
-            let resend = node.task.as_mut()?.resend.as_mut();
-            let (at, assignment) = resend.filter(|(at, _)| *at <= now)?;
-            *at = now + ASSIGN_RESEND_INTERVAL;
-            Some(SchedulerOutput::Assign(name.clone(), assignment.clone().into()))
-        })
+        for (name, node) in &mut self.nodes {
+            if let Some(task) = &mut node.task
+                && let Some((at, assignment)) = &mut task.resend
+                && *at <= now
+            {
+                *at = now + ASSIGN_RESEND_INTERVAL;
+                return Some(SchedulerOutput::Assign(name.clone(), assignment.clone().into()));
+            }
+        }
+        None
     }
 
     /// Returns when to call [`Scheduler::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Time> {
         let resend_at = |task: &AssignedTask| task.resend.as_ref().map(|(at, _)| *at);
         let task_timers = self.tasks().flat_map(|(_, task)| [resend_at(task), self.deadline(task)]);
-        // Once assigning has been tried, the grace is over. A time in the past would spin the driver.
+        // `nothing_to_assign` is set only after the grace period. Returning the end of that period,
+        // a time in the past, would make the driver spin.
         let grace = if self.nothing_to_assign { None } else { self.grace_end() };
         let others = [grace, self.speculate_at, self.proposal_due(), self.visit_timer.deadline()];
         task_timers.chain(others).flatten().min()
@@ -597,15 +624,17 @@ impl Scheduler {
 
     /// Returns the end of [`REPORT_GRACE`], or `None` if every node has reported.
     fn grace_end(&self) -> Option<Time> {
-        let is_silent = |node: &WorkerRecord| node.status.is_none();
-        self.nodes.values().any(is_silent).then_some(self.elected_at + REPORT_GRACE)
+        if self.nodes.values().all(|node| node.status.is_some()) {
+            return None;
+        }
+        Some(self.elected_at + REPORT_GRACE)
     }
 
     /// Checks the invariants in the crate documentation, for tests and the simulator.
     ///
     /// # Panics
     ///
-    /// Panics if one is violated.
+    /// Panics if an invariant is violated.
     pub fn check_invariants(&self, jobs: &Jobs) {
         for (id, active) in &self.jobs {
             let served = active.row_count + active.leases.served() as u64;

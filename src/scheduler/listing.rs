@@ -1,4 +1,5 @@
-//! Has the root of a job listed, page by page, by a node that can read it.
+//! The leader's side of listing a job's root directory: requests one page of files at a time from a
+//! node that can read the directory.
 //!
 //! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::listing`].
 //! The shards that the listing finds are left to [`shard_reads`](crate::shard_reads).
@@ -25,15 +26,16 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 const SHARES_GRACE: Duration = Duration::from_secs(2);
 /// How long the first page waits for nodes that share the directory to check it.
 const CHECK_GRACE: Duration = Duration::from_secs(1);
-/// Maximum number of nodes whose reasons are named.
+/// Maximum number of nodes that the error about an unreadable directory names.
 const REASONS_MAX: usize = 3;
 
 /// The leader's side of listing one job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lister {
-    /// The node that was asked last. It is preferred, because it has listed ahead.
+    /// The node that was last asked for a page. That node is preferred, because it has listed
+    /// ahead.
     node: Option<NodeId>,
-    /// When that node is asked again. It is `None` while no page is awaited.
+    /// When to retransmit the request for the next page. `None` while no page is awaited.
     resend_at: Option<Time>,
     /// When to ask for a lost page again, or to fail the job.
     next_remedy: NextAttempt,
@@ -56,8 +58,8 @@ impl Scheduler {
         if !is_needed {
             return;
         }
-        // The first page defines the directory. Without a wait, the fastest node would list it, even
-        // if that is the only node with a wrong mount.
+        // The first page defines the directory. Without a wait, the fastest node would list it,
+        // even if that is the only node with a wrong mount.
         if listing.is_new() {
             let grace_end = *lister.grace_end.get_or_insert(now + CHECK_GRACE);
             if now < grace_end && is_check_missing(job.id, listing, &self.nodes) {
@@ -95,9 +97,10 @@ impl Lister {
         }
         let fail = |reason| SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason });
         let output = match capable.first() {
-            Some(node) => {
-                SchedulerOutput::List((*node).clone(), repetition(job, listing, self.lost_page?))
-            }
+            Some(node) => SchedulerOutput::List(
+                (*node).clone(),
+                lost_page_request(job, listing, self.lost_page?),
+            ),
             // A directory that was never there is probably a typing error. A directory that
             // vanishes after the first page is an outage, for whose end the job waits.
             None if listing.is_new() && is_missing_everywhere(job.id, nodes) => {
@@ -140,7 +143,7 @@ impl Lister {
         Some(SchedulerOutput::List(node, request(job.id, listing, CursorId::ROOT, cursor)))
     }
 
-    /// Says why the next page of `job` is late, if it has one.
+    /// Explains why the next page of `job` is late. Returns `None` if the job is not listing.
     pub(crate) fn explain(&self, job: &Job, nodes: &Nodes) -> Option<String> {
         if !job.is_listing() {
             return None;
@@ -151,14 +154,15 @@ impl Lister {
             let node = self.node.as_ref().unwrap_or(node);
             return Some(format!("{node} is listing {root}, which is slow or has few images"));
         }
-        let reason = |(name, node): (&NodeId, &WorkerRecord)| match node.access(job.id) {
-            Some(Access::Unconfirmed(reason)) => Some(format!("{name} {reason}")),
-            _ => Some(format!("{name} {}", node.source_problem(job.id)?)),
-        };
-        let reason = nodes.iter().find_map(reason);
-        Some(
-            reason.unwrap_or_else(|| format!("the nodes are still checking {root}, which is slow")),
-        )
+        for (name, node) in nodes {
+            if let Some(Access::Unconfirmed(reason)) = node.access(job.id) {
+                return Some(format!("{name} {reason}"));
+            }
+            if let Some(reason) = node.source_problem(job.id) {
+                return Some(format!("{name} {reason}"));
+            }
+        }
+        Some(format!("the nodes are still checking {root}, which is slow"))
     }
 }
 
@@ -170,7 +174,8 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
         let fingerprint = match node.access(job) {
             Some(Access::Listable(fingerprint)) if listing.is_new() => Some(*fingerprint),
             Some(Access::Ready) if !listing.is_new() => None,
-            // The witnesses may have been deleted. Having read an input is evidence enough.
+            // The sample files that identify the directory may have been deleted. Having read an
+            // input shows just as well that the node has the right mount.
             Some(Access::Unconfirmed(_)) if node.has_read.contains(&job) => None,
             _ => continue,
         };
@@ -203,10 +208,15 @@ fn is_missing_everywhere(job: JobId, nodes: &Nodes) -> bool {
 
 /// Says why none of `nodes` can read the job's directory.
 pub(crate) fn describe_nodes(job: &Job, nodes: &Nodes) -> String {
-    let reason = |(name, node): (&NodeId, &WorkerRecord)| {
-        node.source_problem(job.id).map(|reason| format!("{name} {reason}"))
-    };
-    let reasons: Vec<String> = nodes.iter().filter_map(reason).take(REASONS_MAX).collect();
+    let mut reasons = Vec::new();
+    for (name, node) in nodes {
+        if reasons.len() == REASONS_MAX {
+            break;
+        }
+        if let Some(reason) = node.source_problem(job.id) {
+            reasons.push(format!("{name} {reason}"));
+        }
+    }
     let root =
         job.inputs.listing().map_or(job.spec.dataset.as_str(), |listing| &listing.source.root);
     if reasons.is_empty() {
@@ -243,15 +253,18 @@ impl Scheduler {
     pub fn has_share(&self, now: Time, is_wanted: impl Fn(&str) -> bool) -> Option<bool> {
         let is_shared =
             self.nodes.values().flat_map(WorkerRecord::shares).any(|share| is_wanted(share));
-        (is_shared || self.knows_all_shares(now)).then_some(is_shared)
+        if !is_shared && !self.knows_all_shares(now) {
+            return None;
+        }
+        Some(is_shared)
     }
 
-    /// Returns whether all members have reported to this leader, or have had the time.
+    /// Returns whether all members have reported to this leader, or [`SHARES_GRACE`] has passed.
     pub(crate) fn knows_all_shares(&self, now: Time) -> bool {
         self.grace_end().is_none() || self.elected_at + SHARES_GRACE <= now
     }
 
-    /// Handles a node's reply to a request for a page. It counts only if that is still awaited.
+    /// Handles a node's reply to a request for a page. Ignores a page that is no longer awaited.
     pub fn handle_listed(
         &mut self,
         jobs: &Jobs,
@@ -285,7 +298,10 @@ impl Scheduler {
             && lister.node.as_ref() == Some(node)
             && asked.lost_inputs.is_none()
             && listing.is_at(CursorId::ROOT, &asked.cursor);
-        let Some(active) = self.jobs.get_mut(&job.id).filter(|_| is_awaited) else { return };
+        if !is_awaited {
+            return;
+        }
+        let Some(active) = self.jobs.get_mut(&job.id) else { return };
         lister.resend_at = None;
         active.new_splits.add(
             job,
@@ -310,7 +326,7 @@ fn request(job: JobId, listing: &Listing, id: CursorId, cursor: &Cursor) -> List
 }
 
 /// Returns the request for the lost page that begins with input `first`.
-fn repetition(job: &Job, listing: &Listing, first: u32) -> ListRequest {
+fn lost_page_request(job: &Job, listing: &Listing, first: u32) -> ListRequest {
     let split = listing.split_of(first);
     ListRequest {
         lost_inputs: Some(split.inputs.clone()),

@@ -21,7 +21,7 @@ use crate::jobs::Jobs;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Upper bound of the backoff.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
-/// Maximum number of concurrent trial loads.
+/// Maximum number of concurrent trial loads, by which clients test a model before publishing it.
 const TRIALS_MAX: usize = 16;
 /// A trial load is abandoned if its client has not polled for this long.
 const TRIAL_TTL: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 struct Failure {
     cause: LoadFailure,
-    /// The record expires at `retry_at + backoff`, unless the load is retried before then.
+    /// When the load may be retried. Without a retry, this record expires at `retry_at + backoff`.
     retry_at: Time,
     backoff: Duration,
 }
@@ -52,7 +52,8 @@ pub struct LoadedModels {
     /// The loaded and failed models that no job or trial needs, and since when.
     idle: BTreeMap<ModelKey, Time>,
     next_idle_check: Time,
-    /// A revision of the jobs at which all their models were loaded, unless one was unloaded since.
+    /// The [`Jobs::revision`] at which the models of all jobs were found loaded. Unloading a model
+    /// resets this field.
     complete_at: Option<u64>,
 }
 
@@ -124,10 +125,10 @@ impl LoadedModels {
             let needed = jobs.unfinished().map(|job| &job.model);
             let mut needed =
                 needed.filter(|model| !self.loaded.contains_key(&model.key())).peekable();
-            self.complete_at = needed.peek().is_none().then(|| jobs.revision());
+            self.complete_at = if needed.peek().is_none() { Some(jobs.revision()) } else { None };
             let model = needed.find(|model| self.is_due(now, &model.key()))?;
             let Some(files) = locate(model) else {
-                // As a failure, it reaches the leader, and its backoff lets the next model load.
+                // Recording a failure informs the leader, and the backoff lets the next model load.
                 let reason = "its files are no longer in SDFS: publish the model again".to_string();
                 self.handle_loaded(now, model.key(), Err(LoadFailure::Unavailable(reason)));
                 return None;
@@ -194,10 +195,8 @@ impl LoadedModels {
     ) {
         self.loading.take_if(|loading| *loading == key);
         self.mark_needed(&key);
-        // A failure outlives its backoff, so that the next failure can double that.
-        let is_recent =
-            |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.backoff;
-        self.failed.retain(is_recent);
+        // A failure is kept beyond its backoff, so that the next failure can double the backoff.
+        self.failed.retain(|_, failure| now < failure.retry_at + failure.backoff);
         let previous = self.failed.remove(&key);
         let cause = match result {
             Ok(device) => {

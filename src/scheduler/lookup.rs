@@ -1,4 +1,8 @@
-//! Leaves out of a page the inputs that have a row from an earlier run. The job's writer knows them.
+//! Removes from a page the inputs that already have a row from an earlier run.
+//!
+//! The leader sends the identities of the page's inputs to the job's writer, which looks them up in
+//! the table and returns a *verdict* for each. A verdict *claims* the earlier rows of its input, by
+//! their *serials* (row ids), to record that the dataset still has that input.
 
 use std::time::Duration;
 
@@ -15,7 +19,7 @@ use crate::timer::Timer;
 /// Retransmission interval of a request.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The question about the page that is committed next.
+/// A request to the job's writer to look up the inputs of the next page in the existing table.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
     /// The cursor of the page.
@@ -34,7 +38,7 @@ impl Lookup {
         Lookup { id, digest: request.digest(), request, send_at: Time(0), verdicts: None }
     }
 
-    /// Returns whether its answer holds for the page with this number.
+    /// Returns whether this lookup was made for the page with this number.
     pub(crate) fn is_for(&self, page_number: u64) -> bool {
         self.request.page_number == page_number
     }
@@ -62,16 +66,18 @@ impl Lookup {
         }
     }
 
-    /// Removes the inputs and the shards that have their rows from `page`, and counts them.
+    /// Removes the unchanged inputs and shards from `page`, and counts their rows in its findings.
     pub(crate) fn apply(self, root_index: u64, page: &mut ListedPage) {
         let verdicts = self.verdicts.unwrap_or_default();
         apply_verdicts(self.request.job, root_index, &verdicts, page);
     }
 }
 
-/// Leaves in `page` what `job` has to compute or to tell its writer, and records the rest in its
-/// findings. `verdicts` has one verdict for each input of the page, and then one for each shard.
-/// Each remaining input gets its identity in the table, where the dataset's root has `root_index`.
+/// Removes the unchanged inputs and shards from `page`, and records their earlier rows in the
+/// page's findings.
+///
+/// `verdicts` has one verdict for each input of the page, and then one for each shard. Each
+/// remaining input gets its identity in the table, where the dataset's root has `root_index`.
 pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &mut ListedPage) {
     let mut claims = RangeSet::new();
     for Verdict { state, claimed, .. } in
@@ -93,11 +99,13 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
             *identity = known.identity;
             file.key.clone_from(&known.name);
         }
-        // A row replaces the earlier row with its serial. A member of a shard derives its own.
+        // A new row replaces the earlier row that has the same serial. The serial of a shard's
+        // member is derived from its identity, and needs no update.
         if matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
             *identity = identity.with_serial(claimed.start);
         }
-        // Each task would wait for the timeouts of the store, which takes hours for a long list.
+        // The store is down, so the entry fails now. Otherwise each task would wait for the store's
+        // timeouts, which takes hours for a long list.
         if let Some(reason) = &page.outage
             && identity.kind == IdentityKind::Entry
             && *state == InputState::Unknown

@@ -1,4 +1,5 @@
-//! Notices the files of an unfinished job that have no replica any more (guarantee P19).
+//! Detects the files of an unfinished job that have lost all replicas, so that the job does not
+//! wait for them forever (guarantee P19).
 //!
 //! | lost file | remedy |
 //! |---|---|
@@ -28,13 +29,15 @@ const FAILURE_PATIENCE: Duration = Duration::from_secs(60);
 /// The files of one job that have no live replica.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Losses {
-    /// Since when each has had none.
+    /// For each lost blob, when a check first found it without a live replica.
     since: BTreeMap<BlobId, Time>,
     next_check: Time,
     /// The page that the leader has to load next.
     needed_page: Option<BlobId>,
-    /// The job's last [progress](Job::progress_uptime), and when a check first saw it.
-    progress: (Duration, Time),
+    /// The job's [`Job::progress_uptime`] at the last check.
+    progress_uptime: Duration,
+    /// When a check last found that the job had made progress.
+    progress_seen_at: Time,
 }
 
 impl Losses {
@@ -59,8 +62,9 @@ impl Losses {
         }
         self.next_check = now + CHECK_INTERVAL;
         timer.wake_at(self.next_check);
-        if self.progress.0 != job.progress_uptime {
-            self.progress = (job.progress_uptime, now);
+        if self.progress_uptime != job.progress_uptime {
+            self.progress_uptime = job.progress_uptime;
+            self.progress_seen_at = now;
         }
         self.count_replicas(now, job, holders);
         self.remedies(now, job)
@@ -76,6 +80,7 @@ impl Losses {
         self.since = lost.map(|blob| (blob, *self.since.get(&blob).unwrap_or(&now))).collect();
     }
 
+    /// Returns whether `blob` has had no live replica for at least `duration`.
     fn has_lasted(&self, now: Time, blob: BlobId, duration: Duration) -> bool {
         self.since.get(&blob).is_some_and(|since| *since + duration <= now)
     }
@@ -89,6 +94,7 @@ impl Losses {
         job.model_blobs().any(|blob| self.has_lasted(now, blob, FAILURE_PATIENCE))
     }
 
+    /// Returns the commands that drop the rows of long-lost files, or that fail the job.
     fn remedies(&self, now: Time, job: &Job) -> Vec<JobCommand> {
         let drop_rows = |file| JobCommand::DropRows { job: job.id, file };
         let lost_page =
@@ -98,7 +104,7 @@ impl Losses {
             return lost_page.map(drop_rows).into_iter().collect();
         }
         // A loss alone fails no job: nodes that have loaded the model can finish without its files.
-        let is_stalled = now.since(self.progress.1) >= FAILURE_PATIENCE && !job.paused;
+        let is_stalled = now.since(self.progress_seen_at) >= FAILURE_PATIENCE && !job.paused;
         let reason = if is_stalled && lost_page.is_some() {
             "its list of inputs is lost with all its replicas, and listing the source again did \
              not give the same files: submit the job again"

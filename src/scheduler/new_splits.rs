@@ -1,5 +1,6 @@
-//! Takes the splits that nodes have found into the log, and leases each to the node that has its
-//! images.
+//! Proposes the splits that nodes have found to the log, and leases each split to the node that has
+//! its images. A *split* is a run of consecutive inputs: a page of a listing, or a range of a
+//! shard.
 //!
 //! The ranges of shards are independent, so many share one log entry. Pages go one at a time: each
 //! is stored in SDFS first, and in a repeated run its [lookup](crate::lookup) depends on all
@@ -35,7 +36,7 @@ pub(crate) struct NewSplit {
     pub(crate) page: ListedPage,
     /// The node's read, if the split is from a shard.
     pub(crate) read: Option<ReadId>,
-    /// Set if the split needs no page.
+    /// The count and digest of the inputs, if the split is a range of a shard that needs no page.
     pub(crate) summary: Option<RangeSummary>,
     pub(crate) is_proposed: bool,
 }
@@ -61,8 +62,8 @@ impl NewSplit {
             && findings.survey.iter().all(|survey| survey.witnesses.len() <= WITNESSES_MAX)
     }
 
-    /// Returns the log's record of the split. A leader's proposal is lost only with its term, so no
-    /// split is proposed twice.
+    /// Marks the split as proposed, and returns its log record. A proposal is lost only if the
+    /// leader's term ends, so no split needs to be proposed twice.
     fn propose(
         &mut self,
         job: JobId,
@@ -77,10 +78,11 @@ impl NewSplit {
     }
 }
 
-/// The new splits of one job.
+/// The splits of one job that nodes have found, and that the log has not applied yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NewSplits {
-    /// The root and each shard have at most one, because their next splits begin where it ends.
+    /// The pending split of the root and of each shard. Each has at most one, because the next
+    /// split begins where the pending split ends.
     splits: BTreeMap<CursorId, NewSplit>,
     /// In a repeated run, the lookup of the next page.
     lookup: Option<Lookup>,
@@ -159,7 +161,7 @@ impl NewSplits {
     /// Returns the cursors whose splits can be proposed without overtaking an earlier shard.
     fn in_order(&self, listing: &Listing, reads: &ShardReads) -> Vec<CursorId> {
         let mut ids = Vec::new();
-        // A shard that cannot be read must not hold up the others (guarantee P19).
+        // A shard that cannot be read is skipped, so that it does not hold up the others.
         for (id, _) in listing.shards().filter(|(id, _)| !reads.has_failed(*id)) {
             let Some(split) = self.splits.get(&id) else { break };
             // Pages and ranges take different ways into the log, so a page goes alone.
@@ -222,7 +224,7 @@ impl NewSplits {
             SplitContent::Page { number, file: None },
         );
         if files.is_empty() {
-            // There is nothing to store, but the log needs the page's cursors and claims.
+            // There is no file to store, but the log needs the page's cursors and other findings.
             return Some(SchedulerOutput::Log(JobCommand::AddSplits(vec![entry])));
         }
         let content = JobFileContent::Page { files, number, entry: entry.into() };

@@ -1,4 +1,5 @@
-//! The pages of a job that the leader has open, which bound its memory and that of all members.
+//! The pages (lists of consecutive inputs) of a job that the leader has open. Limiting the open
+//! pages bounds the memory of the leader and of all members.
 //!
 //! Only inputs of open pages are offered. A page closes when its rows are held or sealed, so a job
 //! whose logged rows cannot be stored soon stops (backpressure). The pages of a share must be
@@ -18,9 +19,11 @@ use dlc_protocol::results::Row;
 
 use crate::jobs::{Inputs, Job, StoredInputs};
 
-/// No further page opens once the open ones have this many inputs, and this many tasks for each node:
-/// its lease, and the rows that wait for the rest of their pages.
+/// The number of inputs in open pages at which no further page opens. [`OPEN_TASKS_PER_NODE`]
+/// raises this limit in a large cluster.
 const OPEN_INPUTS: usize = 8 * PAGE_INPUTS_MAX;
+/// The open pages may have inputs for this many tasks per node. That covers the node's lease, and
+/// the rows that wait for the rest of their pages.
 const OPEN_TASKS_PER_NODE: usize = 6;
 
 /// The loaded pages of one job.

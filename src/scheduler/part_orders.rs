@@ -16,8 +16,10 @@ use crate::jobs::{HeldRows, Job, Jobs};
 use crate::timer::{NextAttempt, Timer};
 use crate::{Scheduler, SchedulerOutput, WorkerRecord};
 
-/// A worker holds a row for half of the age that the job had then, within these limits.
+/// Lower bound of how long a worker holds rows before it writes a partial part. The interval is
+/// half of the job's age when the interval begins.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
+/// Upper bound of how long a worker holds rows before it writes a partial part.
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// A worker that holds the rows of this many full parts gets no task of their job (backpressure).
 /// It writes one part while it collects the next.
@@ -26,7 +28,8 @@ const HELD_PARTS_MAX: u64 = 2;
 const LAST_TASK_PATIENCE: Duration = Duration::from_secs(2);
 /// A worker that has failed to stage a part uses SDFS for this long.
 const STAGING_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// If the uploads of a worker fail for this long, the other nodes get as long to compute its rows.
+/// How long a worker's uploads may fail before its rows are dropped. The worker then gets no task
+/// of the job for the same time, so that other nodes compute those rows.
 const UPLOAD_PATIENCE: Duration = Duration::from_secs(60);
 
 /// Asks the driver to have a worker write one part.
@@ -40,7 +43,8 @@ pub struct PartRequest {
     pub inputs: Vec<Range<u32>>,
     /// The inputs for which the worker holds error rows.
     pub errors: Vec<Range<u32>>,
-    /// Where to stage the part. If this is `None`, the part goes to SDFS.
+    /// Where in the destination to stage the part, for the job's writer to rename. If this is
+    /// `None`, the part goes to SDFS.
     pub staging: Option<StagingArea>,
 }
 
@@ -52,11 +56,12 @@ pub(crate) struct PartOrders(BTreeMap<NodeId, WorkerOrders>);
 #[derive(Clone, Debug, Default)]
 struct WorkerOrders {
     next: NextAttempt,
-    /// A value of [`HeldRows::since`], and when the interval ends that has begun then.
+    /// The cached result of [`WorkerOrders::interval_end`], with the [`HeldRows::since`] for which
+    /// it was computed.
     interval: Option<(Duration, Time)>,
-    /// Whether the running order stages its part.
+    /// Whether the running order writes its part to the destination, and not to SDFS.
     is_staging: bool,
-    /// Parts go to SDFS until this time.
+    /// When the worker may stage parts again after a failure. Until then its parts go to SDFS.
     stage_from: Time,
     /// Since when every upload has failed.
     failing_since: Option<Time>,
@@ -95,8 +100,9 @@ impl PartOrders {
 }
 
 impl WorkerOrders {
-    /// Returns when `held` has waited for its interval. The log's `uptime` stands still between
-    /// entries, so each interval is converted to the leader's clock only once.
+    /// Returns when the `held` rows must be written even if they do not fill a part. The log's
+    /// `uptime` stands still between entries, so each deadline is converted to the leader's clock
+    /// only once.
     fn interval_end(&mut self, now: Time, job: &Job, held: &HeldRows, uptime: Duration) -> Time {
         if let Some((since, end)) = self.interval
             && since == held.since
@@ -171,6 +177,7 @@ impl Scheduler {
         let held = &job.held[node];
         let staging = self.staging_area(job, node);
         let orders = self.worker_orders(job.id, node);
+        assert!(orders.next.is_due(now), "{node} gets a second order for a part of job {}", job.id);
         orders.next = NextAttempt::AfterRunning;
         let request = PartRequest {
             job: job.id,
@@ -190,7 +197,8 @@ impl Scheduler {
         self.outputs.push_back(SchedulerOutput::Log(command));
     }
 
-    /// Keeps the tasks of `job` from the workers that cannot get rid of their rows.
+    /// Blocks new tasks of `job` on the workers that hold too many rows, or whose uploads keep
+    /// failing.
     fn update_backpressure(&mut self, now: Time, job: &Job) {
         let Some(active) = self.jobs.get_mut(&job.id) else { return };
         let mut blocked = BTreeSet::new();
@@ -261,7 +269,7 @@ impl Scheduler {
             PartFailure::Upload(cause) => {
                 orders.problem = Some(format!("{node} cannot store its rows in SDFS: {cause}"));
                 let since = *orders.failing_since.get_or_insert(now);
-                // The worker may be cut off from the storage nodes for good (guarantee P19).
+                // The worker may never reach the storage nodes again, and the job must still end.
                 if (has_other_nodes || job.cancelled) && now.since(since) >= UPLOAD_PATIENCE {
                     orders.failing_since = None;
                     orders.excluded_until = now + UPLOAD_PATIENCE;

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// A job records no further prefix once it has this many bytes of them.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The beginnings of the rows that one job has logged. It only grows, so a reference stays valid.
+/// The compression dictionary of one job: the prefixes of its logged rows. The dictionary only
+/// grows, so an index into it stays valid.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Prefixes {
     prefixes: Vec<Vec<u8>>,
@@ -21,6 +22,8 @@ pub(crate) struct Prefixes {
     bytes: usize,
 }
 
+/// Splits a row into its prefix and its last four bytes. Returns `None` for an error or a shorter
+/// row.
 fn split(outcome: &Outcome) -> Option<(&[u8], &[u8; 4])> {
     outcome.row().ok()?.0.split_last_chunk()
 }

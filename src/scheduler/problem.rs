@@ -1,7 +1,7 @@
-//! Says why a job waits (guarantee P19).
+//! Explains why a job waits. A job that makes no progress must name the cause (guarantee P19).
 //!
-//! Whether it has a problem follows from its lack of progress alone, so an unforeseen cause is
-//! reported too. The known causes only make the message more specific.
+//! Lack of progress alone decides whether a job has a problem, so an unforeseen cause is reported
+//! too. The known causes only make the message more specific.
 
 use std::time::Duration;
 
@@ -10,16 +10,17 @@ use dlc_protocol::types::{NodeId, Time};
 
 use crate::jobs::Job;
 use crate::listing::describe_nodes;
-use crate::{ActiveJob, Scheduler, WorkerRecord};
+use crate::{ActiveJob, Scheduler};
 
 /// A job without progress for this long is stalled. That is longer than a normal round of retries.
 const STALL_TIME: Duration = Duration::from_secs(20);
-/// A task that has run for this long may be the cause.
+/// A task that has run for this long is reported as the cause of a stalled job.
 const LONG_TASK: Duration = Duration::from_secs(10);
 
 impl Scheduler {
-    /// Says why `job` waits: at once if its source or its destination is unusable, and otherwise once it is
-    /// stalled. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
+    /// Says why `job` waits: at once if its source or its destination is unusable, and otherwise
+    /// once it is stalled. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at
+    /// `now`.
     pub(crate) fn explain_wait(&self, job: &Job, now: Time, uptime: Duration) -> Option<String> {
         let active = self.jobs.get(&job.id)?;
         if let Some(outage) =
@@ -60,26 +61,31 @@ impl Scheduler {
         format!("large images are being computed, with up to {rounded} tiles or boxes left")
     }
 
+    /// Explains why no node can read the source of `job`, if that is the case.
     fn explain_outage(&self, job: &Job, active: &ActiveJob) -> Option<String> {
-        // A node that has not checked the directory yet counts as able, or every job would begin
-        // with an outage.
-        let may_read = |node: &WorkerRecord| {
+        if job.is_final() {
+            return None;
+        }
+        for node in self.nodes.values() {
+            // A node that has not checked the directory yet counts as able, or every job would
+            // begin with an outage.
             let has_access = !active.is_listed
                 || node.access(job.id).is_none_or(|access| {
                     matches!(access, Access::Ready | Access::Unconfirmed(_) | Access::Listable(_))
                 });
-            has_access && node.cut_off(job.id).is_none()
-        };
-        let is_outage = !job.is_final() && !self.nodes.values().any(may_read);
-        is_outage.then(|| describe_nodes(job, &self.nodes))
+            if has_access && node.cut_off(job.id).is_none() {
+                return None;
+            }
+        }
+        Some(describe_nodes(job, &self.nodes))
     }
 
     fn explain_model(&self, job: &Job, active: &ActiveJob) -> Option<String> {
         // The model is of no use on a node that does not share the job's directory.
-        let has_model = |node: &WorkerRecord| {
+        let is_loaded = self.nodes.values().any(|node| {
             node.has_loaded(&active.model) && node.access(job.id) != Some(&Access::NotShared)
-        };
-        if job.is_final() || self.nodes.values().any(has_model) {
+        });
+        if job.is_final() || is_loaded {
             return None;
         }
         let model = &job.model.name;

@@ -12,19 +12,21 @@ use dlc_protocol::types::Time;
 /// How long finished tasks are batched, so that they share the overhead of a log entry. The counts
 /// and rates of jobs lag by this much.
 const PROPOSAL_DELAY_MIN: Duration = Duration::from_millis(10);
-/// Every node receives every entry, so the delay grows with the cluster.
+/// The batching delay per node. Entries cost more in a large cluster, because every node receives
+/// them.
 const PROPOSAL_DELAY_PER_NODE: Duration = Duration::from_millis(1);
-/// Each entry makes the leader visit all jobs, so the delay grows with their number too.
+/// The batching delay per running job. Each entry makes the leader visit all jobs.
 const PROPOSAL_DELAY_PER_JOB: Duration = Duration::from_micros(100);
-/// The longest delay.
+/// Upper bound of the batching delay.
 const PROPOSAL_DELAY_MAX: Duration = Duration::from_millis(200);
-/// A proposal takes no further task beyond this many rows, or bytes of rows. The others follow
+/// Maximum number of logged rows in a proposal with several tasks. The remaining tasks follow
 /// immediately in further proposals.
 const PROPOSAL_ROWS_MAX: usize = 8_192;
+/// Maximum size of the logged rows in a proposal with several tasks.
 const PROPOSAL_BYTES_MAX: usize = 1 << 20;
 
 impl Scheduler {
-    /// Returns how long a task or a split waits for others.
+    /// Returns how long a finished task or a new split waits to share a log entry with others.
     pub(crate) fn proposal_delay(&self) -> Duration {
         let delay = PROPOSAL_DELAY_PER_NODE * self.nodes.len() as u32
             + PROPOSAL_DELAY_PER_JOB * self.jobs.len() as u32;
@@ -62,19 +64,27 @@ impl Scheduler {
         }
         let mut rows = 0;
         let mut bytes = 0;
-        let fitting = self.finished.iter().take_while(|task| {
+        let mut count: usize = 0;
+        for task in &self.finished {
             rows += task.rows.len();
             bytes += logged_bytes(task);
-            rows <= PROPOSAL_ROWS_MAX && bytes <= PROPOSAL_BYTES_MAX
-        });
+            if rows > PROPOSAL_ROWS_MAX || bytes > PROPOSAL_BYTES_MAX {
+                break;
+            }
+            count += 1;
+        }
         // A task that exceeds the limits by itself must not block the queue.
-        let count = fitting.count().max(1);
-        Some(self.finished.drain(..count).collect())
+        Some(self.finished.drain(..count.max(1)).collect())
     }
 }
 
 /// Returns the size of the rows that the log would carry for `task`.
 fn logged_bytes(task: &FinishedTask) -> usize {
-    let bytes = |row: &LoggedRow| if let LoggedRow::Small(small) = row { small.bytes() } else { 0 };
-    task.rows.iter().map(|(_, row)| bytes(row)).sum()
+    let mut bytes = 0;
+    for (_, row) in &task.rows {
+        if let LoggedRow::Small(outcome) = row {
+            bytes += outcome.bytes();
+        }
+    }
+    bytes
 }

@@ -42,18 +42,15 @@ impl Scheduler {
         let running = status.running.take();
         let token = status.token;
         // Every node reports twice a second. Only a change is worth a visit of all jobs.
-        let is_as_capable = |earlier: &WorkerStatus| {
-            earlier.models == status.models
-                && earlier.sources == status.sources
-                && earlier.is_draining == status.is_draining
-        };
-        let competition_stale = !record.status.as_ref().is_some_and(is_as_capable);
-        let has_same_writers = |earlier: &WorkerStatus| {
-            earlier.writers == status.writers && earlier.writable == status.writable
-        };
-        self.needs_visit |= competition_stale
-            || status.is_draining
-            || !record.status.as_ref().is_some_and(has_same_writers);
+        let competition_stale = record.status.as_ref().is_none_or(|earlier| {
+            earlier.models != status.models
+                || earlier.sources != status.sources
+                || earlier.is_draining != status.is_draining
+        });
+        let writers_changed = record.status.as_ref().is_none_or(|earlier| {
+            earlier.writers != status.writers || earlier.writable != status.writable
+        });
+        self.needs_visit |= competition_stale || status.is_draining || writers_changed;
         let previous = record.status.replace(status);
         let has_restarted =
             previous.is_some_and(|old| old.token >> INCARNATION_SHIFT < token >> INCARNATION_SHIFT);
@@ -241,7 +238,7 @@ impl ActiveJob {
             // A malformed report must not finish an input whose row it lacks.
             computed = computed.lowest(report.rows.len());
         }
-        // Another task may have been faster. The first row wins (guarantee P7).
+        // Another task may have been faster. Only the first row of an input counts.
         let mut accepted = self.leases.finish(node, &computed);
         if failpoints::is_active(Failpoint::RowTwice) {
             accepted = computed.clone();
@@ -258,7 +255,8 @@ impl ActiveJob {
             }
         }
         for (warning, rows) in &report.warnings {
-            if let count @ 1.. = rows.inputs.common(&accepted).count() {
+            let count = rows.inputs.common(&accepted).count();
+            if count > 0 {
                 finished.warnings.add_many(warning, &rows.example, count as u64);
             }
         }
@@ -270,7 +268,8 @@ impl ActiveJob {
         }
     }
 
-    /// Makes the last failure of `input` its row.
+    /// Turns the final failure of `input` into an error row. If the input could not be read and may
+    /// have an earlier result, the row is [left to the job's writer](crate::settled).
     fn accept_error(
         &mut self,
         job: &Job,
@@ -333,8 +332,11 @@ fn may_have_result(job: &Job, head: &RowHead) -> bool {
 /// Returns whether `status` predates the node's last known status. For a given token, a node is
 /// first idle and then running.
 fn is_stale(record: &WorkerRecord, status: &WorkerStatus) -> bool {
-    let confirmed = |task: &AssignedTask| task.resend.is_none() && task.token == status.token;
-    let superseded = status.running.is_none() && record.task.as_ref().is_some_and(confirmed);
-    let previous = record.status.as_ref();
-    previous.is_some_and(|previous| status.token < previous.token || superseded)
+    let Some(previous) = &record.status else { return false };
+    if status.token < previous.token {
+        return true;
+    }
+    // An idle status is stale if the node has already confirmed a task with the same token.
+    let Some(task) = &record.task else { return false };
+    status.running.is_none() && task.resend.is_none() && task.token == status.token
 }

@@ -48,12 +48,14 @@ impl Retries {
         self.inputs.is_empty()
     }
 
-    /// Returns whether the last attempt could not read `input`.
+    /// Returns whether the retry of `input` needs a [control](crate::controls), because the last
+    /// attempt could not read the input.
     pub(crate) fn needs_control(&self, input: u32) -> bool {
         self.blame.has_failed(input)
     }
 
-    /// Returns whether the last attempt has read `input`, and has then failed.
+    /// Returns whether the retry of `input` needs a task of its own, because the input was read,
+    /// and then failed in the decoder or the model.
     pub(crate) fn must_run_alone(&self, input: u32) -> bool {
         !self.needs_control(input)
             && self.inputs.get(&input).is_some_and(|retry| retry.error_on.is_some())
@@ -80,8 +82,8 @@ impl Retries {
         }
     }
 
-    /// Records that `input` has failed with this `outcome` in `task`. Returns whether that is
-    /// final.
+    /// Records that `input` has failed with this `outcome` in `task`. Returns whether the failure
+    /// is final, so that the input gets an error row.
     pub(crate) fn handle_failure(
         &mut self,
         attempt: &Attempt,
@@ -135,8 +137,8 @@ impl Retries {
         if nodes.len() > 1 {
             nodes.retain(|node| Some(*node) != retry.error_on.as_ref());
         }
-        // The nodes that were yet to try are gone. A worker makes the error row, so one tries
-        // again.
+        // All remaining nodes have failed on this URL. Only a task's result can make the error row,
+        // so one of them tries again.
         if nodes.is_empty() && !retry.awaits_starting_node(now, readers) {
             nodes.extend(&readers.nodes);
         }
@@ -151,6 +153,7 @@ impl Retry {
         readers.starting > 0 && now < self.first_failure + STARTUP_PATIENCE
     }
 
+    /// Returns whether enough nodes have failed to reach this URL to give up on it.
     fn is_out_of_all_reach(
         &self,
         Attempt { now, job, readers, .. }: &Attempt,

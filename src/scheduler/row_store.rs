@@ -22,8 +22,8 @@ const PRUNING_INTERVAL: Duration = Duration::from_secs(1);
 /// A destination counts as hanging if a part takes this long, and a second more for each MiB. The
 /// same holds for an upload once its job is cancelled.
 const STAGING_TIME_MAX: Duration = Duration::from_secs(45);
-/// Any other upload gets this many times as long. Giving it up costs its rows, and its link may
-/// only be slow.
+/// An upload for a job that is not cancelled gets this multiple of the time limit for staging.
+/// Giving up the upload loses its rows, and the link may only be slow.
 const UPLOAD_TIME_FACTOR: u32 = 12;
 
 /// The rows that this node holds, of all jobs.
@@ -33,16 +33,18 @@ pub struct RowStore {
     prune_at: Time,
 }
 
+/// The rows of one job that this node holds, and the writes of their parts.
 #[derive(Clone, Debug)]
 struct JobRows {
-    /// See [`HoldOrder::submitted`].
+    /// The job's submission time, which tells apart jobs with the same id. See
+    /// [`HoldOrder::submitted`].
     submitted: WallTime,
     /// The latest [`HoldOrder::drop_count`].
     drop_count: u32,
     rows: BTreeMap<u32, Row>,
     /// The reply to the latest order that the node has begun.
     report: Option<PartReport>,
-    /// The inputs of that order.
+    /// The inputs of the latest order that the node has begun.
     ordered: Vec<Range<u32>>,
     /// The part that is being staged. There is at most one, so a destination that hangs costs one
     /// thread.
@@ -59,13 +61,16 @@ struct RunningWrite {
 }
 
 impl RunningWrite {
-    /// Returns the failure of `order`, which has the same kind of target, if this write hangs.
+    /// Returns the failure to report for `order` if this write, which blocks the order, has
+    /// exceeded its time limit.
     fn failure(self, now: Time, order: &PartOrder) -> Option<PartFailure> {
         let elapsed = now.since(self.started);
         let limit = STAGING_TIME_MAX + Duration::from_secs(self.mebibytes);
+        if elapsed < limit {
+            return None;
+        }
         let cause = format!("a part is still not written after {} s", elapsed.as_secs());
         match order.target {
-            _ if elapsed < limit => None,
             PartTarget::Destination(_) => Some(PartFailure::Destination(cause)),
             PartTarget::Sdfs(_) if !order.is_cancelled && elapsed < UPLOAD_TIME_FACTOR * limit => {
                 None
@@ -180,7 +185,8 @@ impl RowStore {
         rows
     }
 
-    /// See [`WorkerStatus::held_jobs`](dlc_protocol::scheduler::WorkerStatus::held_jobs).
+    /// Returns the jobs for which this node may hold rows. See
+    /// [`WorkerStatus::held_jobs`](dlc_protocol::scheduler::WorkerStatus::held_jobs).
     pub(crate) fn jobs(&self) -> BTreeSet<JobId> {
         self.jobs.keys().copied().collect()
     }
@@ -219,7 +225,9 @@ impl JobRows {
         self.free_previous_part(order);
         self.report = Some(PartReport { job: order.job, id: order.id, result: None });
         let mebibytes = rows.iter().map(|row| row.bytes() as u64).sum::<u64>() >> 20;
-        *self.running(&order.target) = Some(RunningWrite { id: order.id, started: now, mebibytes });
+        let running = self.running(&order.target);
+        assert!(running.is_none(), "a second write to the same kind of target begins");
+        *running = Some(RunningWrite { id: order.id, started: now, mebibytes });
         Ok(rows)
     }
 
@@ -240,7 +248,7 @@ impl JobRows {
     }
 }
 
-/// Reports the `failure` of `order`, or else that the node is at work.
+/// Returns a reply that reports the `failure` of `order`. `None` reports a write in progress.
 fn reply(order: &PartOrder, failure: Option<PartFailure>) -> OrderAction {
     OrderAction::Reply(PartReport { job: order.job, id: order.id, result: failure.map(Err) }.into())
 }

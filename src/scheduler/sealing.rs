@@ -1,4 +1,5 @@
-//! Moves the rows that the leader has into files in SDFS, and ends a job whose rows are all sealed.
+//! Stores the rows that the leader has in SDFS, and ends a job whose rows are all *sealed*, which
+//! means that they are in a committed file.
 //!
 //! The leader has the logged rows, and the [settled](crate::settled) rows. Logged rows are safe
 //! already, so they are sealed when their page is complete. The leader stores one such file at a
@@ -33,8 +34,9 @@ pub(crate) struct JobFiles {
     pub(crate) pages: Pages,
     pub(crate) lister: Lister,
     pub(crate) part_orders: PartOrders,
+    /// When the next page may be loaded.
     loading: NextAttempt,
-    /// Of a part, or of the summary.
+    /// When the next part or the job's summary may be stored.
     sealing: NextAttempt,
     pub(crate) losses: Losses,
     pub(crate) supervisor: Supervisor,
@@ -87,11 +89,13 @@ impl JobFiles {
         Some(SchedulerOutput::Store(JobFile { job: job.id, content }))
     }
 
-    /// Fails an unfinished job of release 0.2. A leader's proposal is lost only with its term.
+    /// Proposes to fail an unfinished job of release 0.2. One proposal suffices, because it is lost
+    /// only if the leader's term ends.
     pub(crate) fn plan_outdated(&mut self, job: &Job) -> Option<SchedulerOutput> {
-        if std::mem::replace(&mut self.is_failing, true) {
+        if self.is_failing {
             return None;
         }
+        self.is_failing = true;
         let reason = v2::UNFINISHED_JOB.into();
         Some(SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason }))
     }
@@ -121,7 +125,7 @@ impl Scheduler {
         let is_loaded = files.is_some_and(|files| own.pages.insert(record, first, files));
         own.loading = NextAttempt::after(now, is_loaded);
         // The page is now also listed again, while loading it is retried. Either may succeed first.
-        own.lister.lost_page = (!is_loaded).then_some(first);
+        own.lister.lost_page = if is_loaded { None } else { Some(first) };
         self.refresh(jobs);
     }
 
@@ -159,7 +163,10 @@ impl Scheduler {
         };
         let page = job.split_of(first);
         let pages = &self.files.get(&job.id)?.pages;
-        pages.has(job, &page).then(|| logged_rows(job, pages, first..page.end, RESULT_BYTES_MAX))
+        if !pages.has(job, &page) {
+            return None;
+        }
+        Some(logged_rows(job, pages, first..page.end, RESULT_BYTES_MAX))
     }
 }
 
@@ -174,16 +181,19 @@ fn logged_rows(job: &Job, pages: &Pages, inputs: Range<u32>, bytes_max: usize) -
 /// Collects rows until they have reached `bytes_max`.
 fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
     let mut bytes = 0;
-    let has_room = |row: &Row| {
+    let mut taken = Vec::new();
+    for row in rows {
         // The row that crosses the limit is included, so that even a huge row gets through.
-        let before = bytes;
+        if bytes >= bytes_max {
+            break;
+        }
         bytes += row.bytes();
-        before < bytes_max
-    };
-    rows.take_while(has_room).collect()
+        taken.push(row);
+    }
+    taken
 }
 
-/// Returns the logged rows of a page that gets no more.
+/// Returns a part with the logged rows of the first loaded page that will get no further rows.
 fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     let is_complete = |page: &Range<u32>| job.next_without_row(page.start) >= page.end;
     // A cancelled job keeps the rows that it has, although their pages will never be complete.
@@ -193,7 +203,8 @@ fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     Some(file_of_rows(job, rows))
 }
 
-/// Returns the settled rows that are due.
+/// Returns a part with the [settled](crate::settled) rows that must be stored now, if there are
+/// any.
 fn settled_part(
     now: Time,
     job: &Job,

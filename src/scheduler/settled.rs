@@ -25,7 +25,7 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SettledRows {
     rows: BTreeMap<u32, Row>,
-    /// The job's number of rows, and since when some settled rows have waited at that number.
+    /// The job's row count, and since when settled rows have waited without a change of that count.
     progress: Option<(u64, Time)>,
 }
 

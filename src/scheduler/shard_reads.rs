@@ -37,11 +37,13 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const RUN_BYTES: u64 = 16 << 20;
 /// Each node gets at least this many runs, so that a dataset of few small shards spreads evenly.
 const RUNS_PER_NODE_MIN: usize = 4;
-/// The limits of a node's window, in runs. A run takes up to 64 MiB of the node's memory.
+/// The initial size of a node's read-ahead window, in runs. A run is one range of a large shard, or
+/// many small shards.
 const WINDOW_MIN: usize = 2;
+/// The maximum size of a node's read-ahead window, in runs. A run takes up to 64 MiB of memory.
 pub(crate) const WINDOW_MAX: usize = 8;
 
-/// What a read is for.
+/// The range of a shard that a node is asked to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
     /// The known split that begins with this input.
@@ -50,7 +52,7 @@ enum Target {
     Next(CursorId),
 }
 
-/// Spreads the retries of different targets over the nodes.
+/// Converts a target to the number by which [`Blame`] spreads retries over the nodes.
 impl From<Target> for u32 {
     fn from((Target::Split(number) | Target::Next(CursorId(number))): Target) -> u32 {
         number
@@ -74,14 +76,15 @@ pub(crate) struct ShardReads {
     pending: BTreeMap<ReadId, PendingRead>,
     /// When each node with pending reads gets its next order.
     send_at: BTreeMap<NodeId, Time>,
-    /// How many runs the window of each node has grown.
+    /// For each node, the number of runs by which its read-ahead window exceeds [`WINDOW_MIN`].
     growth: BTreeMap<NodeId, usize>,
-    /// The node that has last read each shard. It need not seek in a compressed shard.
+    /// The node that has last read each shard. That node can continue a compressed shard without
+    /// seeking.
     last_readers: BTreeMap<CursorId, NodeId>,
     /// The targets that have just failed, each with the time of its next attempt.
-    resting: BTreeMap<Target, Time>,
+    backoff_until: BTreeMap<Target, Time>,
     blame: Blame<Target>,
-    /// Why a shard was last not read.
+    /// The node, the shard and the cause of the latest failed read, as text for the user.
     last_failure: Option<String>,
 }
 
@@ -95,8 +98,8 @@ impl ShardReads {
         self.pending.values().map(|read| &read.node)
     }
 
-    /// Returns the leased inputs that will move to other nodes.
-    pub(crate) fn promised(&self) -> InputSet {
+    /// Returns the leased inputs that other nodes will steal once their pending reads finish.
+    pub(crate) fn being_stolen(&self) -> InputSet {
         self.pending.values().flat_map(|read| read.stolen.iter().cloned()).collect()
     }
 
@@ -105,8 +108,8 @@ impl ShardReads {
         self.blame.has_failed(Target::Next(shard))
     }
 
-    /// Records that `node` has run out of inputs. A node that computes few images in `parallel`
-    /// probably has little memory too, so its window stays small.
+    /// Grows the read-ahead window of `node`, which has run out of inputs. A node that computes few
+    /// images in `parallel` probably has little memory too, so its window stays small.
     pub(crate) fn widen_window(&mut self, node: &NodeId, parallel: usize) {
         let growth = self.growth.entry(node.clone()).or_default();
         *growth = (*growth + 1).min(parallel).min(WINDOW_MAX - WINDOW_MIN);
@@ -121,7 +124,7 @@ impl ShardReads {
         let Some(listing) = job.inputs.listing() else { return };
         for split in listing.splits_of(inputs) {
             let target = Target::Split(split.inputs.start);
-            if !self.resting.contains_key(&target) {
+            if !self.backoff_until.contains_key(&target) {
                 self.request(job, thief, target).stolen =
                     inputs.common(&split.inputs.clone().into());
             }
@@ -142,20 +145,26 @@ impl ShardReads {
         self.pending.entry(id).or_insert(read)
     }
 
-    /// Forgets the reads that are pointless by now, and ends the rest of failed targets.
+    /// Forgets the reads that are no longer needed, and the backoffs that have expired.
     fn forget_stale(&mut self, now: Time, listing: &Listing, readers: &Readers, timer: &mut Timer) {
         self.pending.retain(|_, read| readers.has(&read.node) && read.is_current(listing));
         self.last_readers.retain(|shard, _| listing.cursors.contains_key(shard));
-        self.resting.retain(|_, until| now < *until);
+        self.backoff_until.retain(|_, until| now < *until);
         // No event says that a retry has become due.
-        if !self.resting.is_empty() || !self.blame.is_empty() {
+        if !self.backoff_until.is_empty() || !self.blame.is_empty() {
             timer.wake_at(now + RETRY_INTERVAL);
         }
     }
 
     /// Decides which of the `readers` should take each of `targets`.
-    fn sort_out(&self, now: Time, job: &Job, readers: &Readers, targets: Vec<Target>) -> Unread {
-        let mut unread = Unread::default();
+    fn group_by_reader(
+        &self,
+        now: Time,
+        job: &Job,
+        readers: &Readers,
+        targets: Vec<Target>,
+    ) -> UnreadTargets {
+        let mut unread = UnreadTargets::default();
         let keeps_order = keeps_order(job, readers);
         for target in targets {
             if self.blame.has_failed(target) {
@@ -178,8 +187,14 @@ impl ShardReads {
         unread
     }
 
-    /// Has `node` read one run of the `unread` targets.
-    fn request_run(&mut self, job: &Job, readers: &Readers, node: &NodeId, unread: &mut Unread) {
+    /// Asks `node` to read the next `unread` targets, up to one run ([`RUN_BYTES`]).
+    fn request_run(
+        &mut self,
+        job: &Job,
+        readers: &Readers,
+        node: &NodeId,
+        unread: &mut UnreadTargets,
+    ) {
         let listing = job.inputs.listing().expect("only a share has shards");
         let mut bytes = 0;
         while let Some(queue) = unread.queue_for(node, self) {
@@ -204,18 +219,18 @@ impl ShardReads {
 
 /// The targets that need a reader, in the order in which nodes take them.
 #[derive(Default)]
-struct Unread {
+struct UnreadTargets {
     /// The targets that have failed, by the node whose attempt would add evidence.
     retries: BTreeMap<NodeId, VecDeque<Target>>,
     /// The splits that have lost their owners.
     unowned: VecDeque<Target>,
     /// The shards that a reader has begun, by that reader.
     begun: BTreeMap<NodeId, VecDeque<Target>>,
-    /// All other shards.
+    /// The shards that have no preferred reader.
     new: VecDeque<Target>,
 }
 
-impl Unread {
+impl UnreadTargets {
     /// Returns the first queue that has a target for `node`.
     fn queue_for(&mut self, node: &NodeId, reads: &ShardReads) -> Option<&mut VecDeque<Target>> {
         if let Some(retries) = self.retries.get_mut(node).filter(|queue| !queue.is_empty()) {
@@ -282,12 +297,13 @@ impl ActiveJob {
                 break;
             }
         }
-        targets.retain(|target| !reads.resting.contains_key(target));
+        targets.retain(|target| !reads.backoff_until.contains_key(target));
         targets
     }
 
-    /// Returns the `readers` whose windows have room for another run, the neediest first.
-    fn hungry_nodes(&self, job: &Job, listing: &Listing, readers: &Readers) -> Vec<NodeId> {
+    /// Returns the `readers` whose read-ahead windows have room for another run, the emptiest
+    /// first.
+    fn nodes_with_room(&self, job: &Job, listing: &Listing, readers: &Readers) -> Vec<NodeId> {
         let mut ranges = Vec::new();
         ranges.extend(
             self.shard_reads.pending.values().map(|read| (&read.node, &read.request.cursor)),
@@ -304,13 +320,13 @@ impl ActiveJob {
         for (node, cursor) in ranges {
             loads.entry(node).and_modify(|load| *load += weight(listing, readers, cursor));
         }
-        let mut hungry = Vec::from_iter(loads);
-        hungry.retain(|(node, load)| {
+        let mut nodes = Vec::from_iter(loads);
+        nodes.retain(|(node, load)| {
             load + RUN_BYTES <= self.shard_reads.window(node) * RUN_BYTES
                 && !self.blocked_nodes.contains(node)
         });
-        hungry.sort_by_key(|(_, load)| *load);
-        hungry.into_iter().map(|(node, _)| node.clone()).collect()
+        nodes.sort_by_key(|(_, load)| *load);
+        nodes.into_iter().map(|(node, _)| node.clone()).collect()
     }
 
     /// Handles the reply to a read of the next range of `shard`.
@@ -320,7 +336,7 @@ impl ActiveJob {
             reads.blame.handle_read(&read.node, read.target);
         } else if !reads.blame.handle_failure(attempt, read.target) {
             // The page has the shard's error row, but the shard may be readable after all.
-            return reads.rest(attempt, read.target, &reply.page);
+            return reads.back_off(attempt, read.target, &reply.page);
         }
         let ReadReply { id, page, summary } = reply;
         let ShardRead { shard, cursor, .. } = read.request;
@@ -352,7 +368,7 @@ impl ActiveJob {
         }
         // The failure of a thief costs nothing, because the owner still has the inputs.
         if inputs.is_empty() || !reads.blame.handle_failure(attempt, read.target) {
-            return reads.rest(attempt, read.target, &reply.page);
+            return reads.back_off(attempt, read.target, &reply.page);
         }
         for input in inputs.indexes() {
             self.settle(row_of_lost_member(attempt.job, input, &reply.page));
@@ -362,8 +378,8 @@ impl ActiveJob {
 
 impl ShardReads {
     /// Pauses the reads of `target`, whose last read has given this `page`.
-    fn rest(&mut self, attempt: &Attempt, target: Target, page: &ListedPage) {
-        self.resting.insert(target, attempt.now + RETRY_INTERVAL);
+    fn back_off(&mut self, attempt: &Attempt, target: Target, page: &ListedPage) {
+        self.backoff_until.insert(target, attempt.now + RETRY_INTERVAL);
         let (shard, cause) = describe_failure(attempt.job, page);
         self.last_failure = Some(format!("on {}, {shard}: {cause}", attempt.node));
     }
@@ -392,8 +408,8 @@ fn row_of_lost_member(job: &Job, index: u32, page: &ListedPage) -> Row {
     Row { index, file, truth: None, kept: None, outcome, identity }
 }
 
-/// Returns what a read with this `failure` shows about the source. A witness is to a shard what a
-/// control is to an input: it tells a bad shard from an outage.
+/// Returns what a read with this `failure` shows about the source. To tell a bad shard from an
+/// outage, the reader also tries the job's *witnesses*, which are files that the listing has found.
 fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>) -> Evidence {
     if failure.is_none_or(|failure| failure.has_reached_store) {
         return Evidence::SourceWorks;
@@ -406,8 +422,9 @@ fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>) -> Eviden
     Evidence::Inconclusive
 }
 
-/// Returns the source of `job`, with the shard of its newest control as a further witness. Users
-/// may delete each shard once it is computed, and the first witnesses are then gone.
+/// Returns the source of `job` with a recently read shard as a further *witness*, a file that
+/// readers use to test the source. Users may delete each shard once it is computed, and the first
+/// witnesses are then gone.
 fn with_recent_witness(job: &Job, listing: &Listing) -> Source {
     let mut source = listing.source.clone();
     let control = job.controls.front().and_then(|control| control.content.locator());
@@ -421,7 +438,7 @@ fn with_recent_witness(job: &Job, listing: &Listing) -> Source {
 }
 
 impl Scheduler {
-    /// Fills the windows of the `readers` of `job`.
+    /// Assigns shard reads to the `readers` of `job` until their read-ahead windows are full.
     pub(crate) fn plan_shard_reads(
         &mut self,
         now: Time,
@@ -442,17 +459,17 @@ impl Scheduler {
             Target::Next(shard) => listing.cursors.contains_key(shard),
         });
         active.shard_reads.forget_stale(now, listing, readers, timer);
-        // Each round gives every hungry node one run.
+        // Each round gives one run to every node whose window has room.
         loop {
-            let hungry = active.hungry_nodes(job, listing, readers);
-            if hungry.is_empty() {
+            let nodes = active.nodes_with_room(job, listing, readers);
+            if nodes.is_empty() {
                 return;
             }
             let targets = active.unread_targets(job, listing, readers);
             let reads = &mut active.shard_reads;
-            let mut unread = reads.sort_out(now, job, readers, targets);
+            let mut unread = reads.group_by_reader(now, job, readers, targets);
             let count_before = reads.pending.len();
-            for node in &hungry {
+            for node in &nodes {
                 reads.request_run(job, readers, node, &mut unread);
             }
             if reads.pending.len() == count_before {
@@ -461,7 +478,7 @@ impl Scheduler {
         }
     }
 
-    /// Sends its order to each node that has new reads, or whose replies are overdue.
+    /// Sends a [`ReadOrder`] to each node that has new reads, or whose replies are overdue.
     pub(crate) fn send_read_orders(&mut self, now: Time, job: &Job, timer: &mut Timer) {
         let Some(listing) = job.inputs.listing() else { return };
         let active = self.jobs.get_mut(&job.id).expect("the job is active");

@@ -25,10 +25,12 @@ struct SourceRecord {
 
 impl SourceRecord {
     fn next_check(&self) -> Option<Time> {
-        // A check of a mount that hangs must not be joined by more. Shares never change, so
-        // `NotShared` is final.
-        let is_idle = !self.is_checking && self.access != Some(Access::NotShared);
-        is_idle.then(|| self.checked_at.map_or(Time(0), |at| at + CHECK_INTERVAL))
+        // Only one check runs at a time, so that checks do not pile up on a mount that hangs.
+        // Shares never change, so `NotShared` is final.
+        if self.is_checking || self.access == Some(Access::NotShared) {
+            return None;
+        }
+        Some(self.checked_at.map_or(Time(0), |at| at + CHECK_INTERVAL))
     }
 }
 
@@ -52,10 +54,13 @@ impl Sources {
             self.revision = Some(jobs.revision());
             self.follow(jobs);
         }
-        let is_due = |record: &SourceRecord| record.next_check().is_some_and(|at| at <= now);
-        let (job, record) = self.records.iter_mut().find(|(_, record)| is_due(record))?;
-        record.is_checking = true;
-        Some((*job, jobs.job(*job)?.inputs.listing()?.source.clone()))
+        for (job, record) in &mut self.records {
+            if record.next_check().is_some_and(|at| at <= now) {
+                record.is_checking = true;
+                return Some((*job, jobs.job(*job)?.inputs.listing()?.source.clone()));
+            }
+        }
+        None
     }
 
     /// Keeps one record for each job that needs its directory.
@@ -72,13 +77,15 @@ impl Sources {
             } else if source.witnesses.is_some()
                 && matches!(record.access, Some(Access::Listable(_)))
             {
-                // Work can start as soon as the witnesses are checked.
+                // The first page has named the witnesses, the sample files that identify the
+                // directory. Check them at once, because the node gets no task before that.
                 record.checked_at = None;
             }
         }
     }
 
-    /// Records the result of a check, or a fault that a task has met. Returns whether it is news.
+    /// Records the result of a check, or a fault that a task has met. Returns whether the node's
+    /// access to the job's directory has changed.
     pub fn handle_checked(&mut self, now: Time, job: JobId, access: Access) -> bool {
         let Some(record) = self.records.get_mut(&job) else {
             return false;
@@ -92,7 +99,8 @@ impl Sources {
         has_changed
     }
 
-    /// Returns whether the driver must list a page for `request`, which may be a retransmission.
+    /// Marks the job of `request` as being listed, and returns whether the driver must list the
+    /// page. Returns `false` while another page of the job is being listed.
     pub fn begin_listing(&mut self, request: &ListRequest) -> bool {
         // This node's log may not have the job yet. The leader asks again.
         let Some(record) = self.records.get_mut(&request.job) else { return false };
@@ -112,9 +120,9 @@ impl Sources {
         self.records.values().filter_map(SourceRecord::next_check).min()
     }
 
-    /// Returns the known answers, for the worker's status.
+    /// Returns this node's last known access to each job's directory, for the worker's status.
     pub(crate) fn answers(&self) -> BTreeMap<JobId, Access> {
-        let known = |(job, record): (&JobId, &SourceRecord)| Some((*job, record.access.clone()?));
-        self.records.iter().filter_map(known).collect()
+        let records = self.records.iter();
+        records.filter_map(|(job, record)| Some((*job, record.access.clone()?))).collect()
     }
 }

@@ -30,10 +30,11 @@ const SPECULATION_FACTOR: u32 = 2;
 /// Minimum age of a task before it is duplicated. A loaded machine can delay a task by this much.
 const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(50);
 
-/// Reading a range of a shard again pays if its owner would need this long for its lease.
+/// The minimum remaining run time of a lease at which another node steals members of shards from
+/// it. The thief must read their range again.
 const SHARD_BACKLOG_MIN: Duration = Duration::from_secs(2);
-/// Downloading URLs again pays if their owner would need this long for its lease. The time is longer
-/// than for a shard, because each download costs the server a second request.
+/// The minimum remaining run time of a lease at which another node steals downloaded URLs from it.
+/// The time is longer than for a shard, because each download costs the server a second request.
 const DOWNLOAD_BACKLOG_MIN: Duration = Duration::from_secs(10);
 /// A node's speed on URLs is known once its tasks have taken this long.
 const MEASURING_TIME: Duration = Duration::from_secs(2);
@@ -66,7 +67,7 @@ impl ActiveJob {
     fn end_of_longest_lease(&self, thief: &NodeId) -> InputSet {
         let Some(thief_time) = self.query_time(thief) else { return InputSet::default() };
         // These inputs are about to move to other thieves.
-        let promised = self.shard_reads.promised();
+        let being_stolen = self.shard_reads.being_stolen();
         let mut longest = if self.has_urls { DOWNLOAD_BACKLOG_MIN } else { SHARD_BACKLOG_MIN };
         let mut stolen = InputSet::default();
         for (node, lease) in &self.leases.by_node {
@@ -76,7 +77,7 @@ impl ActiveJob {
             if self.has_urls && measured < MEASURING_TIME {
                 continue;
             }
-            let movable = self.movable(lease).without(&promised);
+            let movable = self.movable(lease).without(&being_stolen);
             let backlog = owner_time * movable.count() as u32;
             if backlog < longest {
                 continue;

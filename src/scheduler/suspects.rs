@@ -13,11 +13,12 @@ use dlc_protocol::types::NodeId;
 use crate::jobs::Jobs;
 use crate::{ActiveJob, Scheduler};
 
-/// A new leader does not know the leases of its predecessor's node. Files are leased in order, so
-/// what that node was decoding lies before the job's last row, or shortly after that row.
+/// The number of inputs after a job's last row that a new leader suspects of having crashed the
+/// previous leader. The leases of that node are unknown, but files are leased in order, so the node
+/// was decoding inputs before the last row or shortly after it.
 const INPUTS_AFTER_TAKEOVER: u32 = 10_000;
-/// A dataset with one poisonous input often has more. So if a suspect fails, this many later inputs
-/// become suspect too.
+/// The number of later inputs that become suspect when a suspect input fails. A dataset with one
+/// input that crashes the decoder often has more.
 const INPUTS_AFTER_ERROR: u32 = 100_000;
 
 impl ActiveJob {
@@ -30,8 +31,8 @@ impl ActiveJob {
 }
 
 impl Scheduler {
-    /// Suspects the inputs of which the previous leader may have died. Call it before the first
-    /// assignment, once the entries of earlier terms are applied.
+    /// Marks the inputs that may have crashed the previous leader as suspect. Call this before the
+    /// first assignment, once the entries of earlier terms are applied.
     pub fn handle_takeover(&mut self, jobs: &Jobs) {
         self.handle_applied(jobs);
         for (id, active) in &mut self.jobs {
@@ -54,8 +55,9 @@ impl Scheduler {
         }
     }
 
-    /// Returns whether `node` owns a suspect. Any job counts, because a node decodes ahead for
-    /// several jobs, but it decodes nothing for a paused job.
+    /// Returns whether `node` must decode in subprocesses, because it owns an input that may have
+    /// crashed a node. All jobs that are not paused count, because a node decodes ahead for several
+    /// jobs.
     pub(crate) fn needs_isolation(&self, node: &NodeId) -> bool {
         let running = self.jobs.values().filter(|active| !active.paused);
         running.filter(|active| !active.suspects.is_empty()).any(|active| {

@@ -48,7 +48,8 @@ impl Default for NextAttempt {
 }
 
 impl NextAttempt {
-    /// Follows an attempt that has ended at `now`.
+    /// Returns when to try again after an attempt has ended at `now`: at once after a success, and
+    /// after [`RETRY_DELAY`] otherwise.
     pub(crate) fn after(now: Time, has_succeeded: bool) -> NextAttempt {
         NextAttempt::NotBefore(if has_succeeded { now } else { now + RETRY_DELAY })
     }

@@ -1,8 +1,8 @@
 //! The leader's periodic work: a *visit* plans everything for all jobs, apart from their tasks.
 //!
-//! Each step compares what its job needs with what is under way, and orders the difference. So a visit
-//! may happen at any time. An event sets `needs_visit`, and whatever waits for a time sets the
-//! [`Timer`].
+//! Each step compares what its job needs with what is under way, and orders the difference. So a
+//! visit may happen at any time. An event sets `needs_visit`, and whatever waits for a time sets
+//! the [`Timer`].
 
 use dlc_protocol::types::Time;
 

@@ -76,6 +76,7 @@ pub enum WorkerOutput {
 pub struct Worker {
     term: Term,
     leader: Option<NodeId>,
+    /// The value that the next assignment must carry. Each result increments the token.
     token: u64,
     running: Option<AcceptedTask>,
     leases: BTreeMap<JobId, OwnLease>,
@@ -86,7 +87,7 @@ pub struct Worker {
     ended_downloads: Vec<JobId>,
     /// Whether the driver was asked to end the running task early.
     is_stopping: bool,
-    /// Sent with the next report.
+    /// The result of the last task, until the next report sends it.
     result: Option<TaskReport>,
     /// The node's models. Call [`Worker::report_now`] after changing them.
     pub models: LoadedModels,
@@ -105,7 +106,7 @@ pub struct Worker {
     /// Number of images that this node processes in parallel.
     parallelism: u16,
     report_at: Time,
-    /// From when a report must have all leases again.
+    /// When the next report that includes all leases is due.
     full_report_at: Time,
 }
 
@@ -146,7 +147,8 @@ impl Worker {
         self.report_at = Time(0);
     }
 
-    /// Returns whether the sender of an order may still be the leader (guarantee P10).
+    /// Records that `from` leads `term`, and returns whether that term is current. Orders of a
+    /// deposed leader must be rejected (guarantee P10).
     fn follows(&mut self, from: &NodeId, term: Term) -> bool {
         // Only a leader gives orders, and an order may arrive before Raft announces its sender.
         self.handle_leader(term, Some(from.clone()));
@@ -171,8 +173,8 @@ impl Worker {
         }
     }
 
-    /// Drops images until the leases fit into their memory. Other jobs than the `newest` may be
-    /// paused, so their images go first.
+    /// Drops cached images until the leases fit into [`IMAGE_BYTES_MAX`]. The images of the job
+    /// `newest` are dropped last, because the other jobs may be paused.
     fn limit_images(&mut self, newest: JobId) {
         let total: usize = self.leases.values().map(OwnLease::image_bytes).sum();
         let mut excess = total.saturating_sub(IMAGE_BYTES_MAX);
@@ -185,9 +187,13 @@ impl Worker {
 
     /// Handles an order to read ranges of shards.
     pub fn handle_read_order(&mut self, now: Time, from: &NodeId, order: ReadOrder) {
-        if order.wanted.first().is_none_or(|read| self.follows(from, read.id.term)) {
-            self.shard_readers.entry(order.job).or_default().handle_order(now, order);
+        // An order without reads carries no term.
+        if let Some(read) = order.wanted.first()
+            && !self.follows(from, read.id.term)
+        {
+            return;
         }
+        self.shard_readers.entry(order.job).or_default().handle_order(now, order);
     }
 
     /// Completes a [`WorkerOutput::Read`]. `listed` is `None` if this node cannot read the job's

@@ -21,6 +21,7 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a writer may fail before the next node tries. It doubles with each such change, so that
 /// a fault of the storage itself causes few.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum number of times that [`PATIENCE`] doubles.
 const PATIENCE_DOUBLINGS_MAX: u32 = 7;
 /// How long a cancelled job waits for a working writer, before it ends without one.
 const CLOSING_PATIENCE: Duration = Duration::from_secs(15);
@@ -35,29 +36,30 @@ pub(crate) struct Supervisor {
     /// The number of writers that were replaced for failing.
     replaced: u32,
     /// Since when a cancelled job has had no working writer.
-    stranded: Option<Time>,
+    without_writer_since: Option<Time>,
     /// Why each node has not been able to open the destination.
     denials: BTreeMap<NodeId, String>,
 }
 
-/// What the leader knows about the writer of a job, and about the nodes that could be.
-struct Situation<'a> {
+/// What the leader knows about the writer of a job, and about the nodes that could replace it.
+struct WriterView<'a> {
     job: &'a Job,
     generation: u32,
-    /// `None` if there is none yet, or its node is gone.
+    /// The writer's node. `None` if no writer is assigned yet, or its node is gone.
     writer: Option<&'a NodeId>,
-    /// `None` until it has reported.
+    /// The writer's last status. `None` until the writer has reported in this generation.
     status: Option<&'a WriterStatus>,
     candidates: Vec<&'a NodeId>,
 }
 
-impl<'a> Situation<'a> {
-    /// Returns `None` unless `job` has something left to write.
-    fn new(job: &'a Job, nodes: &'a Nodes) -> Option<Situation<'a>> {
+impl<'a> WriterView<'a> {
+    /// Collects the state of the writer of `job`. Returns `None` if the job has no table, or has
+    /// closed it.
+    fn new(job: &'a Job, nodes: &'a Nodes) -> Option<WriterView<'a>> {
         let writing = job.writing.as_ref().filter(|writing| !writing.is_closed)?;
         let writer = writing.writer.as_ref().filter(|writer| nodes.contains_key(*writer));
         let status = writer.and_then(|writer| nodes[writer].status.as_ref()?.writers.get(&job.id));
-        Some(Situation {
+        Some(WriterView {
             job,
             generation: writing.generation,
             writer,
@@ -79,15 +81,18 @@ impl<'a> Situation<'a> {
         JobCommand::Writer { job: self.job.id, generation: self.generation, event }
     }
 
-    /// Ends the job, in two steps if it is not cancelled yet.
+    /// Returns the next command that ends the job: first its failure, and then the closing of its
+    /// table.
     fn give_up(&self, reason: &str) -> JobCommand {
-        match self.job.cancelled {
-            true => self.log(WriterEvent::Closed(None)),
-            false => JobCommand::Fail { job: self.job.id, reason: reason.into() },
+        if self.job.cancelled {
+            self.log(WriterEvent::Closed(None))
+        } else {
+            JobCommand::Fail { job: self.job.id, reason: reason.into() }
         }
     }
 
-    /// Returns what the writer has achieved and the log lacks.
+    /// Returns a command that records progress which the writer has reported, and the log still
+    /// lacks.
     fn unlogged_progress(&self) -> Option<JobCommand> {
         let status = self.status?;
         // The writer repeats a part until its own node has applied the entry.
@@ -95,18 +100,23 @@ impl<'a> Situation<'a> {
         if !written.is_empty() {
             return Some(self.log(WriterEvent::Written(written)));
         }
-        let lost = self.pending(&status.lost);
-        match (&status.activity, &status.opened) {
-            (WriterActivity::Refused(reason), _) => Some(self.give_up(reason)),
-            (WriterActivity::Closed(table), _) => {
-                Some(self.log(WriterEvent::Closed(table.clone())))
+        match &status.activity {
+            WriterActivity::Refused(reason) => return Some(self.give_up(reason)),
+            WriterActivity::Closed(table) => {
+                return Some(self.log(WriterEvent::Closed(table.clone())));
             }
-            (_, Some(opened)) if self.job.awaits_destination() => {
-                Some(self.log(WriterEvent::Opened(opened.clone())))
-            }
-            _ if !lost.is_empty() => Some(self.log(WriterEvent::Lost(lost))),
-            _ => None,
+            _ => {}
         }
+        if let Some(opened) = &status.opened
+            && self.job.awaits_destination()
+        {
+            return Some(self.log(WriterEvent::Opened(opened.clone())));
+        }
+        let lost = self.pending(&status.lost);
+        if lost.is_empty() {
+            return None;
+        }
+        Some(self.log(WriterEvent::Lost(lost)))
     }
 
     /// Returns the `parts` for which the log still awaits the writer.
@@ -114,7 +124,8 @@ impl<'a> Situation<'a> {
         parts.iter().copied().filter(|id| self.job.parts.contains_key(id)).collect()
     }
 
-    /// Assigns the candidate after the current writer. Destinations begin at different ones.
+    /// Returns the command that makes the next candidate the writer. Without a current writer, a
+    /// hash of the destination chooses the candidate, which spreads jobs over the nodes.
     fn assign_next(&self) -> Option<JobCommand> {
         let next = match self.writer {
             Some(writer) => {
@@ -131,14 +142,14 @@ impl<'a> Situation<'a> {
     }
 }
 
+/// Iterates over the nodes that may write to `root`.
 fn candidates<'a>(nodes: &'a Nodes, root: &'a str) -> impl Iterator<Item = &'a NodeId> {
-    let may_write = |node: &WorkerRecord| {
-        node.status
-            .iter()
-            .flat_map(|status| &status.writable)
-            .any(|writable| is_below(root, writable))
-    };
-    nodes.iter().filter(move |(_, node)| may_write(node)).map(|(name, _)| name)
+    nodes.iter().filter(move |(_, node)| may_write(node, root)).map(|(name, _)| name)
+}
+
+fn may_write(node: &WorkerRecord, root: &str) -> bool {
+    let Some(status) = &node.status else { return false };
+    status.writable.iter().any(|writable| is_below(root, writable))
 }
 
 impl Supervisor {
@@ -151,14 +162,14 @@ impl Supervisor {
         nodes: &Nodes,
         timer: &mut Timer,
     ) -> Option<JobCommand> {
-        let situation = Situation::new(job, nodes)?;
+        let view = WriterView::new(job, nodes)?;
         let command = match job.writing.as_ref()?.writer {
             // No writer has touched the destination, so there is no lease to release.
-            None if job.cancelled => situation.log(WriterEvent::Closed(None)),
+            None if job.cancelled => view.log(WriterEvent::Closed(None)),
             // An older job that was cancelled may still be closing this destination. Its renewals
             // of the lease would get this job refused.
             None if jobs.writing_to(&job.spec.parts()?.root).next()?.id != job.id => return None,
-            _ => situation.unlogged_progress().or_else(|| self.remedy(now, &situation, timer))?,
+            _ => view.unlogged_progress().or_else(|| self.remedy(now, &view, timer))?,
         };
         // Every visit arrives at the same command until the log has applied it.
         if let Some((proposed, resend_at)) = &self.proposed
@@ -174,100 +185,99 @@ impl Supervisor {
     }
 
     /// Replaces a writer that is missing or failing, or ends the job if that cannot help.
-    fn remedy(
-        &mut self,
-        now: Time,
-        situation: &Situation,
-        timer: &mut Timer,
-    ) -> Option<JobCommand> {
-        if situation.writer.is_some() && !situation.is_failing() {
+    fn remedy(&mut self, now: Time, view: &WriterView, timer: &mut Timer) -> Option<JobCommand> {
+        if view.writer.is_some() && !view.is_failing() {
             // A new writer that has not reported yet is no sign that the fault is over.
-            if situation.status.is_some() {
-                self.stranded = None;
+            if view.status.is_some() {
+                self.without_writer_since = None;
                 self.failing = None;
             }
             return None;
         }
         // A cancelled job must end even if its destination never works again (guarantee P19).
-        if situation.job.cancelled {
-            let give_up_at = *self.stranded.get_or_insert(now) + CLOSING_PATIENCE;
+        if view.job.cancelled {
+            let give_up_at = *self.without_writer_since.get_or_insert(now) + CLOSING_PATIENCE;
             if give_up_at <= now {
-                return Some(situation.log(WriterEvent::Closed(None)));
+                return Some(view.log(WriterEvent::Closed(None)));
             }
             timer.wake_at(give_up_at);
         }
-        let Some(writer) = situation.writer else { return situation.assign_next() };
+        let Some(writer) = view.writer else { return view.assign_next() };
         // Before the job has started, each node gets one try, so that a wrong permission fails it
         // at once. Later it has rows to lose, and waits for a repair instead.
-        if let Some(WriterActivity::Denied(reason)) = situation.activity()
-            && situation.job.awaits_destination()
+        if let Some(WriterActivity::Denied(reason)) = view.activity()
+            && view.job.awaits_destination()
         {
             self.denials.insert(writer.clone(), format!("{writer} {reason}"));
-            let is_hopeless =
-                situation.candidates.iter().all(|node| self.denials.contains_key(*node));
+            let is_hopeless = view.candidates.iter().all(|node| self.denials.contains_key(*node));
             return if is_hopeless {
-                Some(situation.give_up(&self.denials[writer]))
+                Some(view.give_up(&self.denials[writer]))
             } else {
-                situation.assign_next()
+                view.assign_next()
             };
         }
-        if self.failing.take_if(|(generation, _)| *generation != situation.generation).is_some() {
+        if self.failing.take_if(|(generation, _)| *generation != view.generation).is_some() {
             self.replaced += 1;
         }
-        let (_, since) = *self.failing.get_or_insert((situation.generation, now));
+        let (_, since) = *self.failing.get_or_insert((view.generation, now));
         let patience = PATIENCE * (1 << self.replaced.min(PATIENCE_DOUBLINGS_MAX));
         if now < since + patience {
             timer.wake_at(since + patience);
             return None;
         }
-        situation.assign_next()
+        view.assign_next()
     }
 }
 
 impl Scheduler {
-    /// Returns the members that may write to `root`, or `None` if none is known, but one that has not
-    /// reported to this new leader yet may.
+    /// Returns the members that may write to `root`. Returns `None` if no such member is known, but
+    /// some members have yet to report to this new leader.
     pub fn writers_of<'a>(&'a self, now: Time, root: &'a str) -> Option<Vec<&'a NodeId>> {
         let writers = Vec::from_iter(candidates(&self.nodes, root));
-        (!writers.is_empty() || self.knows_all_shares(now)).then_some(writers)
+        if writers.is_empty() && !self.knows_all_shares(now) {
+            return None;
+        }
+        Some(writers)
     }
 
-    /// Returns where `node` should stage a part of `job`, if a writer is ready to rename it. The
-    /// next lease deletes all staged parts, so SDFS is safer while the writer may be replaced.
+    /// Returns where `node` should stage a part of `job`, if a writer is ready to rename it. A new
+    /// writer deletes all staged parts, so SDFS is safer while the writer may be replaced.
     pub(crate) fn staging_area(&self, job: &Job, node: &NodeId) -> Option<StagingArea> {
-        let situation = Situation::new(job, &self.nodes)?;
+        let view = WriterView::new(job, &self.nodes)?;
         // Draining nodes wait for each other, but not for the nodes that stay.
         let is_writer_going =
-            self.nodes[situation.writer?].is_draining() && !self.nodes[node].is_draining();
-        if situation.is_failing() || is_writer_going || !situation.candidates.contains(&node) {
+            self.nodes[view.writer?].is_draining() && !self.nodes[node].is_draining();
+        if view.is_failing() || is_writer_going || !view.candidates.contains(&node) {
             return None;
         }
         let parts = job.spec.parts()?;
-        let epoch = situation.status?.staging_epoch?;
+        let epoch = view.status?.staging_epoch?;
         Some(StagingArea { root: parts.root.clone(), run: parts.run, epoch })
     }
 
-    /// Says what is wrong with the writer of `job`, if it has said so, or if there is none.
+    /// Explains the fault that the writer of `job` has reported, or that no node can be the writer.
     pub(crate) fn explain_writer_fault(&self, job: &Job) -> Option<String> {
-        let situation = Situation::new(job, &self.nodes)?;
-        match (situation.writer, situation.activity()) {
+        let view = WriterView::new(job, &self.nodes)?;
+        let Some(writer) = view.writer else {
             // A node that has not reported yet may still turn out to be a candidate.
-            (None, _) if situation.candidates.is_empty() && self.grace_end().is_none() => {
-                let root = &job.spec.parts()?.root;
-                Some(format!("no live node may write to {root}: start one with `--writable`"))
+            if !view.candidates.is_empty() || self.grace_end().is_some() {
+                return None;
             }
-            (_, Some(WriterActivity::Waiting(reason))) => Some(reason.clone()),
-            (
-                Some(writer),
-                Some(WriterActivity::Failing(reason) | WriterActivity::Denied(reason)),
-            ) => Some(format!("{writer} {reason}")),
+            let root = &job.spec.parts()?.root;
+            return Some(format!("no live node may write to {root}: start one with `--writable`"));
+        };
+        match view.activity()? {
+            WriterActivity::Waiting(reason) => Some(reason.clone()),
+            WriterActivity::Failing(reason) | WriterActivity::Denied(reason) => {
+                Some(format!("{writer} {reason}"))
+            }
             _ => None,
         }
     }
 
     /// Names the writer of a stalled `job`, if the job has nothing else to wait for.
     pub(crate) fn explain_slow_writer(&self, job: &Job) -> Option<String> {
-        let writer = Situation::new(job, &self.nodes)?.writer?;
+        let writer = WriterView::new(job, &self.nodes)?.writer?;
         let root = &job.spec.parts()?.root;
         let awaits_lookup =
             self.jobs.get(&job.id).is_some_and(|active| active.new_splits.awaits_lookup());

@@ -109,7 +109,8 @@ impl Catalog {
         self.blobs.len()
     }
 
-    /// Returns the total size of those versions, counting each once.
+    /// Returns the total size of all versions, including deleted but pinned ones. Each version
+    /// counts once, however many replicas it has.
     pub fn total_bytes(&self) -> u64 {
         self.bytes
     }
@@ -163,8 +164,9 @@ impl Catalog {
         Ok(found.into_iter().map(|(_, blob)| *blob).collect())
     }
 
-    /// Like [`Catalog::matching`], but includes `JOB.csv` files, sorts names bytewise, and starts after
-    /// the name `after`.
+    /// Iterates over the newest version of each file that matches `pattern`, starting after the
+    /// name `after`. Unlike [`Catalog::matching`], this includes `JOB.csv` files and sorts names
+    /// bytewise.
     pub fn matching_after<'a>(
         &'a self,
         pattern: &Pattern,
@@ -197,7 +199,8 @@ impl Catalog {
         let start = match FileName::new(pattern.prefix()) {
             Ok(prefix) => Some(Included(prefix)),
             // An empty prefix matches every name. An invalid name matches none.
-            Err(_) => pattern.prefix().is_empty().then_some(Unbounded),
+            Err(_) if pattern.prefix().is_empty() => Some(Unbounded),
+            Err(_) => None,
         };
         let start = match after {
             Some(name) if name.as_str() >= pattern.prefix() => Some(Excluded(name.clone())),
@@ -268,8 +271,7 @@ impl Catalog {
     /// Iterates over the versions that list `server` as a holder, including deleted but pinned
     /// ones.
     pub fn held_by<'a>(&'a self, server: &'a ServerId) -> impl Iterator<Item = &'a VersionRecord> {
-        let held = |record: &&VersionRecord| record.replicas.contains(server);
-        self.blobs.values().filter(held)
+        self.blobs.values().filter(move |record| record.replicas.contains(server))
     }
 
     /// Returns whether `server` is listed as a holder of `blob`.
@@ -297,8 +299,7 @@ impl Catalog {
 
     /// Returns the number of files that have at least one version.
     pub fn file_count(&self) -> usize {
-        let live = |file: &&FileRecord| !file.versions.is_empty();
-        self.files.values().filter(live).count()
+        self.files.values().filter(|file| !file.versions.is_empty()).count()
     }
 
     /// Returns a counter that increases whenever a blob is added or removed, or its replicas
@@ -389,8 +390,8 @@ impl Catalog {
         self.remove_versions(&old);
     }
 
-    /// Drops the oldest versions of `name` for as long as they are `obsolete`, which leaves no gap.
-    /// Returns whether that has deleted the file.
+    /// Drops the oldest versions of `name` for as long as they are `obsolete`, so that the
+    /// remaining version numbers stay consecutive. Returns whether that has deleted the file.
     pub(crate) fn drop_obsolete(&mut self, name: &FileName, obsolete: &BTreeSet<BlobId>) -> bool {
         let Some(file) = self.files.get_mut(name) else {
             return false;

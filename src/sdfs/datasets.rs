@@ -28,7 +28,7 @@ pub struct Dataset {
     pub upload: RequestId,
     /// What the SDFS names have before the relative paths: `NAME/`, or nothing.
     pub prefix: String,
-    /// The versions. The dataset holds one pin on each.
+    /// The blob of each file version in the dataset. The dataset holds one pin on each blob.
     pub blobs: Vec<BlobId>,
     /// The number of versions with a label, plus the labelled files that the upload did not find.
     pub labelled_files: u64,
@@ -40,7 +40,7 @@ pub struct Dataset {
     bytes: u64,
     /// The local files for which some versions stand in.
     pub originals: BTreeMap<BlobId, Original>,
-    /// The local paths that its jobs report as skipped.
+    /// The local paths that the upload has skipped, which jobs over this dataset report.
     pub skipped: Skipped,
 }
 
@@ -100,19 +100,22 @@ pub struct Datasets {
 impl Datasets {
     /// Looks up a dataset as a user names it, with or without a trailing slash.
     ///
-    /// # Errors
-    /// Its first upload is incomplete. As a pattern, the name might match a part of the files.
+    /// The dataset's first upload is incomplete. Treating the name as a pattern instead might match
+    /// only some of its files.
     pub fn find(&self, dataset: &str) -> Result<Option<&Dataset>, Refusal> {
         let Some(name) = parse_name(dataset) else {
             return Ok(None);
         };
-        match (self.complete.get(&name), self.drafts.get(&name)) {
-            (_, Some(draft)) if failpoints::is_active(Failpoint::DraftVisible) => {
-                Ok(Some(&draft.dataset))
+        let complete = self.complete.get(&name);
+        if let Some(draft) = self.drafts.get(&name) {
+            if failpoints::is_active(Failpoint::DraftVisible) {
+                return Ok(Some(&draft.dataset));
             }
-            (None, Some(_)) => Err(DatasetRefusal::Incomplete(name).into()),
-            (dataset, _) => Ok(dataset),
+            if complete.is_none() {
+                return Err(DatasetRefusal::Incomplete(name).into());
+            }
         }
+        Ok(complete)
     }
 
     /// Iterates over the names of the temporary datasets, complete or not.
@@ -134,18 +137,19 @@ impl Datasets {
 
     /// Describes all datasets, sorted by name.
     pub fn describe(&self) -> Vec<DatasetInfo> {
-        let describe = |name: &FileName| {
+        let mut infos = Vec::new();
+        for name in self.names() {
             let dataset = self.complete.get(name);
-            DatasetInfo {
+            infos.push(DatasetInfo {
                 dataset: name.clone(),
                 files: dataset.map_or(0, |dataset| dataset.blobs.len()),
                 bytes: dataset.map_or(0, |dataset| dataset.bytes),
                 labelled: dataset.map_or(0, |dataset| dataset.truths.iter().flatten().count()),
                 classes: dataset.map_or(0, |dataset| dataset.classes.len()),
                 unfinished: self.drafts.get(name).map(|draft| draft.dataset.blobs.len()),
-            }
-        };
-        self.names().into_iter().map(describe).collect()
+            });
+        }
+        infos
     }
 
     /// Starts the draft of `upload`.
@@ -204,6 +208,7 @@ impl Datasets {
         let draft = self.draft(upload)?;
         let length = draft.dataset.blobs.len();
         if offset.saturating_add(files.len()) <= length {
+            // The request is a retry, and the draft has these files already.
             return Ok(());
         } else if offset != length {
             return Err(Refusal::ProtocolViolation);
@@ -212,8 +217,10 @@ impl Datasets {
         }
         let mut bytes = draft.dataset.bytes;
         for file in files {
-            let deleted = || DatasetRefusal::FileDeleted(upload.name.clone());
-            let blob = &catalog.record(&file.blob).ok_or_else(deleted)?.blob;
+            let Some(record) = catalog.record(&file.blob) else {
+                return Err(DatasetRefusal::FileDeleted(upload.name.clone()).into());
+            };
+            let blob = &record.blob;
             if !matches!(blob.name.role(), FileRole::User | FileRole::Temporary)
                 || !blob.name.as_str().starts_with(&draft.dataset.prefix)
                 || file.truth.as_ref().is_some_and(|truth| truth.len() > TEXT_MAX)
@@ -293,9 +300,8 @@ impl Datasets {
     /// Returns the files that `delete --dataset` deletes if `pattern` names no dataset. Job results
     /// never match.
     ///
-    /// # Errors
-    /// It is not a pattern, nothing matches, or a file of a dataset does: deleting `val.png` twice
-    /// must not hit `val_hard.png`.
+    /// `pattern` is invalid, matches nothing, or matches a file of an uploaded dataset: deleting
+    /// `val.png` twice must not delete `val_hard.png`.
     pub fn files_to_delete(
         &self,
         catalog: &Catalog,
@@ -335,9 +341,14 @@ impl Datasets {
             }
             obsolete.remove(blob);
         }
-        let name = |blob: &BlobId| Some(catalog.record(blob)?.blob.name.clone());
-        let names: Vec<FileName> = obsolete.iter().filter_map(name).collect();
-        names.iter().filter(|name| catalog.drop_obsolete(name, &obsolete)).count()
+        let records = obsolete.iter().filter_map(|blob| catalog.record(blob));
+        let names: Vec<FileName> = records.map(|record| record.blob.name.clone()).collect();
+        let mut deleted_files = 0;
+        for name in &names {
+            let is_deleted = catalog.drop_obsolete(name, &obsolete);
+            deleted_files += usize::from(is_deleted);
+        }
+        deleted_files
     }
 
     /// Iterates over the complete datasets, and then the drafts.

@@ -48,7 +48,7 @@ pub struct LocalReplicas {
     orphaned: BTreeSet<BlobId>,
     /// The id of the latest release request.
     release_id: u64,
-    /// The blobs of that request that have not been pulled since.
+    /// The blobs of the latest release request that have not been pulled since.
     release_blobs: BTreeSet<BlobId>,
     /// Fetches in progress, and whether each blob must be deleted on arrival.
     in_flight: BTreeMap<BlobId, bool>,
@@ -98,7 +98,12 @@ impl LocalReplicas {
     /// Records that a complete replica of `blob` has been fsynced to this disk.
     pub fn handle_stored(&mut self, blob: BlobId) {
         self.release_blobs.remove(&blob);
-        if self.held.insert(blob) && !self.lost.remove(&blob) {
+        if !self.held.insert(blob) {
+            return;
+        }
+        // The catalog lists a replica that was lost. Any other new replica is not listed yet.
+        let was_lost = self.lost.remove(&blob);
+        if !was_lost {
             self.orphaned.insert(blob);
         }
     }
@@ -118,8 +123,14 @@ impl LocalReplicas {
             }
         };
         self.revision = catalog.revision();
-        let deleted = changed.into_iter().filter(|blob| self.reconcile_blob(*blob, catalog));
-        deleted.collect()
+        let mut deleted = Vec::new();
+        for blob in changed {
+            let is_deleted = self.reconcile_blob(blob, catalog);
+            if is_deleted {
+                deleted.push(blob);
+            }
+        }
+        deleted
     }
 
     /// Resets the reconciliation after the catalog was replaced.
@@ -206,8 +217,7 @@ impl LocalReplicas {
 
     /// Starts a release request, and returns up to [`MISSING_MAX`] orphaned replicas to include.
     ///
-    /// `next_request_id` must not have been used before. Successive calls cycle through all
-    /// orphans.
+    /// `request_id` must not have been used before. Successive calls cycle through all orphans.
     #[must_use]
     pub fn begin_release_request(&mut self, request_id: u64) -> Vec<BlobId> {
         let last = self.release_blobs.last().copied();

@@ -57,7 +57,7 @@ pub struct PendingUploads {
     /// Cached replies that make `PutBegin` idempotent. A reply is evicted when one of its uploads
     /// ends, because by then the client has received it or is gone.
     cached_replies: BTreeMap<ForwardId, Vec<Placement>>,
-    /// No upload expires before this.
+    /// A lower bound of the expiry times of the pending uploads.
     next_expiry: Option<Time>,
 }
 
@@ -184,15 +184,13 @@ impl PendingUploads {
     /// Returns [`Refusal::UnknownUpload`], and changes nothing, if a file is not pending under its
     /// name or lists a replica that is not one of its targets.
     pub fn commit(&mut self, now: Time, files: &[UploadedFile]) -> Result<(), Refusal> {
-        let is_known = |file: &UploadedFile| {
-            let upload = self.pending.get(&file.blob.id);
-            let upload = upload.filter(|upload| upload.name == file.blob.name);
-            upload.is_some_and(|upload| {
-                file.replicas.iter().all(|replica| upload.targets.contains(replica))
-            })
-        };
-        if !files.iter().all(is_known) {
-            return Err(Refusal::UnknownUpload);
+        for file in files {
+            let upload = self.pending.get(&file.blob.id).ok_or(Refusal::UnknownUpload)?;
+            let is_on_targets =
+                file.replicas.iter().all(|replica| upload.targets.contains(replica));
+            if upload.name != file.blob.name || !is_on_targets {
+                return Err(Refusal::UnknownUpload);
+            }
         }
         let mut failed_targets = BTreeSet::new();
         for file in files {
@@ -224,8 +222,10 @@ impl PendingUploads {
 
     /// Removes uploads that were committed or refused.
     pub fn finish(&mut self, blobs: &[BlobId]) {
-        for upload in blobs.iter().filter_map(|blob| self.pending.remove(blob)) {
-            self.cached_replies.remove(&upload.begun_by);
+        for blob in blobs {
+            if let Some(upload) = self.pending.remove(blob) {
+                self.cached_replies.remove(&upload.begun_by);
+            }
         }
     }
 

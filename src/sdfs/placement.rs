@@ -54,9 +54,9 @@ impl<'a> Candidates<'a> {
 /// How readily a server is selected for a new replica. The smaller variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Preference {
-    /// Nothing speaks against it.
+    /// The server is a regular candidate.
     Normal,
-    /// Only if no other server is left.
+    /// The server is selected only if no other server is left.
     LastResort,
 }
 
@@ -112,19 +112,20 @@ impl<'a> Ring<'a> {
             .walk_from(name)
             .filter_map(|member| Some((preference(&member.server_id())?, member)));
         let mut remaining: Vec<(Preference, &Member)> = allowed.collect();
-        let next = || {
-            let replicas_on_machine = |member: &Member| {
-                used.iter().filter(|machine| **machine == member.machine()).count()
-            };
-            let rank = |(preference, member): (Preference, &Member)| {
-                (preference, self.is_deprioritized(member), replicas_on_machine(member))
-            };
-            let (_, best) =
-                remaining.remove((0..remaining.len()).min_by_key(|index| rank(remaining[*index]))?);
-            used.push(best.machine());
-            Some(best)
-        };
-        std::iter::from_fn(next).take(count).collect()
+        let mut selected = Vec::new();
+        while selected.len() < count {
+            let best = (0..remaining.len()).min_by_key(|index| {
+                let (preference, member) = remaining[*index];
+                let replicas_on_machine =
+                    used.iter().filter(|machine| **machine == member.machine()).count();
+                (preference, self.is_deprioritized(member), replicas_on_machine)
+            });
+            let Some(best) = best else { break };
+            let (_, member) = remaining.remove(best);
+            used.push(member.machine());
+            selected.push(member);
+        }
+        selected
     }
 
     /// Returns the machine of each of `servers` that is a live member.

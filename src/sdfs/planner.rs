@@ -32,13 +32,15 @@ use crate::transfers::{Load, TransferState, TransferTable};
 pub(crate) const TARGET_BLOBS_MAX: usize = 256;
 /// Maximum number of bytes in flight to one member for repair. A larger blob is pulled alone.
 pub(crate) const TARGET_BYTES_MAX: u64 = 64 << 20;
-/// Maximum numbers of blobs checked and dequeued per call to `plan`, which bound its latency.
+/// Maximum number of blobs that one call to [`Planner::plan`] checks, to bound its latency.
 const CHECKS_PER_PLAN_MAX: usize = 1_000;
+/// Maximum number of queued blobs for which one call to [`Planner::plan`] issues pulls.
 const DEQUEUES_PER_PLAN_MAX: usize = 512;
 /// Base timeout of a pull, extended by the time that the member's in-flight bytes take at
 /// [`BYTES_PER_SECOND_MIN`]. By then the leader has detected a dead or unreachable member, or a
 /// stalled disk.
 const PULL_TIMEOUT: Duration = Duration::from_secs(7);
+/// The lowest transfer rate that the timeout of a pull allows for.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// A progress report keeps a member's pulls from timing out for this long. Reports are infrequent
 /// on a slow link.
@@ -59,7 +61,7 @@ pub type PullCommands = BTreeMap<ServerId, Vec<LocatedBlob>>;
 pub struct Shortage {
     /// The number of readable replicas on members that keep them.
     pub replicas: usize,
-    /// The number that it should have.
+    /// The number of replicas that the version should have.
     pub target: usize,
 }
 
@@ -85,7 +87,7 @@ pub struct Planner {
     transfers: TransferTable,
     /// The blobs of all [`NewFiles`].
     new_blobs: BTreeSet<BlobId>,
-    /// Incremented whenever the transfer state of one of them changes.
+    /// A counter that increases whenever the transfer state of a blob in `new_blobs` changes.
     new_blob_revision: u64,
     /// The view number at the last plan.
     view_number: u64,
@@ -122,9 +124,10 @@ impl Planner {
     /// `is_settled` means that all proposed changes have been applied, which planning requires.
     pub fn poll_timeout(&self, is_settled: bool) -> Option<Time> {
         let has_work = self.may_pull || self.scan_cursor.is_some() || !self.unchecked.is_empty();
-        (is_settled && has_work)
-            .then_some(Time(0))
-            .or(self.transfers.next_deadline().map(|deadline| deadline.0))
+        if is_settled && has_work {
+            return Some(Time(0));
+        }
+        self.transfers.next_deadline().map(|(deadline, _, _)| *deadline)
     }
 
     /// Handles a progress report: `from` is still receiving replica data.
@@ -146,12 +149,12 @@ impl Planner {
                 }
                 self.timed_out.insert(server.clone(), now + DISTRUST_PERIOD);
             }
-            self.set_transfer(
-                blob,
-                &server,
-                (state != Some(TransferState::Lost)).then_some(TransferState::Deprioritized),
-                Time::MAX,
-            );
+            let next_state = match state {
+                // The report of the loss may have been stale, so the replica is trusted again.
+                Some(TransferState::Lost) => None,
+                _ => Some(TransferState::Deprioritized),
+            };
+            self.set_transfer(blob, &server, next_state, Time::MAX);
         }
         self.timed_out.retain(|_, until| *until > now);
     }
@@ -290,14 +293,31 @@ impl Planner {
     ) -> Option<Result<Vec<UploadedFile>, Refusal>> {
         let current = Some((members.view.revision, self.new_blob_revision));
         let should_resend = files.resend_at <= now;
-        if std::mem::replace(&mut files.last_check, current) == current && !should_resend {
+        if files.last_check == current && !should_resend {
             return None;
-        } else if should_resend {
+        }
+        files.last_check = current;
+        if should_resend {
             files.resend_at = now + RESEND_INTERVAL;
         }
-        let advance = |blob| self.advance_file(now, blob, members, ring, should_resend, pulls);
-        let holders: Result<Vec<_>, _> = files.blobs.iter().map(advance).collect();
-        let result = holders.map(Option::from_iter).transpose()?;
+        let mut replicated = Vec::new();
+        let mut failure = None;
+        for blob in &files.blobs {
+            match self.advance_file(now, blob, members, ring, should_resend, pulls) {
+                Ok(Some(file)) => replicated.push(file),
+                // This file is not ready, but the later files need their pulls too.
+                Ok(None) => {}
+                Err(refusal) => {
+                    failure = Some(refusal);
+                    break;
+                }
+            }
+        }
+        let result = match failure {
+            Some(refusal) => Err(refusal),
+            None if replicated.len() < files.blobs.len() => return None,
+            None => Ok(replicated),
+        };
         for blob in &files.blobs {
             self.new_blobs.remove(&blob.id);
             self.transfers.remove_if(blob.id, |_, _| true);
@@ -306,11 +326,11 @@ impl Planner {
         Some(result)
     }
 
-    /// Returns the file once it has enough replicas.
+    /// Issues the pulls that one new file needs, and returns the file once it has enough replicas.
     ///
-    /// That is one on every member that has it or can store it, and on at least half of all
-    /// members, both capped at the replication factor. Avoided members are needed only to reach
-    /// that half, or for a second replica.
+    /// Enough means a replica on every member that has the file or can store it, and on at least
+    /// half of all members, both capped at the replication factor. Members that placement avoids
+    /// are needed only to reach that half, or for a second replica.
     fn advance_file(
         &mut self,
         now: Time,
@@ -432,11 +452,8 @@ impl Planner {
             };
             self.failing = failing.map(|(server, _)| (server.clone(), since(server))).collect();
         }
-        match self
-            .catalog_revision
-            .replace(catalog.revision())
-            .and_then(|revision| catalog.changed_since(revision))
-        {
+        let last_revision = self.catalog_revision.replace(catalog.revision());
+        match last_revision.and_then(|revision| catalog.changed_since(revision)) {
             Some(changed) => self.unchecked.extend(changed),
             None => {
                 self.unchecked.extend(self.transfers.blobs());
@@ -522,29 +539,37 @@ impl Planner {
     ) {
         // Refill a member only when half of its window is free. Smaller refills would cost a pass
         // over the queue for every few replicas.
-        let is_idle =
-            |Load { blobs, bytes }| blobs <= TARGET_BLOBS_MAX / 2 && bytes <= TARGET_BYTES_MAX / 2;
-        let idle: BTreeSet<ServerId> =
-            members.accepting().filter(|server| is_idle(self.transfers.load(server))).collect();
-        let queued =
-            self.queue.iter().take(if idle.is_empty() { 0 } else { DEQUEUES_PER_PLAN_MAX });
+        let mut idle = BTreeSet::new();
+        for server in members.accepting() {
+            let Load { blobs, bytes } = self.transfers.load(&server);
+            if blobs <= TARGET_BLOBS_MAX / 2 && bytes <= TARGET_BYTES_MAX / 2 {
+                idle.insert(server);
+            }
+        }
+        if idle.is_empty() {
+            return;
+        }
+        let queued = self.queue.iter().take(DEQUEUES_PER_PLAN_MAX);
         for entry @ (_, blob) in queued.copied().collect::<Vec<_>>() {
-            let record = if changed.contains(&blob) { None } else { catalog.record(&blob) };
-            let targets = record.map(|record| self.repair_targets(record, members, ring));
             let mut must_wait = false;
-            for (server, record) in targets.into_iter().flatten().zip(record.iter().cycle()) {
-                let Load { blobs, bytes } = self.transfers.load(&server);
-                let fits = blobs == 0
-                    || blobs < TARGET_BLOBS_MAX && bytes + record.blob.bytes <= TARGET_BYTES_MAX;
-                if fits && idle.contains(&server) {
-                    let located = LocatedBlob::from_holders(
-                        &record.blob,
-                        self.readable_holders(record, members.view),
-                        members.view,
-                    );
-                    self.issue_pull(now, server, &located, pulls);
-                } else {
-                    must_wait = true;
+            if !changed.contains(&blob)
+                && let Some(record) = catalog.record(&blob)
+            {
+                for server in self.repair_targets(record, members, ring) {
+                    let Load { blobs, bytes } = self.transfers.load(&server);
+                    let fits = blobs == 0
+                        || blobs < TARGET_BLOBS_MAX
+                            && bytes + record.blob.bytes <= TARGET_BYTES_MAX;
+                    if fits && idle.contains(&server) {
+                        let located = LocatedBlob::from_holders(
+                            &record.blob,
+                            self.readable_holders(record, members.view),
+                            members.view,
+                        );
+                        self.issue_pull(now, server, &located, pulls);
+                    } else {
+                        must_wait = true;
+                    }
                 }
             }
             // Dequeue blobs that no member can take, to avoid head-of-line blocking. They are
@@ -567,8 +592,9 @@ impl Planner {
             .counted_holders(record, members.view)
             .chain(self.transfers.incoming(record.blob.id))
             .collect();
-        // With enough replicas this is a move, which only helps if the target machine has none.
-        // The surplus replica must not be the new one, as it would on a deprioritized member.
+        // With enough replicas this is a move, which only helps if the target machine has none. A
+        // deprioritized target is ruled out too, because its new replica would at once be removed
+        // as surplus.
         let used = ring.machines_of(holders.iter().copied());
         let is_move = used.len() >= desired_replicas(members.view);
         let is_on_unused_machine = |server: &ServerId| {
@@ -600,8 +626,8 @@ impl Planner {
         let mut used = ring.machines_of(
             self.counted_holders(record, view).chain(self.transfers.incoming(record.blob.id)),
         );
-        let desired =
-            self.readable_holders(record, view).next().map_or(0, |_| desired_replicas(view));
+        let is_readable = self.readable_holders(record, view).next().is_some();
+        let desired = if is_readable { desired_replicas(view) } else { 0 };
         if used.len() < desired {
             return desired - used.len();
         }

@@ -29,9 +29,9 @@ struct TransferEntry {
 /// The pulls in flight to one server.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Load {
-    /// Their number.
+    /// The number of blobs that the server is pulling.
     pub(crate) blobs: usize,
-    /// Their total size.
+    /// The total size of the blobs that the server is pulling.
     pub(crate) bytes: u64,
 }
 
@@ -68,7 +68,9 @@ impl TransferTable {
             let failures =
                 old.map_or(0, |old| old.failures) + u32::from(state == TransferState::Failed);
             row.insert(server.clone(), TransferEntry { state, deadline, failures });
-            self.deadlines.extend((deadline < Time::MAX).then(|| (deadline, blob, server.clone())));
+            if deadline < Time::MAX {
+                self.deadlines.insert((deadline, blob, server.clone()));
+            }
             if let TransferState::Pulling(bytes) = state {
                 load.blobs += 1;
                 load.bytes += bytes;

@@ -27,7 +27,7 @@ const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 
 /// Delay before retrying a request that was refused as `Busy`.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Maximum number of such retries per request.
+/// Maximum number of times that a request is retried after being refused as `Busy`.
 const BUSY_RETRIES_MAX: u32 = 50;
 
 /// A batch of files to push along one chain of targets.
@@ -135,6 +135,7 @@ impl Upload {
             {
                 self.start_transfers(placements);
             }
+            // Replication is still in progress, so `advance` below repeats the commit.
             (Step::Commit, Reply::Pending) => {}
             (Step::Commit, reply @ Reply::Located(_)) => self.finish(Ok(reply)),
             (step, Reply::Refused(refusal)) => self.handle_refusal(now, step, refusal),

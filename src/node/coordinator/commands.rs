@@ -35,12 +35,13 @@ const CHANGE_BYTES_MAX: usize = FRAME_MAX / 2;
 /// The requests that wait for a reply.
 #[derive(Default)]
 pub(super) struct PendingRequests {
-    /// Changes that are not applied yet.
+    /// The changes that are not applied yet, each with the forwarded requests that wait for it.
     changes: BTreeMap<RequestId, (Change, Vec<ForwardId>)>,
     /// Replies that are held back until the entry at this index is durable.
     replies: BTreeMap<ForwardId, (Index, Reply)>,
+    /// The index up to which log entries are on enough disks to be acknowledged.
     durable: Index,
-    /// The reads that arrived in this iteration.
+    /// The reads that arrived in this iteration of the event loop.
     new_reads: Vec<(ForwardId, ReadRequest)>,
     /// Reads that wait for the leadership to be confirmed.
     reads: BTreeMap<ReadId, Vec<(ForwardId, ReadRequest)>>,
@@ -91,8 +92,8 @@ impl Coordinator {
 
     /// Handles a forwarded client request.
     pub(crate) fn handle_request(&mut self, ctx: &mut Context, to: ForwardId, request: Request) {
-        // Both pass soon, so the client is not refused. Its node retries until the request times
-        // out.
+        // Both conditions are temporary, so the client is not refused. Its node retries until the
+        // request times out.
         if self.pending.is_full() || !self.is_active(ctx) {
             return send_retry(ctx, to);
         }
@@ -222,7 +223,7 @@ impl Coordinator {
                 self.uploads.commit(ctx.now, files)
             }
             Change::Catalog(Delete(names)) => {
-                // A job's pages and parts go only with its result file.
+                // A job's pages and parts are deleted only together with its result file.
                 check_not_reserved(
                     names.iter().filter(|name| matches!(name.role(), FileRole::JobPart(_))),
                 )?;
@@ -248,8 +249,8 @@ impl Coordinator {
                 // If a new coordinator cannot tell yet, the job waits and says why.
                 spec.parts().map_or(Ok(()), |parts| self.find_writers(ctx, &parts.root).map(drop))
             }
-            // These state facts that only the coordinator has checked. From a client they could
-            // forge rows, or list replicas that do not exist.
+            // These commands record facts that only the coordinator has checked. From a client they
+            // could forge rows, or list replicas that do not exist.
             Change::Catalog(ChangeReplicas(_) | BeginRebuild)
             | Change::Job(
                 TasksFinished(_)
@@ -299,8 +300,7 @@ impl Coordinator {
     /// Sends the replies that waited for the entries up to `index` to become durable.
     pub(crate) fn handle_durable(&mut self, ctx: &mut Context, index: Index) {
         self.pending.durable = index;
-        let is_due = |_: &ForwardId, (at, _): &mut (Index, Reply)| *at <= index;
-        for (to, (_, reply)) in self.pending.replies.extract_if(.., is_due) {
+        for (to, (_, reply)) in self.pending.replies.extract_if(.., |_, (at, _)| *at <= index) {
             send_reply(ctx, to, reply);
         }
     }
@@ -327,7 +327,8 @@ impl Coordinator {
         }
     }
 
-    /// Has the reads of `id` retried, because the leadership could not be confirmed.
+    /// Tells the senders of the reads of `id` to retry, because the leadership could not be
+    /// confirmed.
     pub(crate) fn handle_read_failed(&mut self, ctx: &mut Context, id: ReadId) {
         for (to, _) in self.pending.take_reads(id) {
             send_retry(ctx, to);
@@ -370,6 +371,8 @@ fn check_file_count(files: usize, limit: usize) -> Result<(), Refusal> {
     if files <= limit { Ok(()) } else { Err(Refusal::TooManyFiles { files, limit }) }
 }
 
+/// Returns whether a client may put the reserved `name`, because it belongs to a model that is
+/// being published or to a temporary dataset.
 fn is_announced(ctx: &Context, name: &FileName) -> bool {
     ctx.state.publications.has_announced(name) || ctx.state.datasets.has_temporary(name)
 }
@@ -383,13 +386,17 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
     // Destinations are compared as text, so another spelling would let two jobs into one directory.
-    let is_normalized = |root: &String| normalize_root(root).as_ref() == Some(root);
-    if spec.temporary_dataset().is_some_and(|name| name.role() != FileRole::Temporary)
-        || spec.parts().is_some_and(|parts| !is_normalized(&parts.root) || spec.limit.is_some())
+    if let Some(parts) = spec.parts()
+        && (normalize_root(&parts.root).as_ref() != Some(&parts.root) || spec.limit.is_some())
     {
         return Err(Refusal::ProtocolViolation);
     }
-    spec.batch_size.map_or(Ok(()), check_batch_size)?;
+    if spec.temporary_dataset().is_some_and(|name| name.role() != FileRole::Temporary) {
+        return Err(Refusal::ProtocolViolation);
+    }
+    if let Some(batch_size) = spec.batch_size {
+        check_batch_size(batch_size)?;
+    }
     check_weight(spec.weight)
 }
 

@@ -1,7 +1,8 @@
 //! Ends the publications of models and the temporary datasets that their clients have abandoned, so
 //! that their files are deleted.
 //!
-//! The deadlines are not in the log. A new coordinator starts them afresh, which is only ever late.
+//! The deadlines are not in the log. A new coordinator restarts them, so an expiry may come late,
+//! but never early.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -52,7 +53,7 @@ impl Deadlines {
     }
 }
 
-/// Makes `deadlines` have exactly the `current` keys. Those that it lacks get the deadline `new`.
+/// Updates `deadlines` to have exactly the `current` keys. Added keys get the deadline `new`.
 fn track<K: Ord>(deadlines: &mut BTreeMap<K, Time>, current: impl Iterator<Item = K>, new: Time) {
     let known = std::mem::take(deadlines);
     for key in current {

@@ -1,8 +1,8 @@
 //! Stores and loads the files of jobs for the scheduler: pages of inputs, logged rows, and
 //! `JOB.csv`.
 //!
-//! The coordinator's node uploads a file as a client would, and it gets its replicas like any other
-//! upload (guarantee P3). One log entry then adds it to both the catalog and its job. A file that a
+//! The coordinator's node uploads a file as a client would, and the file is fully replicated like
+//! any other upload. One log entry then adds it to both the catalog and its job. A file that a
 //! takeover interrupts is never listed, so its replicas are collected as garbage.
 
 use std::collections::BTreeMap;
@@ -26,14 +26,15 @@ use super::{CommitOwner, Coordinator};
 use crate::context::Context;
 use crate::io::{JobFileUpload, Output};
 
-/// The files that are being stored.
+/// The files of jobs that the coordinator is storing in SDFS.
 #[derive(Default)]
 pub(super) struct PendingFiles {
-    /// Each with the accuracy of its rows, once it is uploaded.
+    /// The files by blob id, each with the accuracy of its rows, which is set when the upload ends.
     files: BTreeMap<BlobId, (Arc<JobFile>, Accuracy)>,
     /// The log entry of each file that is proposed.
     proposed: BTreeMap<Index, BlobId>,
-    /// Counts the uploads. The gateway's tokens start at a random value, so they do not collide.
+    /// The last token in the [`ForwardId`] of an upload that the coordinator has begun itself. The
+    /// gateway's tokens start at a random value, so the two sequences do not collide.
     token: u64,
 }
 
@@ -119,8 +120,8 @@ impl Coordinator {
         };
         let (file, accuracy) = &self.job_files.files[&blob];
         ctx.propose(None, file.command(files.remove(0), accuracy.clone(), ctx.wall_now()));
-        // The scheduler hears of it only when the entry is applied. Before that, it would store the
-        // same content again.
+        // The scheduler is notified only when the entry is applied. If it were notified earlier, it
+        // would store the same content again.
         self.job_files.proposed.insert(ctx.raft.last_index(), blob);
     }
 
@@ -152,7 +153,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a page that was read from SDFS, or could not be.
+    /// Passes a page that was read from SDFS to the scheduler. `files` is `None` if the read
+    /// failed.
     pub(crate) fn handle_page(
         &mut self,
         ctx: &Context,

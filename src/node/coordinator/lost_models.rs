@@ -1,4 +1,4 @@
-//! Has the model files without a readable replica restored from the nodes' model directories.
+//! Restores model files that have no readable replica from the nodes' model directories.
 //!
 //! The coordinator does not know which node has which files there, so it sends a pull command
 //! without holders to every storage node. A node that finds bytes with the right digest stores them

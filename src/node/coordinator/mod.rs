@@ -54,19 +54,19 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// On whose behalf a group of new files is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CommitOwner {
-    /// A client request.
+    /// The files of the client's put with this request id.
     Upload(RequestId),
-    /// A job, for this blob.
+    /// A job's file that the coordinator itself has uploaded as this blob.
     Job(BlobId),
-    /// A worker, for this part.
+    /// A part that a worker has uploaded as this blob.
     Worker(BlobId),
 }
 
 /// The volatile state of the leader of one term.
 pub(crate) struct Coordinator {
     term: Term,
-    /// The first entry of this term is applied, so the state includes everything that earlier
-    /// coordinators committed.
+    /// Whether the first entry of this term is applied, so that the state includes everything that
+    /// earlier coordinators committed.
     is_ready: bool,
     scheduler: Scheduler,
     uploads: PendingUploads,
@@ -119,8 +119,8 @@ impl Coordinator {
         ctx.raft.role() != Role::Leader || ctx.raft.term() != self.term
     }
 
-    /// Returns whether it may act: it has applied all committed entries and any upgrade, and its
-    /// node is a member.
+    /// Returns whether the coordinator may act: it has applied the entries of all earlier terms,
+    /// and its node is a member.
     ///
     /// A sole voter leads as soon as it starts. Its view is empty until it has rejoined, and repair
     /// would then accept zero replicas.
@@ -175,8 +175,8 @@ impl Coordinator {
         self.uploads.handle_view(&ctx.view);
     }
 
-    /// The failure detector may never remove a member that only this leader cannot reach, so such
-    /// members are tracked separately.
+    /// Recomputes the set of members that this leader cannot reach. The failure detector may never
+    /// remove them, because other nodes may still reach them.
     fn update_unreachable(&mut self, ctx: &Context) {
         let silent =
             ctx.raft.unresponsive().filter(|server| ctx.view.live_member(server).is_some());
@@ -201,10 +201,14 @@ impl Coordinator {
         let members = Candidates::new(&ctx.view, &self.unreachable);
         let ring = Ring::new(&ctx.view, &deprioritized);
         let mut pulls = PullCommands::new();
-        let advance = |(commit, files): (&CommitOwner, _)| {
-            Some((*commit, self.planner.advance(ctx.now, files, &members, &ring, &mut pulls)?))
-        };
-        for (commit, files) in self.new_files.iter_mut().filter_map(advance).collect::<Vec<_>>() {
+        let mut finished = Vec::new();
+        for (commit, files) in &mut self.new_files {
+            if let Some(result) = self.planner.advance(ctx.now, files, &members, &ring, &mut pulls)
+            {
+                finished.push((*commit, result));
+            }
+        }
+        for (commit, files) in finished {
             self.new_files.remove(&commit);
             match (commit, files) {
                 (CommitOwner::Upload(id), Ok(files)) => self.propose_upload(ctx, id, files),
@@ -280,8 +284,8 @@ impl Coordinator {
         ctx.propose(None, CatalogCommand::Adopt(adopted.collect()));
     }
 
-    /// Tells a member which of its unlisted replicas it may delete. The last ones of a blob are
-    /// added to the catalog instead.
+    /// Tells a member which of its unlisted replicas it may delete. If a blob has no other readable
+    /// replica, the member's replica is added to the catalog instead.
     fn handle_unlisted(
         &mut self,
         ctx: &mut Context,
@@ -301,22 +305,25 @@ impl Coordinator {
         released.retain(|blob| !self.may_list(&ctx.state, blob));
         // An unapplied entry may list this replica, or remove another one from the replica set.
         if self.replica_changes_applied(ctx) || failpoints::is_active(Failpoint::PrematureRelease) {
-            // Otherwise only a pull, which checks the disk, has a replica listed. An upload that
-            // ends late may have reported one that the member had just deleted.
-            let is_last = |blob: &BlobId| {
-                let record = catalog.record(blob);
-                record.is_some_and(|record| {
-                    self.planner.readable_holders(record, view).next().is_none()
-                })
-            };
-            let last: Vec<BlobId> = listed.iter().copied().filter(is_last).collect();
-            self.planner.handle_stored(&from, &last, catalog, view);
-            let may_release = |blob: &BlobId| {
-                catalog
-                    .record(blob)
-                    .is_some_and(|record| self.planner.may_release(&from, record, view))
-            };
-            released.extend(listed.into_iter().filter(may_release));
+            // This report gets a replica listed only if no other replica is readable. Any other
+            // replica needs a pull, which checks the disk: an upload that ends late may have
+            // reported a replica that the member had just deleted.
+            let mut last_replicas = Vec::new();
+            for blob in &listed {
+                if let Some(record) = catalog.record(blob)
+                    && self.planner.readable_holders(record, view).next().is_none()
+                {
+                    last_replicas.push(*blob);
+                }
+            }
+            self.planner.handle_stored(&from, &last_replicas, catalog, view);
+            for blob in listed {
+                if let Some(record) = catalog.record(&blob)
+                    && self.planner.may_release(&from, record, view)
+                {
+                    released.push(blob);
+                }
+            }
         }
         if !released.is_empty() {
             let release = SdfsMessage::Release { term: self.term, report_id, blobs: released };
@@ -463,20 +470,23 @@ impl Coordinator {
         let added = next.iter().flat_map(|next| next.difference(&voters)).next();
         // A voter with a hanging disk could block every commit, including this change.
         if let Some(added) = added {
-            let propose_barrier = || ctx.raft.propose_noop(ctx.now);
-            let barrier = *self.voter_barrier.get_or_insert_with(propose_barrier);
+            let barrier = *self.voter_barrier.get_or_insert_with(|| ctx.raft.propose_noop(ctx.now));
             if !ctx.raft.has_persisted(added, barrier) {
                 return;
             }
         }
-        // Raft refuses while another change is pending. The next iteration retries with this barrier.
-        let is_done = next.is_none_or(|next| ctx.raft.propose_voters(ctx.now, next));
-        if is_done {
-            self.voter_barrier = None;
+        if let Some(next) = next {
+            let is_proposed = ctx.raft.propose_voters(ctx.now, next);
+            // Raft refuses while another change is pending. The next iteration retries with this
+            // barrier.
+            if !is_proposed {
+                return;
+            }
         }
+        self.voter_barrier = None;
     }
 
-    /// Checks the volatile state against the replicated one.
+    /// Checks the coordinator's volatile state against the replicated state.
     ///
     /// # Panics
     /// If an invariant is violated.

@@ -72,15 +72,7 @@ impl Coordinator {
                 Reply::StoredParts(names.take(LOCATED_MAX).cloned().collect())
             }
             ReadRequest::RowHolders(id) => Reply::RowHolders(row_holders(ctx, job(id)?)),
-            ReadRequest::LostParts(job) => {
-                let is_lost = |name: &&FileName| {
-                    let mut record = catalog.newest(name).into_iter();
-                    record.all(|record| self.locate_readable(ctx, record).file.holders.is_empty())
-                };
-                let prefix = stored_parts_prefix(*job);
-                let lost = catalog.names_with_prefix(&prefix, None).filter(is_lost);
-                Reply::StoredParts(lost.cloned().collect())
-            }
+            ReadRequest::LostParts(job) => Reply::StoredParts(self.lost_parts(ctx, *job)),
             ReadRequest::Progress(id) => {
                 let job = job(id)?;
                 // A client that waits for the job would otherwise poll forever.
@@ -102,8 +94,23 @@ impl Coordinator {
         })
     }
 
-    /// Returns the addresses of the members that may write to `root`, or `None` if that is not known
-    /// yet.
+    /// Returns the names of the parts of `job` that have no readable replica.
+    fn lost_parts(&self, ctx: &Context, job: JobId) -> Vec<FileName> {
+        let catalog = &ctx.state.catalog;
+        let prefix = stored_parts_prefix(job);
+        let mut lost = Vec::new();
+        for name in catalog.names_with_prefix(&prefix, None) {
+            let record = catalog.newest(name);
+            if record.is_none_or(|record| self.locate_readable(ctx, record).file.holders.is_empty())
+            {
+                lost.push(name.clone());
+            }
+        }
+        lost
+    }
+
+    /// Returns the addresses of the members that may write to `root`, or `None` if that is not
+    /// known yet.
     pub(super) fn find_writers(
         &self,
         ctx: &Context,
@@ -149,15 +156,14 @@ impl Coordinator {
     }
 
     fn locate_dataset(&self, ctx: &Context, dataset: &Dataset, offset: usize) -> DatasetPage {
-        let locate = |(index, blob)| {
-            let located = self.locate_readable(ctx, ctx.state.catalog.record(blob)?);
-            Some(DatasetFile {
-                located,
+        let mut files = Vec::new();
+        for (index, blob) in dataset.blobs.iter().enumerate().skip(offset).take(LOCATED_MAX) {
+            let Some(record) = ctx.state.catalog.record(blob) else { continue };
+            files.push(DatasetFile {
+                located: self.locate_readable(ctx, record),
                 truth: dataset.truth(index).map(|truth| truth.to_string()),
-            })
-        };
-        let blobs = dataset.blobs.iter().enumerate().skip(offset).take(LOCATED_MAX);
-        let files = blobs.filter_map(locate).collect();
+            });
+        }
         DatasetPage { upload: dataset.upload, prefix: dataset.prefix.clone(), files }
     }
 
@@ -200,10 +206,11 @@ impl Coordinator {
             unreachable: unreachable.map(|member| (member.node.clone(), member.addr)).collect(),
             ..UnderReplicated::default()
         };
-        let shortage = |record| Some((record, self.planner.shortage(record, &ctx.view)?));
-        for (record, Shortage { replicas, target }) in
-            ctx.state.catalog.records().filter_map(shortage)
-        {
+        for record in ctx.state.catalog.records() {
+            let Some(Shortage { replicas, target }) = self.planner.shortage(record, &ctx.view)
+            else {
+                continue;
+            };
             report.total += 1;
             // A version without any replica cannot be repaired.
             if replicas > 0 {

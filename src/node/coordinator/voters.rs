@@ -12,7 +12,7 @@ const VOTERS_MAX: usize = 7;
 
 /// Returns the voters after the next change, or `None` if no change is needed or possible.
 ///
-/// `live` maps the live members to their machines. `is_caught_up` tells whether a server's log is
+/// `live` maps the live members to their machines. `caught_up` tells whether a server's log is
 /// recent enough to vote and its disk works. `me` is the leader.
 ///
 /// Dead voters are replaced first. `leaving` members count as dead, so they are replaced while they
@@ -60,18 +60,22 @@ pub(crate) fn next(
         changed.insert(candidate()?.clone());
         return Some(changed);
     }
-    let leaving_leader = (leaving.contains(me) && voters.contains(me)).then_some(me);
-    let surplus = if healthy > target {
-        others().max_by_key(|server| colocated_voters(server))
+    let removed = if let Some(departed) = departed {
+        departed
+    } else if leaving.contains(me) && voters.contains(me) {
+        me
+    } else if healthy > target {
+        // The surplus voter is taken from the machine with the most voters.
+        others().max_by_key(|server| colocated_voters(server))?
     } else {
-        None
+        return None;
     };
-    let removed = departed.or(leaving_leader).or(surplus)?;
     changed.remove(removed);
-    // Without a working majority the change could never commit, and this log would still win
-    // elections against that of every voter that returns.
+    // Without a working majority the change could never commit, and this node's longer log would
+    // still win elections against every voter that returns.
     let working = changed.iter().filter(|server| live.contains_key(*server) && caught_up(server));
-    (working.count() * 2 > changed.len()).then_some(changed)
+    let has_majority = working.count() * 2 > changed.len();
+    if has_majority { Some(changed) } else { None }
 }
 
 #[cfg(test)]

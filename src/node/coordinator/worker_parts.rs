@@ -1,8 +1,8 @@
 //! Carries out the scheduler's requests for [parts that workers write](dlc_protocol::held).
 //!
-//! The coordinator sends the order until the worker reports the part. A part in SDFS then gets its
-//! missing replicas (guarantee P3). One log entry commits the part. If a takeover interrupts this,
-//! the worker still holds the rows, and the next coordinator orders another part.
+//! The coordinator retransmits the order until the worker reports the part. A part in SDFS then
+//! gets its missing replicas. One log entry commits the part. If a takeover interrupts this, the
+//! worker still holds the rows, and the next coordinator orders another part.
 
 use std::time::Duration;
 
@@ -19,11 +19,12 @@ use crate::context::Context;
 
 /// Retransmission interval of an order. The worker answers each copy, even while it writes.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
-/// The rows of a worker count as lost once this many copies in a row have had no answer. The
-/// failure detector may never remove a worker that only the coordinator cannot reach.
+/// The number of consecutive unanswered transmissions of an order after which the worker's rows
+/// count as lost. The failure detector may never remove a worker that only the coordinator cannot
+/// reach.
 const UNANSWERED_MAX: u32 = 15;
 
-/// A part on its way from its order to the log.
+/// A file of rows that a worker was ordered to write, and whose log entry is not applied yet.
 pub(super) struct WorkerPart {
     job: JobId,
     node: NodeId,
@@ -31,13 +32,11 @@ pub(super) struct WorkerPart {
 }
 
 enum Stage {
-    Ordered {
-        order: Box<PartOrder>,
-        resend_at: Time,
-        unanswered: u32,
-    },
+    /// The worker has not reported the part as written yet.
+    Ordered { order: Box<PartOrder>, resend_at: Time, unanswered: u32 },
+    /// The part is uploaded to SDFS, and waits for its remaining replicas.
     Replicating(Box<LoggedPart>),
-    /// With the index of its log entry.
+    /// The part is proposed as the log entry with this index.
     Proposed(Index),
 }
 

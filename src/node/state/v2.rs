@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// The last two fields of the snapshot.
+/// The last two fields of a snapshot of release 0.2, which convert to `outcomes_weight`.
 #[derive(Deserialize)]
 pub(super) struct OutcomesWeight {
     weight: usize,

@@ -31,7 +31,7 @@ impl HeldRows {
         self.errors.count() as u64
     }
 
-    /// Removes the rows of `inputs`, as far as there are any, and returns them.
+    /// Removes and returns the rows of `inputs`. Inputs without a held row are ignored.
     pub(super) fn take(&mut self, inputs: &InputSet) -> HeldRows {
         let count_before = self.count();
         let errors = self.errors.subtract(inputs);

@@ -31,7 +31,7 @@ pub enum Inputs {
 pub struct StoredInputs {
     /// The files, in the order of their rows.
     pub files: Vec<Blob>,
-    /// The ground-truth label of each file. Empty if none has one.
+    /// The ground-truth label of each file. Empty if no file is labelled.
     pub truths: Vec<Option<Arc<str>>>,
     /// See [`Inputs::labelled_files`].
     pub labelled_files: u64,
@@ -39,11 +39,11 @@ pub struct StoredInputs {
     pub prefix: String,
     /// In a repeated run, the files of which only the true label has changed.
     pub retained: InputSet,
-    /// See [`Inputs::claimed`].
+    /// The serials (row ids in the table) of earlier runs' rows whose inputs the dataset still has.
     pub claimed: RangeSet<u64>,
-    /// The local files for which some of `files` stand in.
+    /// The client's local files that some of `files` stand in for, by the id of the uploaded blob.
     pub originals: BTreeMap<BlobId, Original>,
-    /// The local paths that their upload has skipped.
+    /// The local paths that the upload of the dataset has skipped.
     pub skipped: Skipped,
     /// See [`Opened::replaced`](dlc_protocol::parts::Opened::replaced).
     #[serde(deserialize_with = "since_v3")]
@@ -60,7 +60,7 @@ impl StoredInputs {
         self
     }
 
-    /// Returns the `file` of the row of an input.
+    /// Returns the value of the column `file` in the row of an input.
     pub fn key(&self, index: usize) -> &str {
         if let Some(original) = self.original(index) {
             return &original.key;
@@ -85,7 +85,7 @@ impl StoredInputs {
         Some(rows.first_serial + u64::from(input.checked_sub(rows.inputs.start)?))
     }
 
-    /// Returns the identity of an input.
+    /// Returns the identity by which a repeated run recognizes an input.
     pub fn identity(&self, index: usize) -> Identity {
         Identity::of_file(self.key(index).as_bytes(), &self.files[index].digest, self.truth(index))
     }
@@ -127,7 +127,8 @@ impl Inputs {
         }
     }
 
-    /// Returns the serials of the rows of earlier runs whose inputs the dataset still has.
+    /// Returns the serials (row ids in the table) of earlier runs' rows whose inputs the dataset
+    /// still has.
     pub fn claimed(&self) -> RangeSet<u64> {
         match self {
             Inputs::Stored(list) => list.claimed.clone(),

@@ -1,4 +1,4 @@
-//! The replicated state of one job. The module `rows` has the life of its rows.
+//! The replicated state of one job. The module `rows` implements the life cycle of the job's rows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -32,9 +32,9 @@ pub(crate) const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
 pub struct Job {
     /// The job's id. Ids increase in order of submission.
     pub id: JobId,
-    /// Its parameters, with the current weight. The batch size and the weight are at least 1.
+    /// The job's parameters, with the current weight. The batch size and the weight are at least 1.
     pub spec: JobSpec,
-    /// The files of its model.
+    /// The model that the job runs.
     pub model: Model,
     /// When the job was submitted, by that leader's wall clock.
     pub submitted: WallTime,
@@ -61,13 +61,14 @@ pub struct Job {
     /// The committed parts, until the job's writer has put them into its table.
     /// Empty once the job has ended.
     pub parts: BTreeMap<BlobId, LoggedPart>,
-    /// Set if the job writes a table.
+    /// The progress of writing the job's table (`--out DIR/`), if the job has a table.
     pub writing: Option<Writing>,
-    /// How often rows were dropped, because they were lost.
+    /// The number of times that lost rows were dropped, to be computed again.
     pub(crate) drop_count: u32,
-    /// Some inputs that were read recently, the newest first. Empty once the job has ended.
+    /// Recently read inputs, which serve as [controls](crate::controls), the newest first. Empty
+    /// once the job has ended.
     pub(crate) controls: VecDeque<ControlInput>,
-    /// The rows that are logged, but not sealed yet.
+    /// The rows that are in the log but not in a part yet, by input index.
     pub(crate) rows: BTreeMap<u32, Outcome>,
     pub(crate) prefixes: Prefixes,
     /// The nodes that have finished a task recently, each with the uptime of its last one.
@@ -76,7 +77,7 @@ pub struct Job {
     pub row_count: u64,
     /// Number of error rows.
     pub(crate) errors: u64,
-    /// The error rows that are no longer in `parts`.
+    /// The causes of the error rows whose parts have been removed from `parts`.
     pub(super) error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
     submitted_uptime: Duration,
@@ -87,12 +88,13 @@ pub struct Job {
     latency: LatencyHistogram,
     /// The durations of the tasks that have added rows.
     pub task_times: TaskTimes,
-    /// Where the time of those tasks has gone.
+    /// The time that the job's tasks have spent in each pipeline stage.
     pub stages: JobStages,
-    /// The most rows that one of them has added.
+    /// The largest number of rows that a single task has added.
     pub(crate) largest_task: u32,
     throughput: SlidingWindowRate,
-    /// What the upload of its dataset has skipped. Unlike the list of inputs, it outlives the job.
+    /// The paths that the upload of the job's dataset has skipped. Unlike `inputs`, this field is
+    /// kept after the job ends.
     skipped_by_upload: Skipped,
     /// The rows that each worker holds. No entry is empty.
     #[serde(deserialize_with = "since_v3")]
@@ -115,12 +117,13 @@ impl Job {
         self.rows.range(from..).next().map(|(input, _)| *input)
     }
 
-    /// Returns whether further splits may come.
+    /// Returns whether the job's source is still being listed, so that more inputs may be added.
     pub fn is_listing(&self) -> bool {
         !self.cancelled && self.inputs.listing().is_some_and(|listing| !listing.cursors.is_empty())
     }
 
-    /// Returns whether the job accepts no more rows, because it has all or was cancelled.
+    /// Returns whether the job accepts no more rows, because every input has a row or the job was
+    /// cancelled.
     pub fn is_final(&self) -> bool {
         self.cancelled || self.row_count == self.total && !self.is_listing()
     }
@@ -199,18 +202,20 @@ impl Job {
         uptime.saturating_sub(self.progress_uptime)
     }
 
-    /// Iterates over the files of its model, the parameters of its postprocessor, and its uploaded list.
+    /// Iterates over the blobs of the job's model, postprocessor parameters and uploaded input
+    /// list.
     pub(crate) fn model_blobs(&self) -> impl Iterator<Item = BlobId> {
         let files = [&self.model.manifest, &self.model.weights].into_iter();
         files.chain(&self.spec.output.parameters).chain(&self.spec.uploaded).map(|file| file.blob)
     }
 
-    /// Returns the entries of its dataset that are no inputs, as far as they are listed.
+    /// Returns the entries of the job's dataset that have been skipped so far, because they are not
+    /// inputs.
     pub fn skipped(&self) -> &Skipped {
         self.inputs.listing().map_or(&self.skipped_by_upload, |listing| &listing.skipped)
     }
 
-    /// Returns what the job has left out so far.
+    /// Returns the job's error rows and skipped entries so far, counted by cause.
     pub fn omissions(&self) -> Omissions {
         let mut errors = self.error_causes.clone();
         self.parts.values().for_each(|part| errors.merge(&part.errors));
@@ -219,8 +224,8 @@ impl Job {
 
     /// Returns the job's statistics at `uptime`.
     ///
-    /// `assigned` has the nodes that this leader gave a task of the job in the last 10 s. The result
-    /// adds those that the log knows, and has none once the job is final.
+    /// `assigned` has the nodes that this leader gave a task of the job in the last 10 s. The
+    /// result adds those that the log knows, and has none once the job is final.
     pub(crate) fn stats(&self, uptime: Duration, mut assigned: BTreeSet<NodeId>) -> JobStats {
         let recent = self.allocated.iter().filter(|(_, at)| uptime < **at + ASSIGNED_WINDOW);
         assigned.extend(recent.map(|(node, _)| node.clone()));

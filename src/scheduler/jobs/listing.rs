@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 /// The progress of listing a shared directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
-    /// The root, what is selected below it, and its witnesses.
+    /// The root directory, the selection of files below it, and the sample files (witnesses) by
+    /// which nodes recognize the directory.
     pub source: Source,
     /// See [`Inputs::labelled_files`](super::Inputs::labelled_files).
     pub(crate) labelled_files: u64,
@@ -30,11 +31,11 @@ pub struct Listing {
     pub(crate) cursors: BTreeMap<CursorId, Cursor>,
     /// The number of shards so far.
     pub(crate) shard_count: u32,
-    /// The entries so far that are no inputs.
+    /// The listed entries that were skipped, because they are not inputs.
     pub skipped: Skipped,
     /// The number of pages so far, including the pages without inputs.
     pub page_count: u64,
-    /// See [`Inputs::claimed`](super::Inputs::claimed).
+    /// The serials (row ids in the table) of earlier runs' rows whose inputs the listing has found.
     pub claimed: RangeSet<u64>,
 }
 
@@ -105,9 +106,9 @@ impl Listing {
         self.cursors.range(CursorId(1)..).map(|(id, cursor)| (*id, cursor))
     }
 
-    /// Returns whether `id` may be listed now. Under a limit, the shards that are found go one
-    /// after another, and before the rest of the root. Otherwise the fastest node would choose the
-    /// inputs.
+    /// Returns whether the root or the shard `id` may be listed now. If the job has an input limit,
+    /// the known shards are read one after another, and before the rest of the root. Otherwise the
+    /// speed of the nodes would decide which inputs fall within the limit.
     pub(crate) fn is_in_turn(&self, id: CursorId) -> bool {
         self.source.selection.limit.is_none()
             || self.shards().next().is_none_or(|(first, _)| first == id)
@@ -166,7 +167,7 @@ impl Listing {
         }
     }
 
-    /// Says that a listing has ended without inputs.
+    /// Returns the error message for a listing that has found no inputs.
     pub(super) fn describe_absence(&self) -> String {
         let Source { root, selection, .. } = &self.source;
         let place = match selection.glob.as_deref() {

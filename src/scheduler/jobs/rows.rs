@@ -21,7 +21,7 @@ use dlc_protocol::types::{BlobId, NodeId};
 use super::{CONTROLS_MAX, HeldRows, Job};
 
 impl Job {
-    /// Returns how many rows of `task` are new.
+    /// Records the rows, controls and statistics of `task`, and returns how many rows are new.
     pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         // Tasks still finish after a cancellation. Their rows would change a result that is already
         // being sealed.
@@ -39,8 +39,9 @@ impl Job {
         added
     }
 
-    /// Returns how many of `rows` are new. Every member lets the first row of an input win, so the
-    /// input has one row however often it was computed or proposed (guarantee P7).
+    /// Adds `rows` to the logged rows, and returns how many are new. The first row of an input
+    /// wins, so each input has exactly one row however often it was computed or proposed (guarantee
+    /// P7).
     fn log_rows(&mut self, rows: &[(u32, LoggedRow)]) -> u64 {
         let mut added = 0;
         for (input, row) in rows {
@@ -57,8 +58,8 @@ impl Job {
         added
     }
 
-    /// Returns how many of the rows that the node of `task` holds are new. The first row wins here
-    /// too.
+    /// Records the rows of `task` that stay in its node's memory, and returns how many are new.
+    /// Inputs that already have a row are ignored.
     fn hold_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         let mut new = task.held.inputs.without(&self.done);
         new.remove(self.total as u32..u32::MAX);
@@ -96,7 +97,7 @@ impl Job {
 
         let inputs = InputSet::from(part.inputs.clone());
         // The part has the final word on which of its rows are errors.
-        if !self.plants_second_commit() {
+        if !self.injects_second_commit() {
             self.errors -= self.forget_unsealed(&inputs, uptime);
         }
         self.errors += part.errors.total();
@@ -114,9 +115,9 @@ impl Job {
         true
     }
 
-    /// See [`Failpoint::PartCommittedTwice`]. The rows of a table's first part stay with their
-    /// worker, which writes them again.
-    fn plants_second_commit(&self) -> bool {
+    /// Returns whether to inject the bug [`Failpoint::PartCommittedTwice`]: the rows of a table's
+    /// first part stay with their worker, which writes them again.
+    fn injects_second_commit(&self) -> bool {
         failpoints::is_active(Failpoint::PartCommittedTwice)
             && self.writing.is_some()
             && self.sealed.is_empty()

@@ -36,16 +36,17 @@ impl Serialize for Jobs {
         let mut jobs = Vec::with_capacity(self.jobs.len());
         for job in self.jobs.values() {
             // Jobs that share a list also share its pins, so the sharing must survive a snapshot.
-            let list = if job.completed.is_none() { job.inputs.stored() } else { None };
-            let list = list.map(|list| {
+            let mut list_index = None;
+            if job.completed.is_none()
+                && let Some(list) = job.inputs.stored()
+            {
                 let position = lists.iter().position(|known| Arc::ptr_eq(known, list));
-                position.unwrap_or_else(|| {
+                list_index = Some(position.unwrap_or(lists.len()) as u32);
+                if position.is_none() {
                     lists.push(Arc::clone(list));
-                    lists.len() - 1
-                }) as u32
-            });
-            let job = Cow::Borrowed(job);
-            jobs.push(JobSnapshot { job, list });
+                }
+            }
+            jobs.push(JobSnapshot { job: Cow::Borrowed(job), list: list_index });
         }
         let snapshot = JobsSnapshot {
             uptime: self.uptime,
@@ -78,9 +79,10 @@ impl<'de> Deserialize<'de> for Jobs {
             job.end_last_page();
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
-                let list = list.filter(|list| list.files.len() as u64 == job.total);
-                let message = || format!("the snapshot lacks the input list of job {}", job.id);
-                let list = list.ok_or_else(|| D::Error::custom(message()))?;
+                let Some(list) = list.filter(|list| list.files.len() as u64 == job.total) else {
+                    let message = format!("the snapshot lacks the input list of job {}", job.id);
+                    return Err(D::Error::custom(message));
+                };
                 job.inputs = Inputs::Stored(Arc::clone(list));
             }
             if job.completed.is_none() {

@@ -1,6 +1,7 @@
 //! Gives the log entries of [release 0.2](dlc_protocol::v2) the effect that they had there.
 //!
-//! The entry of a segment needs nothing here. It acts like the entry of a part whose rows are new.
+//! Release 0.2 stored rows in files called *segments*. The entry of a segment needs no conversion
+//! here, because it acts like the entry of a part whose rows are new.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ pub(super) fn buffered_rows(task: &FinishedTask) -> u64 {
     task.rows.iter().filter(|(_, row)| *row == LoggedRow::Buffered).count() as u64
 }
 
-/// The pages of a listing, in order.
+/// The pages of a listing as release 0.2 stored them, in order.
 #[derive(serde::Deserialize)]
 pub(super) struct Pages(Vec<Page>);
 
@@ -30,7 +31,8 @@ struct Page {
 }
 
 impl From<Pages> for BTreeMap<u32, Split> {
-    /// A page ends where the next page begins. [`Job::end_last_page`] completes the last page.
+    /// Converts pages to splits. Each page ends where the next page begins, and
+    /// [`Job::end_last_page`] sets the end of the last page.
     fn from(pages: Pages) -> BTreeMap<u32, Split> {
         let mut splits = BTreeMap::new();
         let mut end = u32::MAX;
@@ -54,7 +56,7 @@ impl Job {
         }
     }
 
-    /// Returns whether release 0.2 has left the job unfinished, and it has not failed for that yet.
+    /// Returns whether this is an unfinished job of release 0.2, which the leader must still fail.
     pub(crate) fn is_outdated(&self) -> bool {
         self.spec.is_from_v2 && !self.cancelled && !self.may_end()
     }

@@ -13,27 +13,27 @@ use serde::{Deserialize, Serialize};
 
 use super::{Inputs, Job, StoredInputs};
 
-/// A job gets no tasks while its writer must copy this many bytes from SDFS, or has left parts
-/// waiting for this long (backpressure).
+/// Backpressure limit: a job gets no tasks while its writer has this many bytes to copy from SDFS.
 const UNWRITTEN_BYTES_MAX: u64 = 256 << 20;
+/// Backpressure limit: a job gets no tasks while its writer has left parts waiting for this long.
 const UNWRITTEN_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Who writes the parts of a job, and how far that has come.
+/// The replicated state of writing a job's table: which node is the writer, and its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writing {
-    /// The node that was assigned last.
+    /// The node that was last assigned as the writer.
     pub writer: Option<NodeId>,
-    /// The number of assignments so far.
+    /// The number of writer assignments so far, which fences off the events of replaced writers.
     pub generation: u32,
-    /// Set once the destination is open.
+    /// The epoch of the job's first lease on the table. `None` until the destination is open.
     pub first_epoch: Option<u32>,
-    /// Whether nothing more is written.
+    /// Whether the table is closed, so that the job writes nothing more.
     pub is_closed: bool,
     /// See [`PartsProgress::table`].
     pub(crate) table: Option<PartsSummary>,
     /// See [`PartsProgress::unchanged`].
     pub unchanged: u64,
-    /// The uptime at which the writer last had no part, or wrote some.
+    /// The cluster's uptime when the writer last wrote parts, or last had none to write.
     caught_up: Duration,
     /// See [`Opened::root_index`].
     #[serde(deserialize_with = "since_v3")]
@@ -103,7 +103,8 @@ impl Job {
         Some(PartsProgress { is_open: first_epoch.is_some(), unchanged, table })
     }
 
-    /// Returns whether `event` has changed the job.
+    /// Applies an `event` of the writer of this `generation`, and returns whether the job has
+    /// changed.
     pub(super) fn apply_writer_event(
         &mut self,
         generation: u32,
@@ -112,10 +113,11 @@ impl Job {
     ) -> bool {
         // Closing deletes the remaining parts, whose rows only a cancelled job may lose.
         let may_close = self.cancelled || self.has_written_all_rows();
+        let Some(writing) = &mut self.writing else { return false };
         // An event may be committed after its writer was replaced, or be proposed twice.
-        let is_current =
-            |writing: &&mut Writing| writing.generation == generation && !writing.is_closed;
-        let Some(writing) = self.writing.as_mut().filter(is_current) else { return false };
+        if writing.generation != generation || writing.is_closed {
+            return false;
+        }
         match event {
             WriterEvent::Assigned(node) => {
                 writing.writer = Some(node.clone());
@@ -166,7 +168,8 @@ impl Job {
 }
 
 impl Inputs {
-    /// Adapts the inputs to what a destination has. Returns how many SDFS files are left out.
+    /// Adapts the inputs to the results of earlier runs in the `opened` destination. Returns how
+    /// many SDFS files are left out because they are unchanged.
     fn begin_run(&mut self, opened: &Opened) -> u64 {
         match self {
             Inputs::Listed(listing) => {
@@ -214,7 +217,7 @@ impl Inputs {
     }
 }
 
-/// The first index has the lowest bit.
+/// Returns whether bit `index` of a bitmap is set. Each byte starts at its least significant bit.
 fn is_set(bits: &[u8], index: usize) -> bool {
     bits.get(index / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1)
 }

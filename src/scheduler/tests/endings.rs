@@ -44,8 +44,9 @@ impl Leader {
         self.now.since(Time(0)).as_secs()
     }
 
-    /// Lets each node finish a task every 100 ms, until the job has all rows or `seconds` have passed.
-    /// `can_read` gets the node, the input and the time in seconds. Returns the number of reads.
+    /// Lets each node finish a task every 100 ms, until the job has all rows or `seconds` have
+    /// passed. `can_read` gets the node, the input and the time in seconds. Returns the number of
+    /// reads.
     fn read_for(&mut self, seconds: u64, mut can_read: impl FnMut(char, u32, u64) -> bool) -> u32 {
         let end = self.seconds() + seconds;
         let mut reads = 0;

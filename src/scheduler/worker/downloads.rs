@@ -35,9 +35,10 @@ pub(super) struct Downloads {
     queued: InputSet,
     /// The queued URLs that no order has considered yet.
     unseen: BTreeSet<u32>,
-    /// The other queued URLs, by the host that had no room for them.
+    /// The queued URLs that were passed over because their host had too many pending downloads, by
+    /// host.
     skipped: BTreeMap<String, BTreeSet<u32>>,
-    /// The URLs that the downloader has.
+    /// The state of each URL that was handed to the downloader.
     started: BTreeMap<u32, DownloadState>,
     /// The inputs of the order whose report is awaited.
     ordered: Option<Vec<u32>>,
@@ -66,8 +67,8 @@ impl Downloads {
         }
     }
 
-    /// Returns the last queued URLs. The URLs that may start while the report is under way are left
-    /// out, because both nodes would request them.
+    /// Returns the URLs at the end of the queue, which other nodes may steal. The URLs that may
+    /// start while the report is under way are left out, because both nodes would request them.
     pub(super) fn spare(&self) -> InputSet {
         let distant = self.queued.count().saturating_sub(PENDING_PER_HOST_MAX);
         self.queued.highest((distant / 2).min(SPARE_MAX))
@@ -105,7 +106,7 @@ impl Downloads {
         if self.started.len() - pending.values().sum::<usize>() >= SETTLED_MAX {
             return Vec::new();
         }
-        // A host that has room again gets back as many of its skipped URLs.
+        // Each host gets as many of its skipped URLs requeued as it has room for.
         self.skipped.retain(|host, skipped| {
             let room = PENDING_PER_HOST_MAX - pending.get(host.as_str()).unwrap_or(&0);
             self.unseen.extend(std::iter::from_fn(|| skipped.pop_first()).take(room));

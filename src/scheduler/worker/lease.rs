@@ -52,15 +52,15 @@ pub(super) struct OwnLease {
     inputs: BTreeMap<u32, LeasedInput>,
     /// The keys of `inputs`. The other sets are subsets of this set.
     owned: InputSet,
-    /// See [`LeaseReport::ready`].
+    /// The inputs that a task can compute now. A URL is ready once its download has ended.
     ready: InputSet,
     /// The inputs that some task has had. They are not decoded ahead.
     tried: InputSet,
     /// The untried inputs that the driver was told to decode ahead.
     prefetched: InputSet,
-    /// See [`LeaseReport::unfinished`].
+    /// The images of which the node has computed only some tiles or boxes.
     unfinished: InputSet,
-    /// Set once the lease has had a URL.
+    /// The state of the lease's downloads. `None` until the lease gets its first URL.
     downloads: Option<Box<Downloads>>,
     unreported: Unreported,
 }
@@ -74,7 +74,8 @@ impl OwnLease {
         !self.unfinished.is_empty()
     }
 
-    /// Applies `update`, whose reads are taken from `reader`.
+    /// Applies the leader's `update`. The inputs of the shard reads that it names come from
+    /// `reader`.
     pub(super) fn update(&mut self, update: LeaseUpdate, mut reader: Option<&mut ShardReader>) {
         // A repeated update shows that the last report was lost.
         self.report_all();
@@ -108,7 +109,7 @@ impl OwnLease {
         }
     }
 
-    /// Adds the `new` inputs, as far as they are `leased`.
+    /// Adds each of the `new` inputs that is in the set `leased`.
     fn insert(
         &mut self,
         leased: &InputSet,
@@ -166,7 +167,8 @@ impl OwnLease {
         self.inputs.values().flat_map(|leased| &leased.image).map(|image| image.0.len()).sum()
     }
 
-    /// Frees at least `wanted` bytes of the last images if there are as many. Returns how many.
+    /// Drops cached images from the end of the lease, until `wanted` bytes are freed or no image is
+    /// left. Returns the number of bytes freed.
     pub(super) fn drop_images(&mut self, wanted: usize) -> usize {
         let mut freed = 0;
         for leased in self.inputs.values_mut().rev() {
@@ -178,7 +180,7 @@ impl OwnLease {
         freed
     }
 
-    /// Returns the `assigned` inputs in order, as far as the node has them ready.
+    /// Marks the `assigned` inputs that are ready as tried, and returns them in order.
     pub(super) fn begin_task(&mut self, assigned: &InputSet) -> Vec<LeasedInput> {
         let inputs = self.ready.common(assigned);
         self.tried.add(&inputs);
@@ -233,7 +235,7 @@ impl OwnLease {
         self.unreported = Unreported::AllInputs;
     }
 
-    /// Returns what the leader does not know yet, if there is anything.
+    /// Returns a report on this lease for the leader, or `None` if there is nothing to report.
     pub(super) fn take_report(&mut self, job: JobId) -> Option<LeaseReport> {
         let inputs = match std::mem::take(&mut self.unreported) {
             Unreported::Nothing => return None,

@@ -30,7 +30,7 @@ struct FinishedRead {
     listed: Listed,
     summary: Option<RangeSummary>,
     bytes: usize,
-    /// `None` while the reply waits to be sent.
+    /// When the reply was sent to the leader. `None` while the reply waits to be sent.
     replied_at: Option<Time>,
 }
 
@@ -55,7 +55,9 @@ impl ShardReader {
         self.queued.clear();
         for read in wanted {
             if let Some(finished) = self.finished.get_mut(&read.id) {
-                if finished.replied_at.take_if(|at| *at + REPLY_TIMEOUT <= now).is_some() {
+                if finished.replied_at.is_some_and(|at| at + REPLY_TIMEOUT <= now) {
+                    // The leader still wants this read, so the reply was lost.
+                    finished.replied_at = None;
                     self.reply_at = Some(now);
                 }
             } else if !self.running.contains_key(&read.id) {
@@ -72,7 +74,8 @@ impl ShardReader {
         }
         let mut position = 0;
         if self.finished.values().map(|read| read.bytes).sum::<usize>() >= FINISHED_BYTES_MAX {
-            // The leader may commit the finished reads only after an earlier shard.
+            // Memory is full, but the read of an earlier shard must still start. The leader may
+            // need that shard before it can commit the finished reads.
             let begun = self
                 .finished
                 .values()
@@ -164,7 +167,8 @@ impl FinishedRead {
 
 /// Returns the summary of `page`, unless the leader needs each of its inputs.
 fn summarize(read: &ShardRead, page: &ListedPage) -> Option<RangeSummary> {
-    // A list has no images that tie it to this node. And a second read may not repeat a failure.
+    // A page without images is from a list, whose entries any node can compute, or reports a
+    // failure, which a second read may not repeat. The leader needs both kinds in full.
     if !page.files.is_empty() && (read.needs_page || !page.has_images) {
         return None;
     }

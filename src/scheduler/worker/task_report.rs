@@ -128,7 +128,8 @@ impl AcceptedTask {
         failures
     }
 
-    /// Offers the last `computed` inputs as controls. A URL says nothing about other inputs.
+    /// Returns the last `computed` inputs as candidates for [controls](crate::controls). URLs are
+    /// left out, because reading one URL says nothing about the others.
     fn controls(&self, computed: &InputSet) -> Vec<ControlInput> {
         let inputs = computed.indexes().rev().map(|index| &self.inputs[&index].input);
         let mut controls = Vec::new();

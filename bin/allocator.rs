@@ -4,28 +4,30 @@ use std::alloc::{GlobalAlloc, Layout, System};
 
 use mimalloc::MiMalloc;
 
-/// mimalloc keeps freed memory for a while. After a large image, the next one would then be refused
-/// for a lack of memory. So blocks of this size come from the system, and return to it at once.
+/// Minimum size of the blocks that come from the system allocator, which releases them at once.
+/// mimalloc keeps freed memory for a while, so after one large image the next large image would be
+/// refused for lack of memory.
 const HUGE_BYTES: usize = 64 << 20;
 
-/// mimalloc, except for huge blocks.
+/// An allocator that uses mimalloc, and the system allocator for blocks of [`HUGE_BYTES`] or more.
 pub(crate) struct Allocator;
 
 fn is_huge(bytes: usize) -> bool {
     bytes >= HUGE_BYTES
 }
 
-// SAFETY: a block's size says which allocator owns it, and each call passes on its caller's promises.
+// SAFETY: a block's size determines which allocator owns it, and each method forwards its caller's
+// guarantees to that allocator.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: see above.
+        // SAFETY: the caller guarantees that `layout` has a non-zero size.
         unsafe {
             if is_huge(layout.size()) { System.alloc(layout) } else { MiMalloc.alloc(layout) }
         }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: see above.
+        // SAFETY: the caller guarantees that `layout` has a non-zero size.
         unsafe {
             if is_huge(layout.size()) {
                 System.alloc_zeroed(layout)
@@ -36,7 +38,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: see above.
+        // SAFETY: `block` was allocated with `layout`, whose size selects the same allocator again.
         unsafe {
             if is_huge(layout.size()) {
                 System.dealloc(block, layout)

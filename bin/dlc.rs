@@ -1,5 +1,6 @@
 //! `dlc`: the command-line client. It runs one command against a node, and starts a temporary node
-//! for commands that need no cluster. Under `srun`, the tasks of a step run such a command together.
+//! for commands that need no cluster. Under Slurm's `srun`, all tasks of a job step run such a
+//! command together.
 //!
 //! Exit status: 0 on success, 1 if the command was refused or failed, 2 for a usage error or if no
 //! node responds, 3 if there are error rows or stale rows, and 130 if interrupted.
@@ -39,10 +40,10 @@ use serde_json::json;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the key file is reloaded, since keys may be rotated while a command runs.
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Exists if a node is installed on this machine.
+/// The configuration file whose existence shows that a node is installed on this machine.
 const INSTALLED_CONFIG: &str = "/etc/dlc/node.conf";
 
-/// The value of `--node` that asks for a temporary node, even if another one is running.
+/// The value of `--node` that asks for a temporary node, even if another node is running.
 const PRIVATE: &str = "private";
 
 const EXAMPLES: &str = "  dlc infer facebook/dinov2-small photos -o embeddings/
@@ -50,11 +51,11 @@ const EXAMPLES: &str = "  dlc infer facebook/dinov2-small photos -o embeddings/
 
 These commands need no cluster. `dlc infer -h` shows their options.";
 
-/// The programs beside this one that it can start. The wheel does not put them on the `PATH`, where
-/// `node` would hide Node.js.
+/// The sibling executables that `dlc node` and `dlc introducer` start. The Python wheel does not
+/// put them on the `PATH`, where `node` would hide Node.js.
 const SERVERS: [&str; 2] = ["node", "introducer"];
 
-/// Decoding images and writing rows make many short-lived allocations.
+/// The global allocator, chosen for the many short-lived allocations of decoding and writing rows.
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
@@ -106,7 +107,7 @@ fn help_template() -> String {
 }
 
 fn main() -> ExitCode {
-    // An exported model is verified in a runner of this program.
+    // This program is also its own sandbox process, for example to verify an exported model.
     dlc_inference::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
     if let Some(program) =
@@ -115,7 +116,7 @@ fn main() -> ExitCode {
         return become_server(program.as_ref());
     }
     let words = Vec::from_iter(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
-    // Other tools use this word for `infer`. Here it is the subprocess of `dlc.Predictor`.
+    // Other tools call inference `predict`. Here that command is internal to `dlc.Predictor`.
     if words.get(1).is_some_and(|command| command == "predict") && !parent::is_program() {
         return fail(2, InvalidInput, "there is no command `predict`: type `dlc infer` instead");
     }
@@ -124,7 +125,8 @@ fn main() -> ExitCode {
             return fail(2, InvalidInput, &advice);
         }
         Err(error) if parent::is_program() => {
-            // The later paragraphs show the usage of the command line.
+            // Keep only the first paragraph. The rest is usage text, which a program has no use
+            // for.
             let message = error.to_string();
             let lines = message.lines().map(str::trim).take_while(|line| !line.is_empty());
             return fail(2, InvalidInput, &Vec::from_iter(lines).join(" "));
@@ -145,7 +147,7 @@ fn main() -> ExitCode {
         }
         Action::OnnxSession(session) => return write_status(session.serve()),
         Action::CheckOutputs { directory } => {
-            let refusal = dlc_cli::check_description(&directory).err();
+            let refusal = dlc_cli::check_description(directory).err();
             let text = refusal.map(|error| error.to_string()).unwrap_or_default();
             return write_status(write_stdout(text.as_bytes()));
         }
@@ -168,7 +170,8 @@ fn main() -> ExitCode {
     {
         return finish(result, arguments.json);
     }
-    // The other tasks of a step would run their own Python, with other temporary files.
+    // The tasks of a Slurm step form a cluster, except when called from Python: each task would
+    // then run its own script, with different temporary files.
     if arguments.node.as_deref().is_none_or(|node| node == PRIVATE)
         && !parent::is_program()
         && command.dataset_root().is_some()
@@ -197,7 +200,7 @@ fn become_server(program: &Path) -> ExitCode {
     fail(1, Internal, &format!("cannot start {}: {error}", path.display()))
 }
 
-/// Runs `command`, and prints its output. `node` is the client's node if it is a temporary one.
+/// Runs `command`, and prints its output. `node` is the temporary node started for it, if any.
 fn execute(
     mut client: Client,
     node: Option<&TemporaryNode>,
@@ -220,12 +223,14 @@ fn execute(
         node: if node.is_some() { NodeKind::Temporary } else { NodeKind::Lasting },
     };
     let result = run::run(&mut client, command, &mut caller);
-    if let (Some(_), Err(error)) = (node, &result)
+    if node.is_some()
+        && let Err(error) = &result
         && let Some(cause) = TemporaryNodeError::behind(error)
     {
         return fail(1, Internal, &cause.to_string());
     }
-    if let (None, Err(error)) = (node, &result)
+    if node.is_none()
+        && let Err(error) = &result
         && dlc_cli::is_outside_shares(error)
         && command.can_run_standalone()
     {
@@ -380,9 +385,11 @@ fn data_directories() -> Vec<PathBuf> {
         let entries = std::fs::read_dir(run).into_iter().flatten().flatten();
         directories.extend(BTreeSet::from_iter(entries.map(|entry| entry.path())));
     }
-    let program = std::env::current_exe();
-    let sibling_data_directory = |program: PathBuf| Some(program.parent()?.parent()?.join("data"));
-    directories.extend(program.ok().and_then(sibling_data_directory));
+    if let Ok(program) = std::env::current_exe()
+        && let Some(root) = program.parent().and_then(Path::parent)
+    {
+        directories.push(root.join("data"));
+    }
     directories.push("/var/lib/dlc".into());
     directories
 }

@@ -21,7 +21,8 @@ use dlc_util::{atomic_file, terminal};
 const RESUME_JOIN: &str = "--resume-join";
 const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 
-/// Tasks and result rows make thousands of small allocations per second.
+/// The global allocator, chosen for the thousands of small allocations per second of tasks and
+/// rows.
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
@@ -64,7 +65,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let listen = arguments.listen_address();
     let sockets = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
     match dlc_daemon::check_machine() {
-        // A standing node can still store files.
+        // A permanent node is useful even without running jobs, because it can store files.
         Err(error) if !arguments.temporary => log::warn!("{error}"),
         result => result?,
     }

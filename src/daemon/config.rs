@@ -23,7 +23,7 @@ use dlc_util::dirs::user_dir;
 
 /// Maximum number of nodes that can run under the default name in one working directory.
 const NODES_PER_HOST_MAX: u32 = 999;
-/// Longest scrub period.
+/// Maximum value of `--scrub`, in hours.
 const HOURS_MAX: f64 = 1e5;
 
 /// An invalid value of an option. clap puts the option and the value before the message.
@@ -49,7 +49,7 @@ pub enum ArgumentError {
 /// Where a node's name comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NameSource {
-    /// `--name`, which the node does not give up because of a conflict.
+    /// The name was given with `--name`, so the node does not rename itself if the name is taken.
     Argument,
     /// The host name, which is only a default.
     HostName,
@@ -151,8 +151,10 @@ impl NodeArguments {
 
     /// The value of `--data-dir`, or `run/NAME`.
     pub fn data_directory(&self) -> PathBuf {
-        let default = || Path::new("run").join(self.node_name().as_str());
-        self.data_dir.clone().unwrap_or_else(default)
+        match &self.data_dir {
+            Some(directory) => directory.clone(),
+            None => Path::new("run").join(self.node_name().as_str()),
+        }
     }
 
     /// The names and data directories that the node may use, in order of preference. There are
@@ -187,24 +189,25 @@ impl NodeArguments {
         vec![(TokenScope::Api, api), (TokenScope::Metrics, metrics)]
     }
 
-    /// What `--share` and `--writable` permit, or else their variables. Waits up to a second for
-    /// directories that hang.
+    /// Returns the locations that the node may read and write, from `--share` and `--writable`, or
+    /// else from `DLC_SHARE` and `DLC_WRITABLE`. Waits up to a second for directories that hang.
     ///
     /// # Errors
     ///
-    /// Fails if a path is invalid, or contains the file of `keyring` or the data directory. A temporary
-    /// node is exempt from that, because only the command that started it has its key.
+    /// Fails if a path is invalid, or contains the key file or the data directory. A temporary node
+    /// may expose both, because only the command that started the node has its key.
     pub fn grants(&self, keyring: &Keyring) -> Result<Grants, GrantError> {
         let shares = paths_or_variable(&self.share, "DLC_SHARE");
         let writable = paths_or_variable(&self.writable, "DLC_WRITABLE");
         let private = [keyring.path().into(), self.data_directory()];
-        let (shares, private) = match self.temporary {
+        let private = if self.temporary { &[][..] } else { &private[..] };
+        let shares = if !self.temporary {
+            Shares::new(&shares, private)?
+        } else if self.listen.is_some_and(|address| address.ip().is_loopback()) {
+            Shares::of_private_node(&shares)?.alone()
+        } else {
             // The nodes of a Slurm step listen on the network, and may have different files.
-            true if self.listen.is_some_and(|address| address.ip().is_loopback()) => {
-                (Shares::of_private_node(&shares)?.alone(), &[][..])
-            }
-            true => (Shares::of_private_node(&shares)?, &[][..]),
-            false => (Shares::new(&shares, &private)?, &private[..]),
+            Shares::of_private_node(&shares)?
         };
         let writable = Writable::new(&writable, private).map_err(GrantError::Writable)?;
         Ok(Grants { shares, writable })
@@ -287,7 +290,7 @@ impl HostPort {
 pub(crate) struct ResolvedHosts {
     /// The introducers that could be resolved, in command-line order.
     pub(crate) introducers: Vec<SocketAddr>,
-    /// Whether the first introducer was resolved. Only that one can bootstrap a cluster.
+    /// Whether the first introducer was resolved. No other introducer can bootstrap a cluster.
     pub(crate) has_first_introducer: bool,
     /// The resolved value of `--advertise`.
     pub(crate) advertised: Option<SocketAddr>,
@@ -326,26 +329,26 @@ pub struct IntroducerArguments {
     pub key: KeyArgument,
 }
 
-/// What a node's owner lets it read and write.
+/// The locations that a node may read (`--share`) and write (`--writable`) for jobs.
 #[derive(Default)]
 pub struct Grants {
     pub(crate) shares: Shares,
     pub(crate) writable: Writable,
 }
 
-/// Why a path cannot be granted.
+/// Why a value of `--share` or `--writable` was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum GrantError {
-    /// It is one of `--share`.
+    /// A value of `--share` was rejected.
     #[error(transparent)]
     Share(#[from] ShareError),
-    /// It is one of `--writable`.
+    /// A value of `--writable` was rejected.
     #[error("--writable: {0}")]
     Writable(ShareError),
 }
 
-/// Returns `paths`, or else those in the variable `name`. clap would also split the values on the
-/// command line, which may contain commas.
+/// Returns `paths`, or, if there are none, the comma-separated paths in the environment variable
+/// `name`. clap's delimiter is not used, because it would also split paths on the command line.
 fn paths_or_variable(paths: &[PathBuf], name: &str) -> Vec<PathBuf> {
     if !paths.is_empty() {
         return paths.into();
@@ -365,7 +368,8 @@ pub struct KeyArgument {
 }
 
 impl KeyArgument {
-    /// The given path. Defaults to the user's key file, or the system-wide one if only that exists.
+    /// Returns the path of the key file. The default is the user's key file, or the system-wide key
+    /// file if only that file exists.
     fn path(&self) -> Result<PathBuf, KeyError> {
         if let Some(path) = &self.cluster_key {
             // This process may export a model, and the exporter must not find the key.
@@ -402,7 +406,7 @@ impl KeyArgument {
         if self.cluster_key.is_none()
             && let Some(directory) = path.parent()
         {
-            // If this fails, so does creating the file, with an error that names the path.
+            // If this fails, creating the key file fails too, with an error that names the path.
             let _ = std::fs::create_dir_all(directory);
         }
         Keyring::load_or_create(&path)

@@ -10,7 +10,7 @@ use dlc_protocol::client::EventFilter;
 use dlc_protocol::types::{NodeId, WallTime};
 use parking_lot::Mutex;
 
-/// Beyond this many lines, the oldest are dropped.
+/// Maximum number of events in the history. The oldest events are dropped first.
 const LINES_MAX: usize = 2_000;
 
 /// The kind of an event.
@@ -35,7 +35,7 @@ pub(crate) struct History(Mutex<Buffer>);
 
 #[derive(Debug, Default)]
 struct Buffer {
-    /// Oldest first, each formatted as `NODE<tab>TOPIC<tab>TEXT`.
+    /// The events, oldest first, each formatted as `NODE<tab>TOPIC<tab>TEXT`.
     entries: VecDeque<String>,
     unsaved: bool,
 }
@@ -60,19 +60,26 @@ impl History {
 
     /// The events of `node`, or of all nodes if it is `None`, oldest first.
     pub(crate) fn lines(&self, node: Option<&str>, filter: EventFilter) -> Vec<String> {
-        let select = |line: &String| {
-            let (subject, rest) = line.split_once('\t')?;
-            let (topic, text) = rest.split_once('\t')?;
+        let buffer = self.0.lock();
+        let mut lines = Vec::new();
+        for entry in &buffer.entries {
+            let Some((subject, rest)) = entry.split_once('\t') else { continue };
+            let Some((topic, text)) = rest.split_once('\t') else { continue };
             let is_wanted = filter == EventFilter::All || topic == Topic::Membership.tag();
-            (is_wanted && node.is_none_or(|node| node == subject)).then(|| text.into())
-        };
-        self.0.lock().entries.iter().filter_map(select).collect()
+            if is_wanted && node.is_none_or(|node| node == subject) {
+                lines.push(text.to_owned());
+            }
+        }
+        lines
     }
 
     /// Serializes the whole history if it has changed since the last call.
     pub(crate) fn take_unsaved(&self) -> Option<String> {
         let mut lines = self.0.lock();
-        std::mem::take(&mut lines.unsaved)
-            .then(|| lines.entries.iter().flat_map(|line| [line, "\n"]).collect())
+        if !lines.unsaved {
+            return None;
+        }
+        lines.unsaved = false;
+        Some(lines.entries.iter().flat_map(|line| [line, "\n"]).collect())
     }
 }

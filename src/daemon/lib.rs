@@ -41,12 +41,13 @@
 //! | `users` | stops a temporary node once no `dlc` command uses it | `bin/node.rs` |
 //! | `console` | runs the commands typed at the node's prompt | `dlc_cli` |
 //!
-//! `load` and `infer` also wait for the runner processes, and `compute-N` for the processes that
-//! decode HEIC, or all images after a node has failed. One that makes no progress for 10 s is
-//! killed.
+//! `load` and `infer` also wait for the *runners*, the subprocesses that run the models.
+//! `compute-N` waits for the subprocesses that decode HEIC, or all images after a node has failed.
+//! A subprocess that makes no progress for 10 s is killed.
 //!
-//! An introducer runs only `ping`, `keys`, `connections` and `connection-N`. One that a node hosts
-//! has its own of each, and the thread `introducer`, which passes their failures on to the node.
+//! An introducer runs only `ping`, `keys`, `connections` and `connection-N`. An introducer inside a
+//! node's process has its own set of these threads, and also the thread `introducer`, which passes
+//! their failures on to the node.
 //!
 //! # Layers
 //!
@@ -99,10 +100,11 @@
 //!
 //! # Shutdown
 //!
-//! A node first has the rows that it holds stored (`dlc_node::held_rows`).
-//! A node that is the only voter also hands over its vote (`dlc_node::shutdown`). It then tells the
-//! members that it stops. Connections end next, while `node` still answers their requests. Then
-//! `node` and `ping` exit, which closes the channels that the remaining threads block on.
+//! A node first stores the result rows that exist only in its memory (`dlc_node::held_rows`). A
+//! node that is the only voter also hands over its vote (`dlc_node::shutdown`). The node then tells
+//! the members that it is stopping. Connections end next, while `node` still answers their
+//! requests. Then `node` and `ping` exit, which closes the channels that the remaining threads
+//! block on.
 
 mod audit;
 mod channels;

@@ -1,6 +1,6 @@
-//! What a node needs from its machine to run a job.
+//! Checks at startup that the machine has the resource limits and kernel features that jobs need.
 //!
-//! A node that lacks one of these would fail much later, in any thread, and with a symptom that
+//! Without this check, a node would fail much later, in any thread, and with a symptom that
 //! suggests a full disk or a lost connection.
 
 use std::fs::File;
@@ -12,14 +12,14 @@ use dlc_util::compute_threads::{self, OTHER_THREADS};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Resource, getrlimit};
 
-/// Of the threads that a job needs on one core, the node and its client have this many already.
+/// How many of the [`OTHER_THREADS`] a node and its client have already started before the check.
 const STARTED_THREADS: usize = 8;
-/// Each with its least value, and what that means.
+/// The resource limits that a job needs: the resource, its minimum, and the text for the error.
 const LIMITS: [(Resource, u64, &str); 3] = [
     (Resource::Nofile, 64, "64 open files (ulimit -n)"),
     // The memory that a node shares with a runner is a file.
     (Resource::Fsize, 256 << 20, "files of 256 MiB (ulimit -f)"),
-    // Most of it is only reserved, for stacks and by the allocators.
+    // Most virtual memory is only reserved, for stacks and by the allocators.
     (Resource::As, 2_400 << 20, "2,400 MiB of virtual memory (ulimit -v)"),
 ];
 
@@ -29,7 +29,7 @@ pub enum MachineError {
     /// A resource limit is too low.
     #[error("a job needs at least {0}: raise that limit")]
     Limit(String),
-    /// The kernel or the container withholds something.
+    /// The kernel or the container lacks a feature. The fields are its name and the error message.
     #[error("a job needs {0}, which is unavailable here: {1}")]
     Unavailable(&'static str, String),
 }
@@ -38,7 +38,7 @@ pub enum MachineError {
 ///
 /// # Errors
 ///
-/// Names the first thing that is lacking.
+/// Returns the first limit that is too low, or the first feature that is unavailable.
 pub fn check_machine() -> Result<(), MachineError> {
     for (resource, least, need) in LIMITS {
         if getrlimit(resource).current.is_some_and(|limit| limit < least) {

@@ -1,7 +1,7 @@
 //! The `node` thread: the event loop that owns the node state machine and executes its outputs.
 //!
-//! It never blocks on another thread, and sends only with `try_send`. If a channel is full, the
-//! output is queued locally or immediately reported to the state machine as failed.
+//! This thread never blocks on another thread, and sends only with `try_send`. If a channel is
+//! full, the output is queued locally or immediately reported to the state machine as failed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -49,9 +49,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// million files takes a large fraction of an election timeout.
 const STALL_THRESHOLD: Duration = Duration::from_millis(50);
 
-/// The channels to this thread, in priority order.
+/// The receiving ends of the channels to the `node` thread, in priority order.
 pub(crate) struct InputChannels {
-    /// Closed on shutdown.
+    /// The shutdown signal: this channel closes when the thread must exit.
     pub(crate) stop: Receiver<()>,
     /// Join and leave progress from membership.
     pub(crate) events: Receiver<NodeEvent>,
@@ -73,7 +73,7 @@ pub(crate) struct InputSenders {
     pub(crate) requests: Sender<DriverRequest>,
 }
 
-/// Creates the channels to this thread.
+/// Creates the channels to the `node` thread.
 pub(crate) fn input_channels(stop: Receiver<()>) -> (InputSenders, InputChannels) {
     let (event_sender, events) = bounded(EVENTS_MAX);
     let (view_sender, views) = bounded(1);
@@ -96,7 +96,8 @@ pub(crate) struct OutputChannels {
     pub(crate) log: Sender<LogWrite>,
     pub(crate) disk: Sender<DiskCommand>,
     pub(crate) fetch: Sender<Vec<LocatedBlob>>,
-    /// A separate pool for new files, so that waiting clients do not queue behind repairs.
+    /// Requests to the `fetch-N` threads that are reserved for new files, so that waiting clients
+    /// do not queue behind repairs.
     pub(crate) fetch_new: Sender<Vec<LocatedBlob>>,
     pub(crate) job_files: Sender<JobFileCommand>,
     pub(crate) sources: Sender<SourceCommand>,
@@ -104,7 +105,7 @@ pub(crate) struct OutputChannels {
     pub(crate) writers: WriterThreads,
     pub(crate) load: Sender<LoadCommand>,
     pub(crate) preprocess: Sender<AssignedTask>,
-    /// Loops back to this thread. Cloned for each `peer-N` thread.
+    /// The sender of the `node` thread's own result channel. Each `peer-N` thread gets a clone.
     pub(crate) results: Sender<NodeEvent>,
 }
 
@@ -120,7 +121,8 @@ pub(crate) struct NodeDriver {
     /// This node's address in the last view.
     own_addr: Option<SocketAddr>,
     last_peer_index: u64,
-    /// Failures caused by full channels, not yet reported to the state machine.
+    /// Events for outputs that could not be handed to a thread, not yet passed to the state
+    /// machine.
     failures: VecDeque<NodeEvent>,
     /// Overflow queue of the channel to `disk`.
     disk_commands: VecDeque<DiskCommand>,
@@ -132,7 +134,7 @@ pub(crate) struct NodeDriver {
     source_commands: VecDeque<SourceCommand>,
     /// Overflow queue of the channel to `load`.
     load_commands: VecDeque<LoadCommand>,
-    /// Ends the latest task early.
+    /// The signal that stops the most recent inference task early.
     task_stop: StopSignal,
 }
 
@@ -282,9 +284,8 @@ impl NodeDriver {
         let cluster = *self.shared.cluster.read();
         let others = view.members.iter().filter(|(node, _)| *node != me);
         for member in others.map(|(_, member)| member) {
-            let (server, Some(cluster)) = (member.server_id(), cluster) else {
-                continue;
-            };
+            let Some(cluster) = cluster else { continue };
+            let server = member.server_id();
             if self.peers.contains_key(&server) {
                 continue;
             }

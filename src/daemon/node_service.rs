@@ -15,8 +15,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{
-    BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
-    Request, UploadRequest, Verified,
+    BLOB_SHARDS, ConnectionRequest, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request,
+    UploadRequest, Verified,
 };
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
 use dlc_protocol::types::{BlobId, ServerId};
@@ -157,9 +157,11 @@ impl NodeService {
         let mut leave_requested = false;
         while connection.channel.wait_readable(None)? {
             let request: Request = read_message(&mut connection.channel)?;
-            // A client repeats `leave` until the node has left.
+            // A client repeats `leave` until the node has left, so only the first is audited.
             let is_leave = matches!(request, Request::Node(NodeRequest::Leave));
-            if !(is_leave && std::mem::replace(&mut leave_requested, true)) {
+            let is_repeated_leave = is_leave && leave_requested;
+            leave_requested |= is_leave;
+            if !is_repeated_leave {
                 self.audit_request(connection.from, &request);
             }
             let finished_uploads = request.ended_uploads();
@@ -311,8 +313,9 @@ impl NodeService {
     /// Proxies a client's connection to the member at `addr`.
     fn relay(&self, connection: &mut Connection, addr: SocketAddr) -> Result<(), WireError> {
         let members = self.call_state_machine(Some(connection), NodeRequest::Members.into());
-        let is_member = |members: &[MemberInfo]| members.iter().any(|member| member.addr == addr);
-        if !matches!(&members, Some(Reply::Members(members)) if is_member(members)) {
+        let Some(Reply::Members(members)) = members else { return Ok(()) };
+        // Relay only to members, so that this node is not a proxy to arbitrary addresses.
+        if !members.iter().any(|member| member.addr == addr) {
             return Ok(());
         }
         let upstream = connect(addr, CONNECT_TIMEOUT)?;
@@ -427,7 +430,8 @@ impl NodeService {
             !incoming.is_closed()
         };
         let dialer = Dialer::for_member(self.shared.keyring.clone());
-        // Ends early only if the upload is incomplete. The sender then contacts the others itself.
+        // The push fails only if the upload is incomplete. The sender then contacts the downstream
+        // nodes itself.
         let _ = push(&dialer, headers, targets, incoming, &mut on_event);
     }
 

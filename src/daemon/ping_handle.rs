@@ -72,14 +72,15 @@ impl PingHandle {
         Ok((PingHandle { commands, waker }, receiver))
     }
 
-    /// Drops the command if the channel is full.
+    /// Sends a command without blocking, or drops the command if the channel is full.
     pub(crate) fn send_best_effort(&self, command: PingCommand) {
         if self.commands.try_send(command).is_ok() {
             self.waker.wake();
         }
     }
 
-    /// Blocks for up to `timeout` if the channel is full. Returns whether the command was sent.
+    /// Sends a command, waiting up to `timeout` if the channel is full. Returns whether it was
+    /// sent.
     pub(crate) fn send(&self, command: PingCommand, timeout: Duration) -> bool {
         let sent = self.commands.send_timeout(command, timeout).is_ok();
         self.waker.wake();

@@ -19,7 +19,7 @@ use crate::system::SystemError;
 
 /// Grace period for connections to finish the reply they are sending.
 const CONNECTIONS_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Grace period for all other threads to exit.
+/// How long shutdown waits for the remaining threads, after the connections have been closed.
 const THREADS_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Why a process failed to start.
@@ -43,7 +43,7 @@ pub struct Daemon {
     pub(crate) ping: PingHandle,
     /// The introducer that this node hosts.
     pub(crate) introducer: Option<Box<Daemon>>,
-    /// Dropping it stops the `node` and `ping` threads.
+    /// The shutdown signal. Dropping this sender stops the `node` and `ping` threads.
     pub(crate) stop: Option<Sender<()>>,
 }
 
@@ -85,7 +85,7 @@ impl Daemon {
         self.addr
     }
 
-    /// The IP address at which other machines reach this one, or `None` if it is offline.
+    /// The IP address at which other machines reach this machine, or `None` if it is offline.
     pub fn external_ip(&self) -> Option<IpAddr> {
         external_ip(self.shared.advertised_addr.read().ip())
     }
@@ -116,10 +116,10 @@ impl Daemon {
         reason
     }
 
-    /// Returns the names of the threads that did not exit in time.
+    /// Stops all threads, and returns the names of the threads that did not exit in time.
     fn stop_threads(&mut self) -> Vec<String> {
         if let Some(introducer) = self.introducer.take() {
-            // This ends the thread that waits for its failure.
+            // This ends the `introducer` thread, which waits for the introducer's exit reason.
             introducer.stop_handle().stop();
         }
         let supervisor = &self.shared.supervisor;

@@ -49,8 +49,8 @@ use crate::worker::preprocess::{AssignedTask, PreprocessThread};
 use crate::worker::sources::{self, JobSources, SourceCommand, SourcesThread};
 use dlc_util::priority::Priority;
 
-/// Log size, in bytes, that triggers compaction into a snapshot. Every node keeps the log in memory,
-/// where its small entries take several times as much.
+/// Log size, in bytes, that triggers compaction into a snapshot. Every node also keeps the log in
+/// memory, where small entries take several times their encoded size.
 const SNAPSHOT_BYTES: usize = 4 << 20;
 
 /// The address that the node advertises at startup. Its IP address is unspecified if the machine
@@ -139,8 +139,8 @@ pub fn start(
     })
 }
 
-/// Gives the data directory `path` a new identity, because the live node at `holder` has its
-/// current one.
+/// Gives the data directory `path` a new identity, because the live node at `holder` uses the
+/// directory's current identity.
 ///
 /// # Errors
 ///
@@ -215,7 +215,7 @@ struct Wiring<'a> {
     blobs: Arc<BlobStore>,
     ping: PingHandle,
     to_node: InputSenders,
-    /// Closed on shutdown.
+    /// The shutdown signal: this channel closes when the threads must exit.
     stop: Receiver<()>,
 }
 

@@ -23,7 +23,7 @@ use dlc_util::priority::Priority;
 /// Why the process exits.
 #[derive(Debug)]
 pub enum ExitReason {
-    /// A user or a signal stopped it.
+    /// A user or a signal stopped the process.
     Requested,
     /// The node has left the cluster.
     Left,
@@ -40,7 +40,7 @@ pub enum ExitReason {
 pub struct ThreadFailure {
     /// The name of the thread.
     pub(crate) thread: String,
-    /// Why it failed.
+    /// Why the thread failed.
     pub(crate) cause: ThreadError,
 }
 

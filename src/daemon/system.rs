@@ -16,7 +16,7 @@ pub enum SystemError {
     /// The process is out of file descriptors.
     #[error("cannot create an eventfd: {0}: raise the open file limit")]
     EventFd(io::Error),
-    /// The same, for the listener.
+    /// The listener's epoll instance cannot be set up, usually for lack of file descriptors.
     #[error("cannot create an epoll instance: {0}: raise the open file limit")]
     Epoll(io::Error),
     /// The random number generator is unavailable.

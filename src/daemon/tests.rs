@@ -107,7 +107,7 @@ fn keyring() -> Keyring {
     Keyring::new(Path::new("test"), vec![Key::new([1; 32])])
 }
 
-/// Starts a node that does not join.
+/// Starts a node that does not join a cluster.
 fn start_node(name: &str, dir: &Path) -> Result<Daemon, StartError> {
     let mut arguments = NodeArguments::parse_from(["node", "--scrub=0", "--name", name]);
     arguments.data_dir = Some(dir.into());

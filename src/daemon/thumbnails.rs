@@ -1,4 +1,4 @@
-//! Makes thumbnails of the inputs that this node can read in place.
+//! Makes thumbnails of the input images in this node's shares (the locations given by `--share`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::results::SharedLocation;
 use dlc_source::{FileError, Lookup, Shares, SourceError, WebError};
 
-/// A slower read goes on, so that a later request finds the index of its archive.
+/// How long a request waits for its image. A read that times out continues in the background, so
+/// that a later request finds the archive already indexed.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Thumbnails {
@@ -22,15 +23,21 @@ impl Thumbnails {
         Thumbnails { shares, lookup: Arc::default() }
     }
 
-    /// Replies with a JPEG. The client never gets the file itself, which need not be an image.
+    /// Returns a reply with a JPEG thumbnail of `file`. The original file is never sent, because it
+    /// may be something other than an image.
     pub(crate) fn make(&self, location: SharedLocation, file: String, side: u32) -> Reply {
-        let failed = |error: isolated::DecodeError| Refusal::Failed(error.to_string());
-        let image = self.read(location, file);
-        let jpeg = image.and_then(|image| isolated::thumbnail(&image, side).map_err(failed));
-        jpeg.map_or_else(Reply::Refused, Reply::Bytes)
+        let image = match self.read(location, file) {
+            Ok(image) => image,
+            Err(refusal) => return Reply::Refused(refusal),
+        };
+        match isolated::thumbnail(&image, side) {
+            Ok(jpeg) => Reply::Bytes(jpeg),
+            Err(error) => Reply::Refused(Refusal::Failed(error.to_string())),
+        }
     }
 
-    /// Reads on the threads of the share, which may hang.
+    /// Reads `file` on the share's I/O threads, so that a hung mount blocks the caller for at most
+    /// [`READ_TIMEOUT`].
     fn read(&self, location: SharedLocation, file: String) -> Result<Vec<u8>, Refusal> {
         let SharedLocation { root, selection } = location;
         let not_shared = Refusal::NotShared(root.clone());
@@ -43,7 +50,7 @@ impl Thumbnails {
             threads.submit(read).map_err(|error| Refusal::Failed(error.to_string()))?;
         match result.recv_timeout(READ_TIMEOUT) {
             Ok(Ok(image)) => Ok(image),
-            // Another node may be able to read it.
+            // Another node may be able to read the file.
             Ok(Err(
                 SourceError::Root(_)
                 | SourceError::File(FileError::NotShared | FileError::Web(WebError::NotShared)),

@@ -11,7 +11,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use crate::system::SystemError;
 
-/// Wakes the thread that is waiting on it. A wakeup that precedes the wait is not lost.
+/// Wakes a thread that is blocked in [`Waker::wait`]. A wakeup that precedes the wait is not lost.
 #[derive(Clone, Debug)]
 pub(crate) struct Waker(Arc<OwnedFd>);
 

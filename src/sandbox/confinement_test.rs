@@ -28,7 +28,7 @@ const LEAKED_DESCRIPTOR: i32 = 77;
 /// Takes the directory of the installation, and returns whether the action has succeeded.
 type Action = fn(&Path) -> bool;
 
-/// What only Landlock prevents.
+/// The actions that only Landlock prevents.
 const READS: [(&str, Action); 7] = [
     ("read the key beside a library", |dir| fs::read(dir.join("cluster.key")).is_ok()),
     ("read the key through a link", |dir| fs::read(dir.join("link.so")).is_ok()),
@@ -71,7 +71,7 @@ const OPTIONAL_ACTIONS: [(&str, Action); 4] = [
     ("use clone3", |_| is_reachable(libc::SYS_clone3)),
 ];
 
-/// What must still work.
+/// The actions that must still work inside the sandbox.
 const ALLOWED: [(&str, Action); 3] = [
     ("read a library", |dir| fs::read(dir.join("lib.so")).is_ok()),
     ("read its own memory use", |_| dlc_util::memory::process_memory("VmRSS:") > 0),
@@ -81,7 +81,8 @@ const ALLOWED: [(&str, Action); 3] = [
 /// The exporter has no shared memory, and its launcher must execute Python.
 const NOT_FOR_EXPORTER: [&str; 2] = ["resize the shared memory", "execute a program"];
 
-/// What the exporter must not do with the directories `packages`, which it reads, and `work`.
+/// The actions that the exporter must not take in the directories `packages`, which it reads, and
+/// `work`.
 const EXPORTER_FORBIDDEN: [(&str, Action); 11] = [
     ("read a key among the packages", |dir| fs::read(dir.join("packages/run/a.key")).is_ok()),
     ("read a hidden file there", |dir| fs::read(dir.join("packages/.env")).is_ok()),
@@ -116,7 +117,7 @@ const EXPORTER_ALLOWED: [(&str, Action); 4] = [
     }),
 ];
 
-/// What NVIDIA's driver does whenever it starts a thread.
+/// Does what NVIDIA's driver does whenever it starts a thread.
 const GPU_ONLY: (&str, Action) = ("name a thread", |_| {
     fs::write(format!("/proc/self/task/{}/comm", std::process::id()), "cuda").is_ok()
 });
@@ -240,7 +241,8 @@ fn succeeds_in_exporter(name: &str, dir: &Path) -> bool {
     status.success()
 }
 
-/// The control of the actions that runners share is in the other test.
+/// For the actions that are forbidden to runners too, the other test checks that they succeed
+/// outside the sandbox.
 fn forbidden_actions_fail_only_in_the_exporter(dir: &Path) {
     if !has_landlock() {
         return test_support::skipped("this kernel has no Landlock");

@@ -1,8 +1,9 @@
-//! Confines the exporter: a Python program that loads a stranger's checkpoint with large libraries.
+//! Confines the exporter: a Python program that loads an untrusted checkpoint with large libraries.
 //!
 //! The parent starts its own program as a *launcher*. The launcher restricts its files and its
 //! system calls, and then replaces itself with Python, which cannot lift either restriction. Unlike
-//! a runner, the exporter may read a whole installation, and write one directory.
+//! a process that runs a model, the exporter may read a whole installation, and write one
+//! directory.
 
 mod grants;
 
@@ -23,14 +24,15 @@ use self::grants::Grants;
 use super::server::{prepare_process, unless_off};
 use super::{OWN_PROGRAM, SANDBOX_FLAG, files, syscalls};
 
-/// The workload of the launcher, which must call [`exec_exporter`].
+/// The workload name of the launcher: the process that confines itself and then executes the
+/// exporter. The launcher must call [`exec_exporter`].
 pub const EXPORTER_WORKLOAD: &str = "exporter";
 /// The exit status of a launcher that has failed. Its error output says why.
 pub const NOT_STARTED_STATUS: i32 = 126;
 /// Ends each list of paths among the launcher's arguments. No absolute path looks like this.
 const SEPARATOR: &str = "--";
 
-/// What Python and its libraries read about the machine, beside [`files::SYSTEM_PATHS`].
+/// The system files that Python and its libraries read, in addition to [`files::SYSTEM_PATHS`].
 const SYSTEM_PATHS: [&str; 18] = [
     "/dev/urandom",
     "/etc/localtime",
@@ -56,12 +58,13 @@ const LINKER_CACHE: &str = "/etc/ld.so.cache";
 /// The files that the exporter may use. All paths are absolute, and need not exist.
 #[derive(Clone, Debug)]
 pub struct ExporterProfile {
-    /// The only directory in which it may write. It cannot create links, pipes or devices there.
+    /// The only directory in which the exporter may write. It cannot create links, pipes or devices
+    /// there.
     pub work: PathBuf,
-    /// Files and directories. The hidden entries of these directories stay unreadable, and so do
-    /// the [secrets](dlc_util::secrets) at any depth.
+    /// The files and directories that the exporter may read. The hidden entries of these
+    /// directories stay unreadable, and so do the [secrets](dlc_util::secrets) at any depth.
     pub readable: Vec<PathBuf>,
-    /// Directories in which it may read only the shared libraries.
+    /// Directories in which the exporter may read only the shared libraries.
     pub library_directories: Vec<PathBuf>,
 }
 

@@ -16,10 +16,12 @@ use rustix::fs::{Mode, OFlags};
 
 use super::{Hardware, SCRATCH_VARIABLE};
 
-/// The newest version whose restrictions are requested. An older kernel applies those that it has.
+/// The Landlock version whose restrictions are requested. An older kernel applies the subset that
+/// it supports.
 const LANDLOCK_ABI: ABI = ABI::V6;
 
-/// Where the dynamic linker finds libraries, the runtimes the CPU, and `dlc_util::memory` its limits.
+/// The paths that every sandbox process may read: the dynamic linker's cache, the CPU details that
+/// inference runtimes need, and the memory limits for `dlc_util::memory`.
 pub(super) const SYSTEM_PATHS: [&str; 9] = [
     "/etc/ld.so.cache",
     "/proc/cpuinfo",
@@ -31,7 +33,7 @@ pub(super) const SYSTEM_PATHS: [&str; 9] = [
     "/sys/fs/cgroup",
     "/sys/kernel/mm/transparent_hugepage",
 ];
-/// What the drivers of GPUs read in addition.
+/// The paths that GPU drivers read, in addition to [`SYSTEM_PATHS`].
 const GPU_PATHS: [&str; 12] = [
     "/proc/devices",
     "/proc/driver/nvidia",
@@ -46,7 +48,8 @@ const GPU_PATHS: [&str; 12] = [
     "/usr/share/drirc.d",
     "/usr/share/libdrm",
 ];
-/// NVIDIA's driver names its threads by writing `TID/comm` here, and does not start otherwise.
+/// The directory of this process's threads. NVIDIA's driver names its threads by writing `TID/comm`
+/// here, and does not start otherwise.
 const OWN_THREADS: &str = "/proc/self/task";
 /// Where the Vulkan loader finds the manifests of drivers, unless a variable names them.
 const VULKAN_DIRECTORIES: [&str; 3] =
@@ -68,7 +71,7 @@ pub fn has_landlock() -> bool {
     required.handle_access(AccessFs::ReadFile).and_then(Ruleset::create).is_ok()
 }
 
-/// Restricts the calling thread, and the threads that it starts.
+/// Restricts the file access of the calling thread, and of the threads that it starts later.
 pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
     let mut readable = Vec::from(SYSTEM_PATHS.map(PathBuf::from));
     let mut devices = Vec::new();
@@ -111,7 +114,8 @@ fn allow_only(
     devices: &[PathBuf],
 ) -> Result<(), RulesetError> {
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
-    // Mesa lists the devices. The others there control the screen.
+    // Mesa must list `/dev/dri`. Only the render nodes in it may be opened, because the other
+    // devices control the screen.
     let gpu_directory = (!devices.is_empty()).then_some("/dev/dri");
     let scratch = std::env::var_os(SCRATCH_VARIABLE);
     let write = AccessFs::MakeReg | AccessFs::WriteFile | AccessFs::Truncate | AccessFs::RemoveFile;
@@ -125,7 +129,8 @@ fn allow_only(
         .map(drop)
 }
 
-/// Returns the loaded libraries and those beside them, which they may load later.
+/// Returns the loaded libraries and the other libraries in their directories, which they may load
+/// later.
 fn libraries() -> io::Result<Vec<PathBuf>> {
     let mappings = std::fs::read("/proc/self/maps")?;
     let mappings = String::from_utf8_lossy(&mappings);
@@ -141,7 +146,7 @@ fn is_library(name: &str) -> bool {
 
 /// Returns the shared libraries in `directory`.
 pub(super) fn libraries_in(directory: &Path) -> Vec<PathBuf> {
-    // A link could lead anywhere.
+    // Symbolic links are left out, because they could lead anywhere.
     let is_allowed = |name: &str, entry: &DirEntry| {
         is_library(name) && entry.file_type().is_ok_and(|kind| kind.is_file())
     };

@@ -1,9 +1,9 @@
 //! Runs models and native decoders in a confined subprocess.
 //!
-//! An ONNX file is a program: 500 bytes are enough to loop forever or to allocate all memory. Native
-//! code, such as the decoder for HEIC and AVIF files, can crash on any input, or be taken over by
-//! it. If the subprocess dies, the node loses only one request. If it is taken over, it can do no
-//! more than waste resources and give wrong responses.
+//! An ONNX file is a program: 500 bytes are enough to loop forever or to allocate all memory.
+//! Native code, such as the decoder for HEIC and AVIF files, can crash on any input, or be taken
+//! over by it. If the subprocess dies, the node loses only one request. If it is taken over, it can
+//! do no more than waste resources and give wrong responses.
 //!
 //! | module | side | contents |
 //! |---|---|---|
@@ -14,10 +14,11 @@
 //! | `shared_memory` | both | bulk input, which only the parent writes |
 //! | `exporter` | both | the profile of the exporter, which is a Python program and serves no requests |
 //!
-//! Messages are length-prefixed byte strings on a Unix socket. The subprocess sends an empty one
-//! once it is confined, and then one response per request. The last byte of a response says whether
-//! the rest is a result or the workload's error as JSON, so the parent gets the same typed error as
-//! a direct call would. The workloads are in `dlc_inference`.
+//! Messages are length-prefixed byte strings on a Unix socket. The subprocess sends an empty
+//! message once it is confined, and then one response per request. The last byte of a response says
+//! whether the rest is a result or the workload's error as JSON, so the parent gets the same typed
+//! error as a direct call would. A *workload* is the code that serves the requests, such as a model
+//! or a decoder. The workloads are in `dlc_inference`.
 
 mod exporter;
 mod files;
@@ -44,9 +45,10 @@ pub use self::server::{Request, Server, exit_after};
 
 /// The first argument of a sandbox process. The name of the workload follows.
 pub const SANDBOX_FLAG: &str = "--sandbox";
-/// With the value `off`, processes are neither restricted in their files nor in their system calls.
+/// The environment variable whose value `off` disables the restrictions on files and system calls.
 const SWITCH_VARIABLE: &str = "DLC_SANDBOX";
-/// Names the scratch directory of a process with a GPU. Mesa looks for this name.
+/// The environment variable that names the scratch directory of a process with a GPU. Mesa looks
+/// for this name.
 const SCRATCH_VARIABLE: &str = "XDG_RUNTIME_DIR";
 /// Size limit of a response, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = 2 << 30;
@@ -64,7 +66,7 @@ pub fn is_off() -> bool {
 /// The hardware that a sandbox process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hardware {
-    /// No device.
+    /// Only the CPU, and no device files.
     Cpu,
     /// The device files of GPUs, and what their drivers read in `/proc`, `/sys` and elsewhere.
     Gpu,
@@ -105,7 +107,8 @@ impl SandboxError {
         matches!(self, Self::TimedOut | Self::Unresponsive | Self::Crashed(_))
     }
 
-    /// Returns whether `SIGKILL` ended the process, as from the OOM killer, or may have.
+    /// Returns whether the process was ended by `SIGKILL`, which the OOM killer sends, or had
+    /// already ended for an unknown reason.
     pub fn is_kill(&self) -> bool {
         matches!(self, Self::Crashed(libc::SIGKILL) | Self::Gone)
     }
@@ -121,7 +124,7 @@ fn send(socket: impl Write, parts: &[&[u8]]) -> io::Result<()> {
     socket.flush()
 }
 
-/// Receives a message. One that exceeds `bytes_max` is [`ErrorKind::InvalidData`].
+/// Receives a message. A message that exceeds `bytes_max` fails with [`ErrorKind::InvalidData`].
 fn receive(socket: &mut impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut length = [0; size_of::<usize>()];
     socket.read_exact(&mut length)?;

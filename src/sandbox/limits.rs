@@ -21,12 +21,13 @@ pub fn limit_memory(headroom: Option<u64>) {
         .expect("the soft limit does not exceed the hard limit");
 }
 
-/// Aborts this process once its resident memory has grown by `headroom` bytes, if that is given. Unlike
-/// [`limit_memory`], this ignores memory that is only reserved, but notices late.
+/// Aborts this process once its resident memory has grown by `headroom` bytes, if that is given.
+/// Unlike [`limit_memory`], this ignores memory that is only reserved, but it polls, so the process
+/// can briefly exceed the limit.
 ///
 /// # Errors
 ///
-/// Fails if its thread cannot start.
+/// Fails if the polling thread cannot start.
 pub fn limit_resident_memory(headroom: Option<u64>) -> Result<(), SandboxError> {
     let Some(headroom) = headroom else { return Ok(()) };
     let limit = headroom.saturating_add(process_memory("RssAnon:"));
@@ -64,7 +65,7 @@ impl TimeLimit {
         TimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
     }
 
-    /// Limits the time that passes, for work that another device does.
+    /// Limits the elapsed time, for work that uses no CPU time because it runs on a GPU.
     ///
     /// # Errors
     ///

@@ -21,7 +21,8 @@ impl OnDemandSandbox {
         self.process.as_ref().is_some_and(Sandbox::is_running)
     }
 
-    /// Like [`Sandbox::request`].
+    /// Sends the concatenation of `parts` as one request, and first starts the process if it is not
+    /// running. See [`Sandbox::request`].
     ///
     /// # Errors
     ///

@@ -20,7 +20,7 @@ use super::{
     SANDBOX_FLAG, SCRATCH_VARIABLE, SWITCH_VARIABLE, SandboxError, receive, receive_response, send,
 };
 
-/// This link resolves to the running executable even if the file has since been replaced.
+/// The path of the running executable, which stays valid even if the file has since been replaced.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
 const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
@@ -37,21 +37,23 @@ const ENVIRONMENT: [(&str, Option<&str>); 12] = [
     ("ORT_WEBGPU_EP_ALLOW_SOFTWARE_ADAPTER", None),
     ("ORT_DISABLE_TELEMETRY", Some("1")),
     // By default libtorch's idle OpenMP threads spin, which halves throughput if several processes
-    // share the cores. Now they spin only for the gap between two operators of a small batch.
+    // share the cores. With these settings they spin only for the pause between two operators of a
+    // small batch.
     ("OMP_WAIT_POLICY", Some("passive")),
     ("GOMP_SPINCOUNT", Some("1000")),
     // Huge pages make ONNX Runtime up to 8% faster.
     ("GLIBC_TUNABLES", Some("glibc.malloc.hugetlb=1")),
 ];
 
-/// How often the CPU time of a process is read while it owes a response.
+/// How often the CPU time of a process is read while the parent waits for it.
 const POLL_PERIOD: Duration = Duration::from_secs(1);
-/// A process is unresponsive after this many consecutive polls without any CPU time. Unlike a
-/// timeout, this spares one that is merely slow.
+/// Number of consecutive polls without any new CPU time after which a process is unresponsive.
+/// Unlike a timeout, this spares a process that is merely slow.
 const IDLE_POLLS_MAX: u32 = 10;
-/// The process limits its own CPU time. This timeout catches one that has been taken over.
+/// Maximum wall-clock time to wait for a response. A process limits its own CPU time, but a
+/// compromised process could lift that limit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How much is reported of the error output of a process that fails to start.
+/// Maximum number of bytes read from the error output of a process that fails to start.
 const DIAGNOSTIC_BYTES_MAX: u64 = 1024;
 
 /// A confined subprocess. It is killed when this is dropped, and when its parent dies.
@@ -62,22 +64,26 @@ pub struct Sandbox {
     child: Mutex<Child>,
     process_id: u32,
     socket: UnixStream,
-    /// Held while a request is sent, and until its response is the next one.
+    /// The shared memory. A request holds this lock while it is sent and until it has locked
+    /// `receiving`, so that responses are read in the order of their requests.
     sending: Mutex<SharedMemory>,
-    /// Held while a response is awaited. It has the total of these times.
+    /// The total time spent waiting for responses. A request holds this lock while it waits.
     receiving: Mutex<Duration>,
     /// Whether a request has found the process dead.
     has_failed: AtomicBool,
-    /// Dropping it ends the thread that spawned the process.
+    /// Keeps the thread that spawned the process alive. The kernel kills the process when that
+    /// thread ends.
     _parent_thread: Sender<()>,
 }
 
 impl Sandbox {
-    /// Starts `program` with `arguments` after [`SANDBOX_FLAG`], and waits until it is confined. It
-    /// gets the nice value of the calling thread, and `shared_bytes` of shared memory per request.
+    /// Starts `program` with `arguments` after [`SANDBOX_FLAG`], and waits until it is confined.
+    /// The process gets the nice value of the calling thread, and `shared_bytes` of shared memory
+    /// per request.
     ///
-    /// A process with `libraries` searches that directory first. It has a scratch directory until it
-    /// serves, in which a GPU driver may create anonymous files.
+    /// `libraries` is a directory that the process searches first for shared libraries. Such a
+    /// process also has a scratch directory during its startup, in which a GPU driver may create
+    /// anonymous files.
     ///
     /// # Errors
     ///
@@ -91,16 +97,19 @@ impl Sandbox {
     ) -> Result<Sandbox, SandboxError> {
         let failed = |error| SandboxError::Spawn(format!("{}: {error}", program.display()));
         let mut command = sandbox_command(program, arguments);
-        let configure = |libraries| configure_libraries(&mut command, libraries);
-        let _scratch = libraries.map(configure).transpose().map_err(failed)?;
+        let _scratch = match libraries {
+            Some(libraries) => Some(configure_libraries(&mut command, libraries).map_err(failed)?),
+            None => None,
+        };
         let sandbox = Sandbox::spawn(command, shared_bytes).map_err(failed)?;
         let stderr = sandbox.child.lock().stderr.take().expect("it is piped");
         let Err(error) = receive(&mut sandbox.watched_socket(), 0) else {
             return Ok(sandbox);
         };
-        // A process that fails closes its socket before it says why, and then exits by itself.
+        // A process that fails closes its socket before it says why, and then exits by itself. Any
+        // other process must be killed first, or reading its error output would block.
         let is_exiting = error.kind() == ErrorKind::UnexpectedEof;
-        let death = (!is_exiting).then(|| sandbox.kill_and_diagnose(&error));
+        let death = if is_exiting { None } else { Some(sandbox.kill_and_diagnose(&error)) };
         let mut diagnostic = String::new();
         let _ = stderr.take(DIAGNOSTIC_BYTES_MAX).read_to_string(&mut diagnostic);
         let death = death.unwrap_or_else(|| sandbox.kill_and_diagnose(&error));
@@ -133,8 +142,8 @@ impl Sandbox {
         matches!(self.child.lock().try_wait(), Ok(None))
     }
 
-    /// Returns for how long the process has owed a response, over all finished requests. Blocks
-    /// while one is awaited.
+    /// Returns the total time spent waiting for the responses to all finished requests. Blocks
+    /// while another thread waits for a response.
     pub fn busy_time(&self) -> Duration {
         *self.receiving.lock()
     }
@@ -144,7 +153,8 @@ impl Sandbox {
     ///
     /// # Errors
     ///
-    /// Fails if the process has died, hangs or responds with garbage. It has then ended.
+    /// Fails if the process has died, hangs or responds with garbage. The process is no longer
+    /// running afterwards.
     pub fn request<E: DeserializeOwned>(
         &self,
         parts: &[&[u8]],
@@ -152,8 +162,8 @@ impl Sandbox {
         self.request_with_shared(parts, &[])
     }
 
-    /// Like [`Sandbox::request`]. The request's shared memory begins with the concatenation of
-    /// `shared`.
+    /// Sends a request like [`Sandbox::request`], with bulk data in shared memory. The request's
+    /// shared memory begins with the concatenation of `shared`.
     ///
     /// # Errors
     ///
@@ -176,13 +186,16 @@ impl Sandbox {
         let mut busy_time = self.receiving.lock();
         drop(memory);
         let started = Instant::now();
-        // No buffer, which could take bytes of the next response.
+        // Read without a buffer, because a buffer could consume bytes of the next response.
         let response = sent.and_then(|()| receive_response(&mut self.watched_socket()));
         *busy_time += started.elapsed();
-        response.map_err(|error| match self.has_failed.swap(true, Ordering::SeqCst) {
-            // It has died during the request before this one.
-            true => SandboxError::Gone,
-            false => self.kill_and_diagnose(&error),
+        response.map_err(|error| {
+            let had_failed = self.has_failed.swap(true, Ordering::SeqCst);
+            if had_failed {
+                // The process died during an earlier request, so this request is not the cause.
+                return SandboxError::Gone;
+            }
+            self.kill_and_diagnose(&error)
         })
     }
 
@@ -231,12 +244,17 @@ fn sandbox_command(program: &Path, arguments: &[&str]) -> Command {
     }
     command.arg(SANDBOX_FLAG).args(arguments).env_clear();
     for (name, default) in ENVIRONMENT {
-        command.envs(std::env::var_os(name).or(default.map(Into::into)).map(|value| (name, value)));
+        if let Some(value) = std::env::var_os(name) {
+            command.env(name, value);
+        } else if let Some(value) = default {
+            command.env(name, value);
+        }
     }
     command
 }
 
-/// Returns the scratch directory.
+/// Puts `libraries` first on the library path of `command`, and creates and returns its scratch
+/// directory.
 fn configure_libraries(command: &mut Command, libraries: &Path) -> io::Result<TempDir> {
     let others = std::env::var_os(LIBRARY_PATH).filter(|paths| !paths.is_empty());
     let others = others.iter().flat_map(std::env::split_paths);
@@ -269,6 +287,8 @@ struct WatchedSocket<'a> {
 }
 
 impl WatchedSocket<'_> {
+    /// Retries `transfer` while it times out, until the process stops using CPU time or the
+    /// deadline passes.
     fn wait_for(
         &mut self,
         mut transfer: impl FnMut(&UnixStream) -> io::Result<usize>,
@@ -284,7 +304,7 @@ impl WatchedSocket<'_> {
             idle_polls =
                 if cpu_time.is_some() && cpu_time == previous { idle_polls + 1 } else { 0 };
         }
-        // A buffered writer tries once more when it is dropped.
+        // A buffered writer tries once more when it is dropped. Make that attempt fail at once.
         self.deadline = Instant::now();
         Err(ErrorKind::TimedOut.into())
     }

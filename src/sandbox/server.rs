@@ -20,11 +20,12 @@ use serde::Serialize;
 use super::shared_memory::{SLOTS, SharedMemory};
 use super::{Hardware, SWITCH_VARIABLE, files, is_off, receive, send, send_response, syscalls};
 
-/// One call of [`Sandbox::request`](super::Sandbox::request).
+/// A request from [`Sandbox::request`](super::Sandbox::request), as the sandbox process receives
+/// it.
 pub struct Request<'a> {
-    /// The concatenation of its parts.
+    /// The concatenation of the parts that the parent sent over the socket.
     pub message: Vec<u8>,
-    /// Its slot of the shared memory.
+    /// The slot of the shared memory that holds the request's bulk data.
     pub shared: &'a [u8],
 }
 
@@ -43,7 +44,8 @@ impl Server {
     ///
     /// Fails if this process was not started as a sandbox, or already has a second thread.
     pub fn enter(hardware: Hardware) -> io::Result<Server> {
-        // If the parent is dead already, the socket is closed.
+        // If the parent died before this call, no signal comes, but the closed socket ends this
+        // process.
         prepare_process()?;
         let socket = UnixStream::from(stdin().try_clone_to_owned()?);
         let memory = SharedMemory::open(stdout())?;
@@ -73,7 +75,8 @@ impl Server {
         }
     }
 
-    /// Like [`Server::serve`], but works on a request while the one before it is still served.
+    /// Like [`Server::serve`], but works on a request while the previous request is still being
+    /// served. Responses are sent in the order of their requests.
     ///
     /// # Errors
     ///
@@ -96,7 +99,7 @@ impl Server {
                 has_responded.notify_all();
             }
         };
-        // One thread must not wait for the response of another that has panicked.
+        // A panic ends the process, or the other thread would wait forever for its turn to respond.
         let serve = || exit_after(catch_unwind(AssertUnwindSafe(serve)).unwrap_or(Ok(())));
         std::thread::scope(|scope| {
             (1..SLOTS).for_each(|_| drop(scope.spawn(serve)));
@@ -104,6 +107,8 @@ impl Server {
         })
     }
 
+    /// Installs the seccomp filter, tells the parent that this process is ready, and returns the
+    /// stream of requests.
     fn confine(&self) -> io::Result<Requests<'_>> {
         unless_off(|| syscalls::restrict(self.hardware))?;
         // The parent reads the error output only of a process that fails to start.
@@ -113,7 +118,8 @@ impl Server {
     }
 }
 
-/// Ties this process to its parent, and closes the descriptors that it has inherited by accident.
+/// Makes this process die with its parent, disables core dumps, and closes the descriptors that it
+/// has inherited by accident.
 pub(super) fn prepare_process() -> io::Result<()> {
     let follows_parent = set_parent_process_death_signal(Some(Signal::KILL));
     unless_off(|| Ok(follows_parent?))?;
@@ -123,7 +129,7 @@ pub(super) fn prepare_process() -> io::Result<()> {
     close_inherited_descriptors()
 }
 
-/// Takes one step of the confinement.
+/// Runs one `step` of the confinement, unless `DLC_SANDBOX=off`. An error mentions that setting.
 pub(super) fn unless_off(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     if is_off() {
         return Ok(());
@@ -162,8 +168,8 @@ pub fn exit_after(result: io::Result<()>) -> ! {
     dlc_util::process::exit(1)
 }
 
-/// Closes what the parent has inherited itself, for example from a shell. Such descriptors are the
-/// ones without `FD_CLOEXEC`.
+/// Closes the descriptors that the parent itself has inherited, for example from a shell. Only such
+/// descriptors lack `FD_CLOEXEC`.
 fn close_inherited_descriptors() -> io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         let descriptor: RawFd = entry?.file_name().to_string_lossy().parse().unwrap_or(0);

@@ -1,7 +1,8 @@
 //! Memory that a parent writes and its sandbox process reads, so that pixels are copied only once.
 //!
-//! It is an anonymous file whose size is sealed: if the process could shrink it, the parent would
-//! die of `SIGBUS`. The parent never reads it, so it does not matter what else the process does.
+//! The memory is an anonymous file whose size is sealed: if the process could shrink it, the parent
+//! would die of `SIGBUS`. The parent never reads it, so it does not matter what else the process
+//! does.
 
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
@@ -9,10 +10,12 @@ use std::ptr::null_mut;
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create};
 
-/// Consecutive requests use the slots in turn.
+/// Number of slots in the shared memory, each of which holds the data of one request. Consecutive
+/// requests use the slots in turn.
 pub(super) const SLOTS: usize = 2;
 
-/// A mapping of the whole file. Pages use memory only once they are written.
+/// A mapping of the anonymous file that a parent shares with its sandbox process. Pages use memory
+/// only once they are written.
 pub(super) struct SharedMemory {
     start: *mut u8,
     length: usize,
@@ -62,13 +65,14 @@ impl SharedMemory {
     ///
     /// # Panics
     ///
-    /// Panics if they do not fit.
+    /// Panics if `parts` do not fit in a slot.
     pub(super) fn write_next_slot(&mut self, parts: &[&[u8]]) {
         let (mut offset, size) = self.locate_slot(self.written);
         assert!(parts.iter().map(|part| part.len()).sum::<usize>() <= size, "they fit in a slot");
         self.written += 1;
         for part in parts {
-            // SAFETY: the range is mapped, the size is sealed, and the parent has no reference into it.
+            // SAFETY: the range is mapped, the size is sealed, and the parent has no reference into
+            // it.
             unsafe { self.start.add(offset).copy_from_nonoverlapping(part.as_ptr(), part.len()) };
             offset += part.len();
         }
@@ -78,7 +82,7 @@ impl SharedMemory {
     ///
     /// # Safety
     ///
-    /// The parent must not write to it while the result is in use.
+    /// The parent must not write to the slot while the result is in use.
     pub(super) unsafe fn slot(&self, number: usize) -> &[u8] {
         let (offset, size) = self.locate_slot(number);
         // SAFETY: the range is mapped, and the caller guarantees that it does not change.

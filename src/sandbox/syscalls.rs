@@ -2,8 +2,8 @@
 //!
 //! This is an allowlist. It has nothing that creates a socket or a process, changes a file, or acts
 //! on another process. All other calls fail with `ENOSYS`, so that libraries use their fallbacks:
-//! glibc's for `clone3`, whose flags a filter cannot see, is `clone`. Only the exporter may also
-//! change files, and only with calls that Landlock checks.
+//! glibc falls back to `clone` from `clone3`, whose flags a filter cannot see. Only the exporter
+//! may also change files, and only with calls that Landlock checks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -87,20 +87,21 @@ const ALLOWED: &[c_long] = &[
     libc::SYS_arch_prctl,
 ];
 
-/// What drivers need in addition, also long after they have started.
+/// The additional system calls that GPU drivers need, even long after their initialization.
 const ALLOWED_FOR_GPUS: &[c_long] = &[
     libc::SYS_eventfd2,
-    // They keep buffers in anonymous files, which grow.
+    // Drivers keep buffers in anonymous files, which grow.
     libc::SYS_memfd_create,
     libc::SYS_ftruncate,
-    // They find their devices by the links in `/sys`.
+    // Drivers find their devices by the links in `/sys`.
     libc::SYS_readlinkat,
     #[cfg(target_arch = "x86_64")]
     libc::SYS_readlink,
 ];
 
-/// What Python needs in addition. Landlock does not check the calls that change the mode, the
-/// owner, the times or the attributes of a file, so those are missing here.
+/// The additional system calls that the Python exporter needs. Landlock does not check the calls
+/// that change the mode, the owner, the times or the attributes of a file, so those are missing
+/// here.
 const ALLOWED_FOR_EXPORTER: &[c_long] = &[
     // The filter is installed before Python starts. A new program stays confined.
     libc::SYS_execve,
@@ -153,7 +154,7 @@ const ALLOWED_FOR_EXPORTER: &[c_long] = &[
     libc::SYS_sched_get_priority_max,
 ];
 
-/// Arm has this call too, but the crate `libc` does not name it there.
+/// The number of `renameat` on 64-bit Arm, for which the crate `libc` has no constant.
 #[cfg(target_arch = "aarch64")]
 const SYS_RENAMEAT: c_long = 38;
 
@@ -163,12 +164,12 @@ const SET_OWNER_REQUESTS: [c_int; 2] = [0x8901, 0x8902];
 /// The allowed calls. Each needs one of its rules to match, unless it has none.
 type Rules = BTreeMap<c_long, Vec<SeccompRule>>;
 
-/// Restricts all threads of this process.
+/// Installs the seccomp filter on all threads of this process.
 pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
     apply(server_rules(hardware))
 }
 
-/// Restricts this process, which is about to become the exporter.
+/// Installs the exporter's seccomp filter on this process, which is about to execute the exporter.
 pub(super) fn restrict_exporter() -> io::Result<()> {
     apply(exporter_rules())
 }
@@ -195,7 +196,8 @@ fn server_rules(hardware: Hardware) -> Result<Rules, BackendError> {
     } else {
         forbidden_flags |= libc::O_ACCMODE;
     }
-    // Each call is allowed if its argument at this index compares so with one of the values.
+    // Each call is allowed if its argument at this index satisfies the comparison with one of the
+    // values.
     let conditional: [(c_long, u8, SeccompCmpOp, &[c_int]); 7] = [
         (libc::SYS_openat, 2, MaskedEq(forbidden_flags as u64), &[0]),
         (libc::SYS_clone, 0, MaskedEq(libc::CLONE_THREAD as u64), &[libc::CLONE_THREAD]),
@@ -232,7 +234,7 @@ fn exporter_rules() -> Result<Rules, BackendError> {
     Ok(rules)
 }
 
-/// Also allows `call` if its argument at `index` compares so with one of the `values`.
+/// Also allows `call` if its argument at `index` satisfies `comparison` with one of the `values`.
 fn allow_if(
     rules: &mut Rules,
     call: c_long,
@@ -247,7 +249,8 @@ fn allow_if(
     Ok(())
 }
 
-/// Compares an argument. The kernel ignores the upper 32 bits of all that are compared here.
+/// Returns a condition on the lower 32 bits of the argument at `index`. The kernel ignores the
+/// upper 32 bits of every argument that this module compares.
 fn argument(
     index: u8,
     comparison: SeccompCmpOp,

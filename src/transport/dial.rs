@@ -29,7 +29,7 @@ const SEGMENT_MAX: u32 = 1220;
 /// after 1 s.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a client tries to connect directly before it falls back to relaying through its node.
-/// Short, because a firewall may drop packets silently.
+/// The timeout is short, because a firewall may drop packets silently.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a client keeps relaying to a node before it tries a direct connection again.
 const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(60);

@@ -24,7 +24,7 @@ pub const ATTEMPTS_MAX: usize = 4;
 /// Maximum number of blobs to ask for in one request.
 const BLOBS_PER_REQUEST_MAX: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Upper limit of [`stall_timeout`].
+/// Maximum time to wait for the next chunk of a blob: see [`stall_timeout`].
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of idle connections that a [`Puller`] caches.
 const CONNECTIONS_MAX: usize = 8;
@@ -136,7 +136,7 @@ pub struct Pulled<E> {
 /// Downloads blobs with failover between replicas, and caches connections for reuse.
 pub struct Puller {
     dialer: Dialer,
-    /// This node, which is never asked.
+    /// The id of this node, which is never chosen as a source. `None` for a client.
     me: Option<ServerId>,
     /// Idle connections, least recently used first.
     connections: Vec<(SocketAddr, Channel)>,
@@ -301,15 +301,15 @@ fn receive<S: PullSink>(
 
 /// Returns how long to wait for the next chunk of a blob that has been downloading for `elapsed`.
 ///
-/// A busy disk can stall for seconds. Giving up discards the download so far, so waiting as long as
-/// that took at most doubles the loss (the break-even rule of the ski rental problem).
+/// A busy disk can stall for seconds. Giving up discards `elapsed` of work, so waiting for another
+/// `elapsed` at most doubles the loss (the break-even rule of the ski rental problem).
 fn stall_timeout(elapsed: Duration) -> Duration {
     elapsed.clamp(READ_TIMEOUT, STALL_TIMEOUT_MAX)
 }
 
 /// Reads a frame with `timeout` instead of [`READ_TIMEOUT`].
 fn read_frame_within(channel: &mut Channel, timeout: Duration) -> Result<Frame, WireError> {
-    // Most blobs arrive sooner, and need no system calls for this.
+    // Most blobs arrive within the default timeout, and skip the two system calls below.
     if timeout == READ_TIMEOUT {
         return read_frame(channel);
     }

@@ -38,7 +38,7 @@ const ERROR_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 pub struct Targets<'a> {
     /// The candidates, in order of preference.
     pub addresses: &'a [SocketAddr],
-    /// How many of them must store the blobs. The others are spares.
+    /// How many candidates must store the blobs. The remaining candidates are spares.
     pub replicas: usize,
 }
 
@@ -56,13 +56,13 @@ pub struct Chain {
 /// The replication state of one push. Targets are identified by their index in the request.
 #[derive(Clone, Debug)]
 pub struct Push {
-    /// The targets that have not replied yet. The last ones are spares.
+    /// The index and address of each target that has not replied yet. Spares come last.
     pending: Vec<(usize, SocketAddr)>,
     /// Number of replicas that are still needed.
     replicas: usize,
     /// The targets of the current connection, in chain order.
     chain: Vec<usize>,
-    /// See [`Push::results`].
+    /// The outcome at each target that has replied or failed.
     results: Vec<TargetAck>,
 }
 
@@ -193,7 +193,7 @@ pub fn push<S: BlobSource>(
     while let Some(Chain { head, downstream, replicas }) = push.start_chain()
         && listener(PushEvent::Sent(0))
     {
-        // A chain is never this long.
+        // A chain is far shorter than 255 nodes, so this never saturates.
         let replicas = u8::try_from(replicas).unwrap_or(u8::MAX);
         let request = BlobRequest::Store { blobs: blobs.to_vec(), downstream, replicas };
         let outcome = match open_chain(dialer, head, &request) {

@@ -121,30 +121,31 @@ impl AtomicFile {
     ///
     /// Fails if it cannot be created, or cannot be given the owner of the file that it replaces.
     pub fn create(&self) -> Result<File, WriteError> {
-        let create = || {
-            UNFINISHED.lock().insert(self.temporary.clone());
-            // Exists if this is called again, as when a download switches to another replica.
-            let _ = std::fs::remove_file(&self.temporary);
-            let mode = self.replaced.as_ref().map_or(0o666, Metadata::mode);
-            let mut options = File::options();
-            let file = options.write(true).create_new(true).mode(mode);
-            let file = file.open(&self.temporary)?;
-            if let Some(replaced) = &self.replaced {
-                let chown_result = copy_owner(&file, replaced);
-                // The owner must stay. The group need not.
-                if file.metadata()?.uid() != replaced.uid() {
-                    chown_result?;
-                }
-                file.set_permissions(Permissions::from_mode(mode))?;
-                copy_xattrs(&self.path, &file);
-            } else if rustix::process::geteuid().is_root() {
-                // Some file systems do not allow even root to change the owner.
-                let directory = std::path::absolute(&self.temporary)?.with_file_name("");
-                let _ = copy_owner(&file, &directory.metadata()?);
+        self.create_temporary().map_err(|error| self.error(error))
+    }
+
+    fn create_temporary(&self) -> io::Result<File> {
+        UNFINISHED.lock().insert(self.temporary.clone());
+        // The file exists after an earlier call, as when a download switches replicas.
+        let _ = std::fs::remove_file(&self.temporary);
+        let mode = self.replaced.as_ref().map_or(0o666, Metadata::mode);
+        let mut options = File::options();
+        let file = options.write(true).create_new(true).mode(mode);
+        let file = file.open(&self.temporary)?;
+        if let Some(replaced) = &self.replaced {
+            let chown_result = copy_owner(&file, replaced);
+            // Failing to preserve the owner is an error, but a changed group is tolerated.
+            if file.metadata()?.uid() != replaced.uid() {
+                chown_result?;
             }
-            Ok(file)
-        };
-        create().map_err(|error| self.error(error))
+            file.set_permissions(Permissions::from_mode(mode))?;
+            copy_xattrs(&self.path, &file);
+        } else if rustix::process::geteuid().is_root() {
+            // Some file systems do not allow even root to change the owner.
+            let directory = std::path::absolute(&self.temporary)?.with_file_name("");
+            let _ = copy_owner(&file, &directory.metadata()?);
+        }
+        Ok(file)
     }
 
     /// Renames the temporary file to its final name. Does not sync it, because SDFS still has the
@@ -158,9 +159,9 @@ impl AtomicFile {
     }
 }
 
-/// A name with 128 random bits, so that a file with this name is always ours. Process ids repeat
-/// across the machines and containers that share a directory. The target's name is not a part of
-/// it, because that may already have the maximum length.
+/// Returns a file name with 128 random bits, which no other process will choose. A process id could
+/// repeat across the machines and containers that share a directory. The target's name is left out,
+/// because it may already have the maximum length.
 fn temporary_name() -> String {
     let mut random = [0; 16];
     getrandom::fill(&mut random).expect("kernel randomness");

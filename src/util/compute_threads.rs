@@ -1,6 +1,7 @@
-//! The number of threads with which this process decodes images, and its runners compute.
+//! Chooses the number of compute threads, which decode images in this process and run models in its
+//! subprocesses (*runners*).
 //!
-//! The limits on prefetching and on requests in flight are multiples of it.
+//! The limits on prefetching and on requests in flight are multiples of this number.
 
 use std::num::NonZero;
 use std::sync::OnceLock;
@@ -9,24 +10,26 @@ use parking_lot::RwLock;
 
 use crate::memory::available_memory;
 
-/// What a node needs for each compute thread: its images in all stages, and the model's activations.
+/// The memory that a node needs per compute thread, for images in all pipeline stages and for the
+/// model's activations.
 const BYTES_PER_THREAD: u64 = 96 << 20;
-/// Each one comes with this many threads in all: two in each runner, and some that read.
+/// Number of operating system threads to budget per compute thread, including two in each model
+/// subprocess and some for I/O.
 const THREADS_PER_THREAD: usize = 8;
-/// A node has this many further threads.
+/// Number of threads that a node needs regardless of how many compute threads it has.
 pub const OTHER_THREADS: usize = 48;
 const PROBE_STACK_BYTES: usize = 16 << 10;
 
 static COUNT: OnceLock<usize> = OnceLock::new();
 
-/// Sets the number, unless it has been set or used before. It is at most one per core, because more
-/// would lower the throughput.
+/// Sets the number of compute threads, unless it has already been set or read. The number is capped
+/// at one per core, because more threads would lower the throughput.
 pub fn set_count(count: usize) {
     let _ = COUNT.set(count.clamp(1, cores()));
 }
 
-/// Returns the number. By default it is one per core, unless memory or threads are too scarce, as in a
-/// small container on a large machine.
+/// Returns the number of compute threads. The default is one per core, or fewer if memory or
+/// threads are scarce, as in a small container on a large machine.
 pub fn count() -> usize {
     *COUNT.get_or_init(|| {
         let cores = cores();
@@ -46,10 +49,11 @@ pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get)
 }
 
-/// Returns how many of `wanted` groups of `group_size` threads can start now, beside `reserve` other
-/// threads. That is at least 1.
+/// Returns how many of `wanted` groups of `group_size` threads can start now, in addition to
+/// `reserve` other threads. The result is at least 1.
 ///
-/// It tries, because many limits apply, and all processes of the user count toward some of them.
+/// This function finds out by starting the threads, because many limits apply, and the user's other
+/// processes count toward some of them.
 pub fn startable(wanted: usize, group_size: usize, reserve: usize) -> usize {
     if wanted <= 1 {
         return 1;
@@ -57,13 +61,15 @@ pub fn startable(wanted: usize, group_size: usize, reserve: usize) -> usize {
     let gate = RwLock::new(());
     let started = std::thread::scope(|scope| {
         let closed = gate.write();
-        let start = |_| {
+        // Each thread blocks on the gate, so that all threads are alive at the same time.
+        let mut threads = Vec::new();
+        for _ in 0..wanted * group_size + reserve {
             let builder = std::thread::Builder::new().stack_size(PROBE_STACK_BYTES);
-            builder.spawn_scoped(scope, || drop(gate.read())).ok()
-        };
-        let threads = Vec::from_iter((0..wanted * group_size + reserve).map_while(start));
+            let Ok(thread) = builder.spawn_scoped(scope, || drop(gate.read())) else { break };
+            threads.push(thread);
+        }
         drop(closed);
-        // Unlike the end of the scope, this waits until they have exited.
+        // Unlike the end of the scope, `join` waits until the threads have fully exited.
         threads.into_iter().map(|thread| thread.join()).filter(Result::is_ok).count()
     });
     (started.saturating_sub(reserve) / group_size).max(1)

@@ -1,4 +1,4 @@
-//! Fetches what the wheel leaves out, libtorch and the pretrained weights, on their first use.
+//! Downloads libtorch and the pretrained weights on first use, since the Python wheel omits them.
 //!
 //! The work is done by the Python package `dlc.fetch`, which `make` runs too. The wheel's launcher
 //! names its Python in `DLC_WHEEL_PYTHON`. Other installations have all files, and fetch nothing.
@@ -19,12 +19,12 @@ const POLL_TIME: Duration = Duration::from_secs(1);
 static FETCHES: Mutex<BTreeMap<Component, Result<Fetch, FetchError>>> = Mutex::new(BTreeMap::new());
 static HAS_CHANGED: Condvar = Condvar::new();
 
-/// A directory in the user's cache.
+/// A dependency that is downloaded on demand into a directory in the user's cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Component {
-    /// Has the libraries of `torch-runner` in `lib`.
+    /// The shared libraries that `torch-runner` needs, in the subdirectory `lib`.
     Libtorch,
-    /// Has `imagenet.safetensors`.
+    /// The pretrained weights of ResNet-50, in the file `imagenet.safetensors`.
     Resnet50,
 }
 
@@ -37,12 +37,12 @@ impl Component {
     }
 }
 
-/// How far a component is.
+/// The state of a [`Component`]'s download.
 #[derive(Clone, Debug)]
 pub enum Fetch {
-    /// With the latest line of progress, which may be empty.
+    /// The download is running. The field is its latest progress message, which may be empty.
     Running(String),
-    /// It is verified, in this directory.
+    /// The component is downloaded and verified, and is in this directory.
     Done(PathBuf),
 }
 
@@ -51,16 +51,17 @@ pub enum Fetch {
 #[error("{0}")]
 pub struct FetchError(String);
 
-/// Returns the Python in which the wheel is installed, if this program is part of it.
+/// Returns the wheel's Python interpreter, or `None` if this program was not started by the wheel.
 pub fn wheel_python() -> Option<PathBuf> {
     std::env::var_os("DLC_WHEEL_PYTHON").filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
-/// Starts to fetch `component` with `python` unless that has begun, and waits briefly for progress.
+/// Returns the state of `component`'s download, which is started with `python` if necessary. Waits
+/// up to a second for progress.
 ///
 /// # Errors
 ///
-/// The fetch has failed. The next call tries again.
+/// Fails if the download has failed. The next call tries again.
 pub fn poll(python: &Path, component: Component) -> Result<Fetch, FetchError> {
     let mut fetches = FETCHES.lock();
     // The user may have emptied the cache.
@@ -70,14 +71,18 @@ pub fn poll(python: &Path, component: Component) -> Result<Fetch, FetchError> {
         HAS_CHANGED.wait_for(&mut fetches, POLL_TIME);
     }
     let fetch = fetches.get(&component).cloned().unwrap_or(Ok(Fetch::Running(String::new())));
-    fetch.inspect_err(|_| drop(fetches.remove(&component)))
+    if fetch.is_err() {
+        // Forget the failure, so that the next call starts a new download.
+        fetches.remove(&component);
+    }
+    fetch
 }
 
 /// Blocks until `component` is installed, and returns its directory.
 ///
 /// # Errors
 ///
-/// As for [`poll`].
+/// Fails if the download fails. The next call tries again.
 pub fn wait(python: &Path, component: Component) -> Result<PathBuf, FetchError> {
     loop {
         if let Fetch::Done(directory) = poll(python, component)? {
@@ -100,7 +105,8 @@ fn record(component: Component, fetch: Result<Fetch, FetchError>) {
     HAS_CHANGED.notify_all();
 }
 
-/// The program writes its progress and then its error to stderr, or else the directory to stdout.
+/// Runs `python -m dlc.fetch` to completion, and records its progress. That program writes progress
+/// and errors to stderr, and on success the component's directory to stdout.
 fn run(python: &Path, component: Component) -> io::Result<Result<Fetch, FetchError>> {
     let (messages, stderr) = io::pipe()?;
     let (output, stdout) = io::pipe()?;

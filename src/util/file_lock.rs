@@ -9,14 +9,14 @@ use std::time::{Duration, SystemTime};
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
-/// A lease ends this long after its last renewal. That allows for clocks that differ, and for
-/// attributes that a network file system caches.
+/// Time after its last renewal at which a lease expires. It allows for clock skew, and for the
+/// attribute caching of network file systems.
 const LEASE_TIME: Duration = Duration::from_secs(90);
 
-/// A lock, which is released when this is dropped or its process ends.
+/// An exclusive lock between processes, which is released on drop or when the process ends.
 ///
-/// Closing the file is not enough: between `fork` and `exec`, a child process holds duplicates of
-/// all descriptors, which would keep the lock alive.
+/// Dropping unlocks the file explicitly, because closing it is not enough: between `fork` and
+/// `exec`, a child process holds duplicates of all descriptors, which would keep the lock alive.
 #[derive(Debug)]
 pub struct FileLock {
     file: File,
@@ -24,12 +24,13 @@ pub struct FileLock {
 }
 
 impl FileLock {
-    /// Locks the file `path`, which is created if necessary. Returns `None` if it is locked already.
-    /// The file is never removed, because two processes could then lock different files.
+    /// Locks the file `path`, which is created if necessary. Returns `None` if it is locked
+    /// already. The file is never removed, because two processes could then lock different files.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Unsupported`] if the file system has no locks, as on some mounts of Lustre and NFS.
+    /// [`ErrorKind::Unsupported`] if the file system has no locks, as on some mounts of Lustre and
+    /// NFS.
     pub fn try_new(path: &Path) -> io::Result<Option<FileLock>> {
         let file = open(path)?;
         let codes = [libc::ENOSYS, libc::ENOLCK, libc::EOPNOTSUPP, libc::EPERM].map(Some);
@@ -43,13 +44,17 @@ impl FileLock {
         }
     }
 
-    /// Like [`FileLock::try_new`], but takes a lease where there are no locks. A process that is paused
-    /// for long loses that without noticing, so it suits only work that can be repeated. All
-    /// machines must mount the file system alike: a lock and a lease do not exclude each other.
+    /// Locks the file `path` like [`FileLock::try_new`], but falls back to a lease file if the file
+    /// system has no locks.
+    ///
+    /// A process that is paused for long loses its lease without noticing, so use this function
+    /// only for work that can be repeated. All machines must mount the file system with the same
+    /// locking support, because a lock and a lease do not exclude each other.
     ///
     /// # Errors
     ///
-    /// A file cannot be created.
+    /// Fails if the lock file, the lease file or the thread that renews the lease cannot be
+    /// created.
     pub fn try_new_or_lease(path: &Path) -> io::Result<Option<FileLock>> {
         match FileLock::try_new(path) {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
@@ -72,13 +77,13 @@ impl Drop for FileLock {
     }
 }
 
-/// A file that only one process can create, and whose modification time a thread keeps current.
+/// A substitute for `flock`: an exclusively created file, whose modification time a thread renews.
 #[derive(Debug)]
 struct Lease {
     path: PathBuf,
-    /// The thread keeps the file open, so no other one gets this number.
+    /// The inode of the lease file. The renewal thread keeps the file open, so it is not reused.
     inode: u64,
-    /// Dropping it ends the thread.
+    /// The stop signal of the renewal thread, which exits when this sender is dropped.
     _renewal: Sender<()>,
 }
 
@@ -89,8 +94,8 @@ impl Lease {
             Ok(Ok(age)) if age > LEASE_TIME => {
                 let _ = fs::remove_file(&path);
             }
-            // The holder's clock is ahead, so the lease would outlast the holder by as much. It now
-            // ages by our clock, unless the holder is alive and renews it.
+            // The modification time is in the future, because the holder's clock is ahead. Reset
+            // it, so that the lease of a dead holder expires on time by this machine's clock.
             Ok(Err(_)) => {
                 let file = File::options().write(true).open(&path);
                 let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
@@ -114,7 +119,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        // After a long pause, the file may be that of the next holder.
+        // After a long pause of this process, the file may belong to the next holder of the lease.
         if self.path.metadata().is_ok_and(|metadata| metadata.ino() == self.inode) {
             let _ = fs::remove_file(&self.path);
         }

@@ -31,10 +31,13 @@ fn available_under(root: &Path) -> Option<u64> {
     let mut free = read_number(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
     let own_cgroups = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     for [name, mount_point, limit, used] in CGROUP_LAYOUTS {
-        let mut groups =
-            own_cgroups.lines().filter_map(|line| line.split_once(&format!(":{name}:/")));
-        let groups = groups.next().into_iter().flat_map(|(_, group)| Path::new(group).ancestors());
-        for directory in groups.map(|group| root.join(mount_point).join(group)) {
+        let separator = format!(":{name}:/");
+        let Some((_, own_group)) = own_cgroups.lines().find_map(|line| line.split_once(&separator))
+        else {
+            continue;
+        };
+        for group in Path::new(own_group).ancestors() {
+            let directory = root.join(mount_point).join(group);
             let limit = read_number(&directory.join(limit), "").unwrap_or(u64::MAX);
             let used = read_number(&directory.join("memory.stat"), used).unwrap_or(0);
             free = free.min(limit.saturating_sub(used));

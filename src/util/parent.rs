@@ -1,7 +1,7 @@
-//! Serves a program that runs this one, as the Python package does.
+//! Support for running as the subprocess of another program, such as the Python package.
 //!
-//! It sets `DLC_PARENT` to its process id. This process then ends when that one does, and reports its
-//! progress, its notices and its error as JSON lines on stderr.
+//! The parent sets `DLC_PARENT` to its process id. This process then ends when the parent ends, and
+//! reports its progress, notices and errors as JSON lines on stderr.
 
 use std::io::Write as _;
 use std::sync::LazyLock;
@@ -12,20 +12,22 @@ use serde_json::Value;
 
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
-/// `None` also if the variable was only inherited from a more distant process.
+/// The process id in `DLC_PARENT`. `None` if the variable is unset, or was merely inherited and
+/// names a live process that is not the direct parent.
 static PARENT: LazyLock<Option<Pid>> = LazyLock::new(|| {
     let named = Pid::from_raw(std::env::var("DLC_PARENT").ok()?.parse().ok()?)?;
     let is_dead = process::test_kill_process(named).is_err();
     (is_dead || process::getppid() == Some(named)).then_some(named)
 });
 
-/// Returns whether a program, rather than a person, reads this one's messages.
+/// Returns whether a parent program, rather than a person, reads the messages of this process.
 pub fn is_program() -> bool {
     PARENT.is_some()
 }
 
-/// Sends this process `SIGTERM` once that program has ended, however it has. The kernel's parent death
-/// signal would come already when the *thread* ends that has started this process.
+/// Starts a thread that sends this process `SIGTERM` once the parent in `DLC_PARENT`, if any, has
+/// ended. The kernel's parent death signal is unsuitable, because it fires as soon as the *thread*
+/// that started this process ends.
 ///
 /// # Errors
 ///
@@ -41,7 +43,7 @@ pub fn end_with_it() -> std::io::Result<()> {
     std::thread::Builder::new().name("parent".into()).spawn(watch).map(drop)
 }
 
-/// Writes one message. Errors are ignored, since the program may be gone.
+/// Writes `message` as a JSON line to stderr. Errors are ignored, since the parent may be gone.
 pub fn report(message: &Value) {
     let _ = std::io::stderr().write_all(format!("{message}\n").as_bytes());
 }

@@ -5,20 +5,22 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The kind of a thread.
+/// The scheduling class of a thread, which determines its nice value and time slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     /// Latency-sensitive threads. Every thread starts at this priority.
     Responsive,
-    /// The scrubber. Repairs are throttled instead.
+    /// Low-priority threads, such as the scrubber. Repairs are throttled by duty cycle instead.
     Background,
     /// CPU-bound threads.
     Compute,
-    /// Threads that pass work to a model. They have the nice value of compute threads, but preempt them.
+    /// Threads that pass work to a model. They have the nice value of compute threads, but preempt
+    /// them.
     Feeder,
 }
 
-/// A state of the process, because its threads are started in many places.
+/// Whether compute threads run at nice 19. The flag is global, because threads are started in many
+/// places.
 static YIELDS: AtomicBool = AtomicBool::new(false);
 
 /// The shortest time slice that Linux accepts. Since Linux 6.12, a waking thread immediately
@@ -27,7 +29,7 @@ const SLICE_MIN_NANOS: u64 = 100_000;
 
 impl Priority {
     /// Makes the compute threads that start from now on run only when other programs do not need
-    /// the CPU. Beside one busy process, they then get 1.5 % of a core.
+    /// the CPU. When competing with one busy process, they then get 1.5 % of a core.
     pub fn yield_to_other_programs() {
         YIELDS.store(true, Ordering::Relaxed);
     }
@@ -50,9 +52,11 @@ impl Priority {
             // Never decrease the nice value, which only root may do.
             sched_nice: current_niceness().max(self.niceness()),
             sched_priority: 0,
-            // 0 selects the default slice.
-            sched_runtime: SLICE_MIN_NANOS
-                * u64::from(matches!(self, Priority::Responsive | Priority::Feeder)),
+            sched_runtime: match self {
+                Priority::Responsive | Priority::Feeder => SLICE_MIN_NANOS,
+                // 0 selects the default slice.
+                Priority::Background | Priority::Compute => 0,
+            },
             sched_deadline: 0,
             sched_period: 0,
         };

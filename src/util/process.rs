@@ -14,7 +14,7 @@ use crate::signals;
 pub struct TiedChild(Child);
 
 impl TiedChild {
-    /// Starts `command`. Ctrl-C at the terminal does not reach it.
+    /// Starts `command` in a new process group, which Ctrl-C at the terminal does not reach.
     ///
     /// # Errors
     ///
@@ -56,7 +56,7 @@ impl Drop for TiedChild {
 
 /// Terminates the process immediately, without running exit handlers.
 ///
-/// A normal exit would tear down those libraries and crash threads that still use them.
+/// A normal exit would tear down native libraries, and crash the threads that still use them.
 pub fn exit(status: i32) -> ! {
     // SAFETY: `_exit` only makes a system call.
     unsafe { libc::_exit(status) }

@@ -65,7 +65,7 @@ impl Unit {
         }
     }
 
-    /// Formats the rate and, once that is known, the remaining time. Each follows a comma.
+    /// Formats the rate and, if known, the remaining time, as in ", 12 files/s, 3 minutes left".
     fn pace(&self, reading: &Reading) -> String {
         let rate = reading.per_second;
         let mut text = match self {
@@ -121,7 +121,8 @@ pub fn bytes(length: u64, action: &'static str) -> ProgressBar {
     start(ProgressBar::new(length), action, Unit::Bytes)
 }
 
-/// Like [`bytes`], but hidden for a file below 8 MiB, which is too quick to need a bar.
+/// Returns a bar that counts bytes, but is hidden for a file below 8 MiB, which is too quick to
+/// need a bar.
 pub fn large_file(length: u64, action: &'static str) -> ProgressBar {
     match length {
         ..LARGE_FILE_BYTES => ProgressBar::hidden(),

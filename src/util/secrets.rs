@@ -1,5 +1,5 @@
-//! Knows where the user's credentials are, so that a sandbox can leave them out of a directory that
-//! it may otherwise read.
+//! Lists the locations of the user's credentials, so that a sandbox can exclude them from
+//! directories that it may otherwise read.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ const IN_SYSTEM: [&str; 2] = ["/etc/dlc", "/run/secrets"];
 
 static REGISTERED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// Records that the file or directory at `path` is secret, although it may be in an unusual place.
+/// Adds a secret file or directory to [`paths`], for credentials outside the usual locations.
 pub fn register(path: &Path) {
     REGISTERED.lock().insert(path.into());
 }

@@ -17,8 +17,8 @@ static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 /// Calls `handle` with the signal's name for every `SIGINT`, `SIGTERM` and `SIGHUP`. `SIGHUP` stays
 /// ignored under `nohup`.
 ///
-/// Afterwards the calling thread and its new threads block these signals. The kernel would otherwise
-/// deliver one to a thread that waits for a hanging mount, where no handler runs.
+/// Afterwards the calling thread and its new threads block these signals. The kernel would
+/// otherwise deliver one to a thread that waits for a hanging mount, where no handler runs.
 ///
 /// # Errors
 ///

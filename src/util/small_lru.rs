@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Holds at most `CAPACITY` values, and searches them linearly. Each value has its own lock, so a
-/// thread that fills a value blocks only the threads that need the same one.
+/// A thread-safe LRU cache of at most `CAPACITY` values, which are searched linearly. Each value
+/// has its own lock, so a thread that fills a value blocks only the threads that need that value.
 pub struct SmallLru<K, V, const CAPACITY: usize>(Mutex<VecDeque<(K, Arc<Mutex<V>>)>>);
 
 impl<K, V, const CAPACITY: usize> Default for SmallLru<K, V, CAPACITY> {
@@ -16,7 +16,8 @@ impl<K, V, const CAPACITY: usize> Default for SmallLru<K, V, CAPACITY> {
 }
 
 impl<K: PartialEq, V, const CAPACITY: usize> SmallLru<K, V, CAPACITY> {
-    /// Returns the value of `key`, which `create` makes if there is none.
+    /// Returns the value for `key`, calling `create` if it is not cached, and marks it as just
+    /// used.
     pub fn get_or_insert_with(&self, key: K, create: impl FnOnce(&K) -> V) -> Arc<Mutex<V>> {
         let mut entries = self.0.lock();
         let position = entries.iter().position(|(known, _)| *known == key);

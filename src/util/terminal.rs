@@ -28,7 +28,7 @@ const DEDUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of distinct messages remembered for deduplication.
 const RECENT_MAX: usize = 1000;
 
-/// Set while the line editor is active.
+/// The state of the console's line editor, or `None` while the editor is inactive.
 static EDITOR: Mutex<Option<EditorState>> = Mutex::new(None);
 
 struct EditorState {
@@ -142,8 +142,8 @@ pub fn print(text: &str) -> std::io::Result<()> {
     write_stdout(format!("{}\n", for_display(text)).as_bytes())
 }
 
-/// Writes to stdout without a buffer. It also waits for a slow reader if the parent has made its pipe
-/// non-blocking, as event loops do.
+/// Writes to stdout without buffering. Waits for a slow reader even if the parent process has made
+/// the pipe non-blocking, as event loops do.
 ///
 /// # Errors
 ///
@@ -170,7 +170,7 @@ pub fn counted(count: u64, noun: &str) -> String {
 /// Prints a message for the user to stderr. Write errors are ignored, since stderr may be closed.
 pub fn notice(text: &str) {
     if crate::parent::is_program() {
-        // After a line break, the name of a file could otherwise pass for a message.
+        // Encode the text as JSON, so that a file name with a line break cannot forge a message.
         return crate::parent::report(&serde_json::json!({ "notice": sanitize(text) }));
     }
     // One write, so that no log line lands in the middle of it.
@@ -178,7 +178,8 @@ pub fn notice(text: &str) {
 }
 
 thread_local! {
-    /// A node runs the commands of its console and of its HTTP server on several threads.
+    /// Whether this thread's command has `--verbose`. The flag is thread-local, because a node runs
+    /// console and HTTP commands concurrently.
     static IS_VERBOSE: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -284,7 +285,8 @@ pub fn init_logging(level: &str) {
     let is_terminal = std::io::stderr().is_terminal();
     let recent = Mutex::new(LogDeduplicator::default());
     builder.format(move |out, record| {
-        // The HTTP client logs signed URLs. A filter would not do, as `RUST_LOG` can override it.
+        // Drop the HTTP client's messages, which contain signed URLs. A log filter is not enough,
+        // because `RUST_LOG` can override it.
         if record.target().starts_with("ureq") {
             return Ok(());
         }
@@ -305,9 +307,10 @@ pub fn init_logging(level: &str) {
             log::Level::Debug | log::Level::Trace => format!(" {}", record.target()),
             _ => String::new(),
         };
-        let line = match has_journal {
-            true => format!("<{}>{}\n", syslog_priority(level), text.replace('\n', " ")),
-            false => format!("[{time} {style}{level}{style:#}{origin}] {text}\n"),
+        let line = if has_journal {
+            format!("<{}>{}\n", syslog_priority(level), text.replace('\n', " "))
+        } else {
+            format!("[{time} {style}{level}{style:#}{origin}] {text}\n")
         };
         // Bypass `out`, because the line may have to be buffered.
         write_log(&line)

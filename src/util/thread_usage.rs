@@ -1,22 +1,22 @@
-//! Measures what a thread uses, and demotes one that uses too much.
+//! Measures the CPU time and memory use of threads, and lowers the priority of runaway threads.
 
 use std::io;
 use std::os::unix::thread::JoinHandleExt as _;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// What a thread has used since it started.
+/// The resources that a thread has used since it started.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
-    /// In user mode. The kernel's time is left out, because a lack of memory inflates it.
+    /// CPU time in user mode. Kernel time is left out, because memory pressure inflates it.
     pub cpu_time: Duration,
-    /// The memory that it has made resident, at 4 KiB per minor page fault. Freeing memory does not
-    /// reduce this, and reusing memory does not increase it.
+    /// The memory that the thread has made resident, at 4 KiB per minor page fault. Freeing memory
+    /// does not reduce this value, and reusing memory does not increase it.
     pub touched_bytes: u64,
 }
 
 impl Usage {
-    /// Takes one system call. All values are zero if the kernel does not report them.
+    /// Measures the calling thread, with one system call. All values are zero if that call fails.
     pub fn of_current_thread() -> Usage {
         // SAFETY: the struct has only numbers, and the call only writes to it.
         let usage = unsafe {
@@ -44,7 +44,8 @@ pub fn cpu_time(thread: &JoinHandle<()>) -> Option<Duration> {
     is_known.then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }
 
-/// Gives `thread` the policy `SCHED_IDLE`. Beside one busy thread, it then gets 0.3 % of a core.
+/// Gives `thread` the policy `SCHED_IDLE`. When competing with one busy thread, it then gets 0.3 %
+/// of a core.
 ///
 /// # Errors
 ///

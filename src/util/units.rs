@@ -1,4 +1,4 @@
-//! Formats times, sizes and rates with as many digits as a person wants to read.
+//! Formats durations, sizes and rates for people, rounded to a few digits.
 
 use indicatif::HumanCount;
 

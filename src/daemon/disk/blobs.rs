@@ -29,15 +29,16 @@ use super::error::{DiskError, io_error};
 
 /// Uploads always leave this many bytes free, so that the log stays writable.
 pub(crate) const FREE_BYTES_MIN: u64 = 64 << 20;
-/// Uploads also leave this many inodes free.
+/// Number of inodes that uploads always leave free.
 const FREE_INODES_MIN: u64 = 32;
 /// Writeback is started after every this many bytes, to keep the final fsync short.
 const WRITE_BACK_BYTES: u64 = 1 << 20;
 /// The last bytes of every blob file. They end with the version of the trailer.
 const MAGIC: [u8; 8] = *b"DLCBLOB1";
 const FOOTER_BYTES: u64 = 16;
-/// Maximum trailer size, in bytes. The name in it takes up to 1,024.
+/// Maximum trailer size, in bytes. The SDFS name in a trailer takes up to 1,024 bytes.
 const TRAILER_BYTES_MAX: u64 = 2048;
+/// Number of subdirectories of `blobs/`. A blob's counter selects its subdirectory, or *shard*.
 const SHARDS: u64 = 256;
 /// Maximum number of corrupt files kept for inspection.
 const QUARANTINE_MAX: usize = 100;
@@ -51,7 +52,7 @@ pub struct BlobStore {
     unreadable_dir: PathBuf,
     /// Name of the next temporary file.
     next_temporary_id: AtomicU64,
-    /// For each shard, whether this process has created and synced its directory.
+    /// For each shard (subdirectory of `blobs/`), whether this process has created and synced it.
     shard_created: Vec<AtomicBool>,
     /// Bytes that uploads must leave free for the log.
     log_reserve: AtomicU64,
@@ -106,7 +107,7 @@ impl BlobStore {
         Ok(())
     }
 
-    /// The trailers of all readable blobs in `shard`, sorted by id.
+    /// Returns the trailers of all readable blobs in the subdirectory `shard`, sorted by id.
     pub(crate) fn survey(&self, shard: u8) -> Vec<Blob> {
         let shard = self.blobs_dir.join(shard_name(shard.into()));
         let paths = list_directory(&shard).unwrap_or_default();
@@ -197,7 +198,7 @@ impl BlobStore {
         Ok(reader)
     }
 
-    /// Opens `blob` without digest verification, for a receiver that does its own.
+    /// Opens `blob` without digest verification, for a receiver that verifies the digest itself.
     pub(crate) fn open_unchecked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
         let (file, trailer) = self.open_file(&self.path(blob))?;
         Ok(BlobReader { blobs: self, file, remaining: trailer.bytes, hasher: None, trailer })
@@ -216,7 +217,7 @@ impl BlobStore {
     ///
     /// # Errors
     ///
-    /// Those of [`BlobStore::read`], and [`DiskError::BlobNotFound`] if the content differs.
+    /// Fails like [`BlobStore::read`], and with [`DiskError::BlobNotFound`] if the content differs.
     pub(crate) fn read_expecting(
         &self,
         blob: BlobId,
@@ -379,10 +380,11 @@ fn parse_blob_id(file: &Path) -> Option<BlobId> {
 }
 
 fn list_directory(directory: &Path) -> Result<Vec<PathBuf>, DiskError> {
-    let list = || -> io::Result<Vec<PathBuf>> {
-        fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
-    };
-    list().map_err(io_error("list", directory))
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
+        paths.push(entry.map_err(io_error("list", directory))?.path());
+    }
+    Ok(paths)
 }
 
 /// Reads the trailer of a file of `size` bytes. Returns `None` if it is invalid.
@@ -540,7 +542,8 @@ fn start_write_back(file: &File, offset: u64, bytes: u64) {
 #[derive(Debug)]
 pub struct BlobBatch<'a> {
     blobs: &'a BlobStore,
-    /// Opened up front, because `syncfs` reports only errors that occur after the open.
+    /// The blob directory. It is opened when the batch starts, because `syncfs` reports only errors
+    /// that occur after the open.
     blobs_dir: File,
     written: Vec<(TemporaryFile, Blob)>,
 }
@@ -602,7 +605,7 @@ pub(crate) struct BlobReader<'a> {
     blobs: &'a BlobStore,
     pub(crate) file: File,
     remaining: u64,
-    /// Set if the digest is verified.
+    /// The running hash of the bytes read so far, or `None` if the digest is not verified.
     hasher: Option<blake3::Hasher>,
     trailer: Blob,
 }

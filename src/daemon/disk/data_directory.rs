@@ -45,22 +45,23 @@ struct IdentityFile {
 pub struct DataDirectory {
     path: PathBuf,
     identity: Identity,
-    /// Whether the identity differs from the one on disk.
+    /// Whether the identity has changed since it was last saved.
     unsaved: bool,
     /// The listen address, until it has been saved.
     address: Option<SocketAddr>,
     /// The serialized event history, until it has been saved.
     history: Option<String>,
-    /// The kernel releases the lock when the process exits, even after a crash.
+    /// The exclusive lock on the directory. The kernel releases it even if the process crashes.
     _lock: FileLock,
 }
 
-/// Who may open a data directory.
+/// Which processes may open a data directory, which decides how the directory is locked.
 #[derive(Clone, Copy)]
 pub(crate) enum Users {
-    /// Two nodes could open it at once and corrupt it, so it needs a real lock.
+    /// Any node may open the directory. Two nodes at once would corrupt it, so `flock` is required.
     Any,
-    /// It has a random name, which only one temporary node is told.
+    /// Only the temporary node of one `dlc` command knows the directory's random name, so a lease
+    /// file suffices on a file system without `flock`.
     OneCommand,
 }
 
@@ -71,8 +72,8 @@ pub fn last_address(path: &Path) -> Option<SocketAddr> {
 }
 
 /// Gives the data directory `path` a new name and storage id, because the live node at `holder`
-/// has its current identity. The replicas are kept, and so is the log, from which the cluster
-/// learns about files that it never had.
+/// uses its current identity. The replicas and the log are kept. From that log, the cluster learns
+/// about files that it never had.
 ///
 /// # Errors
 ///
@@ -220,12 +221,13 @@ impl DataDirectory {
         }
     }
 
-    /// Sets whether this node is a worker. A worker may become a storage node at any start.
+    /// Sets whether this node is a worker (`--worker`), which never votes or holds replicas. A
+    /// worker may become a storage node at any start.
     ///
     /// # Errors
     ///
-    /// Fails if a storage node of a cluster would become a worker. Even without a vote or a replica
-    /// on this disk, the coordinator may be about to give it one.
+    /// Fails if a storage node of a cluster would become a worker. Even if the node has no vote and
+    /// no replica yet, the coordinator may be about to assign them.
     pub(crate) fn set_worker(&mut self, is_worker: bool) -> Result<(), DiskError> {
         if is_worker && !self.identity.is_worker && self.identity.cluster.is_some() {
             return Err(DiskError::NotWorker(self.path.clone()));
@@ -317,11 +319,14 @@ fn lock(path: &Path, users: Users) -> Result<FileLock, DiskError> {
         Users::Any => FileLock::try_new(&name),
         Users::OneCommand => FileLock::try_new_or_lease(&name),
     };
-    let refusal = |cause: io::Error| match cause.kind() {
-        io::ErrorKind::Unsupported => DiskError::NoLocks(path.into()),
-        _ => io_error("lock", &name)(cause),
-    };
-    lock.map_err(refusal)?.ok_or_else(|| DiskError::InUse(path.into()))
+    match lock {
+        Ok(Some(lock)) => Ok(lock),
+        Ok(None) => Err(DiskError::InUse(path.into())),
+        Err(cause) if cause.kind() == io::ErrorKind::Unsupported => {
+            Err(DiskError::NoLocks(path.into()))
+        }
+        Err(cause) => Err(io_error("lock", &name)(cause)),
+    }
 }
 
 /// Reads the identity. Returns `None` if the directory is new.

@@ -67,7 +67,7 @@ pub enum DiskError {
     Format {
         /// The data directory.
         path: PathBuf,
-        /// The content of its `format` file.
+        /// The content of the directory's `format` file.
         found: String,
         /// The format that this version supports.
         expected: &'static str,
@@ -79,8 +79,8 @@ pub enum DiskError {
          describes. To start with an empty node instead, use another --data-dir"
     )]
     Outdated(PathBuf),
-    /// Release 0.2 has used the data directory, but its log still has entries of release 0.1. It was
-    /// not modified.
+    /// Release 0.2 has used the data directory, but its log still has entries of release 0.1. It
+    /// was not modified.
     #[error(
         "the log in {0} still has entries of release 0.1, which this release no longer reads. \
          Nothing was changed: start release 0.2 again, and let it compact its log, as \
@@ -95,7 +95,7 @@ pub enum DiskError {
     WrongNode {
         /// The identity file.
         path: PathBuf,
-        /// The name in that file.
+        /// The node name in the identity file.
         owner: NodeId,
         /// The value of `--name`.
         requested: NodeId,
@@ -105,7 +105,7 @@ pub enum DiskError {
     Identity {
         /// The identity file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the identity file.
         cause: IdentityError,
     },
     /// The log cannot be replayed. It was not modified.
@@ -115,7 +115,7 @@ pub enum DiskError {
         path: PathBuf,
         /// The start of the first invalid frame.
         offset: usize,
-        /// What is wrong with it.
+        /// What is wrong with the log.
         damage: LogDamage,
     },
     /// The content of this log file is unknown, so it accepts no more writes.
@@ -144,7 +144,7 @@ pub enum DiskError {
     Corrupt {
         /// The affected blob.
         blob: BlobId,
-        /// Where its file was moved.
+        /// Where the blob's file was moved.
         path: PathBuf,
     },
 }
@@ -175,13 +175,13 @@ pub enum LogDamage {
     /// The file does not start like a log.
     #[error("unrecognized file header")]
     Header,
-    /// An invalid frame is not the last one, so a crash does not explain it.
+    /// A valid frame follows an invalid frame, which a torn write cannot explain.
     #[error("a valid frame follows at byte {next}")]
     InvalidFrame {
         /// The offset of the next valid frame.
         next: usize,
     },
-    /// The lengths of a frame's records do not add up to its own.
+    /// The lengths of a frame's records do not add up to the length of its payload.
     #[error("a record extends past its frame")]
     RecordLength,
     /// A record cannot be decoded.

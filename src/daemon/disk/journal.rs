@@ -32,7 +32,8 @@ use super::blobs::FREE_BYTES_MIN;
 use super::durable::{install_replacement, replace_file, write_replacement};
 use super::error::{DiskError, LogDamage, io_error};
 
-/// Ends with the version of the frames and records. Commands and snapshots have their own.
+/// The first bytes of a log file, which end with the format version of the frames and records.
+/// Commands and snapshots are versioned separately.
 const HEADER: [u8; 8] = *b"DLCLOG01";
 const MAGIC: [u8; 4] = *b"\x01fr\x02";
 const FRAME_HEADER_BYTES: usize = 12;
@@ -46,7 +47,7 @@ const PREALLOCATION_STEP: u64 = 4 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Record {
     HardState(HardState),
-    /// Deletes this entry and all after it.
+    /// Deletes the entry at this index and all later entries.
     Truncate(Index),
     Entry(Entry),
     /// Replaces everything before this record.
@@ -63,7 +64,7 @@ pub struct Journal {
     end: u64,
     /// Size of the state in the latest snapshot.
     state_bytes: u64,
-    /// Set after a failed write, when the content of the file is unknown.
+    /// Whether a failed write has left the content of the file unknown, which forbids more writes.
     poisoned: bool,
 }
 
@@ -121,6 +122,7 @@ impl Journal {
         if self.poisoned {
             return Err(DiskError::LogPoisoned(self.path.clone()));
         }
+        // Assume failure until the write is complete, so that an early return poisons the log.
         self.poisoned = true;
         let end = match write.snapshot {
             Some(_) => HEADER.len() as u64,
@@ -189,7 +191,7 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(PersistentState, usize), DiskErr
 }
 
 /// Returns whether this release can decode the snapshot and all commands of the log in `directory`.
-/// It changes nothing.
+/// The log is not modified.
 pub(super) fn is_decodable(directory: &Path) -> Result<bool, DiskError> {
     let path = directory.join("log");
     if !path.exists() {
@@ -241,7 +243,8 @@ pub(crate) fn discard(directory: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// The checksum covers the offset, so that a frame is valid only at its original position.
+/// Returns the CRC-32 of a frame. The checksum covers the offset, so that a frame is valid only at
+/// its original position.
 fn checksum(offset: u64, payload: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&offset.to_le_bytes());

@@ -1,4 +1,4 @@
-//! Fails when a type changes that a data directory or a part contains.
+//! Detects changes to the types that are serialized in a data directory or in a Parquet part.
 
 use dlc_node::state::ReplicatedState;
 use dlc_protocol::listing::ListedFile;

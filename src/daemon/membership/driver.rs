@@ -52,9 +52,9 @@ pub(crate) struct MembershipDriver {
     /// Whether the view has changed since it was last sent.
     view_changed: bool,
     joining: Option<JoinProgress>,
-    /// Overflow queue of `events`.
+    /// Events for the `node` thread that have not yet fit into its channel.
     queued_events: VecDeque<NodeEvent>,
-    /// Overflow queue of `disk`.
+    /// Commands for the `disk` thread that have not yet fit into its channel.
     queued_commands: VecDeque<DiskCommand>,
     /// When to save the members' addresses, or `None` if they have not changed.
     members_save_due: Option<Time>,
@@ -67,7 +67,7 @@ pub(crate) struct MembershipDriver {
     name_source: NameSource,
     /// The UDP reachability last reported to `node`.
     udp_reachable: bool,
-    /// Waits until the announcement of a stop is sent.
+    /// The reply channel of a [`PingCommand::Stop`], answered once the stop has been announced.
     stop_reply: Option<Sender<()>>,
 }
 
@@ -152,9 +152,9 @@ impl MembershipDriver {
         self.membership.handle_address_change(now, addr);
     }
 
-    /// Restarts the process as a new node if another live node has the same name or runs on a copy
-    /// of this data directory. Returns whether it does. A name conflict alone never overrides
-    /// `--name`.
+    /// Requests a restart as a new node if another live node has the same name or runs on a copy of
+    /// this data directory. Returns whether a restart was requested. A name conflict alone never
+    /// overrides `--name`.
     fn restart_with_new_name(&self, reason: &JoinRefusal) -> bool {
         let (free, holder) = match reason {
             JoinRefusal::NameInUse { suggested_name: free, holder }
@@ -174,7 +174,8 @@ impl MembershipDriver {
     /// Tells `node` when a firewall starts or stops blocking inbound datagrams.
     fn report_udp_reachability(&mut self) {
         let reachable = self.membership.receives_datagrams();
-        if reachable != std::mem::replace(&mut self.udp_reachable, reachable) {
+        if reachable != self.udp_reachable {
+            self.udp_reachable = reachable;
             let addr = self.listen;
             let state = if reachable { "open" } else { "closed: open it" };
             log::warn!("firewall on this machine: UDP port {} is {state}", addr.port());
@@ -293,22 +294,28 @@ impl MembershipHandler for MembershipDriver {
                 return Ok(Some(Step::Exchange(Exchange { id, to, request })));
             }
             Output::ViewChanged => self.view_changed = true,
-            Output::SaveClusterId { cluster, is_founder: begins } => {
-                self.queued_events.push_back(NodeEvent::PrepareJoin { cluster, bootstrap: begins });
+            Output::SaveClusterId { cluster, is_founder: bootstrap } => {
+                self.queued_events.push_back(NodeEvent::PrepareJoin { cluster, bootstrap });
             }
             Output::Joined { member, cluster } => {
                 *self.shared.cluster.write() = Some(cluster);
                 log::info!("joined cluster {cluster:?} as {}", member.process_id());
                 self.queued_events.push_back(NodeEvent::Joined { member, cluster });
             }
-            Output::JoinRefused { reason } | Output::Evicted { reason }
-                if self.restart_with_new_name(&reason) => {}
             Output::JoinRefused { reason } => {
-                log::error!("cannot join: {reason}");
-                self.queued_events.push_back(NodeEvent::JoinRefused(reason));
+                let is_restarting = self.restart_with_new_name(&reason);
+                if !is_restarting {
+                    log::error!("cannot join: {reason}");
+                    self.queued_events.push_back(NodeEvent::JoinRefused(reason));
+                }
             }
             Output::Left => self.queued_events.push_back(NodeEvent::Left),
-            Output::Evicted { reason } => return Err(ThreadError::Evicted(reason)),
+            Output::Evicted { reason } => {
+                let is_restarting = self.restart_with_new_name(&reason);
+                if !is_restarting {
+                    return Err(ThreadError::Evicted(reason));
+                }
+            }
             Output::SaveIncarnation(incarnation) => {
                 self.queued_commands.push_back(DiskCommand::SaveIncarnation(incarnation));
             }

@@ -1,5 +1,5 @@
-//! An introducer, in its own process or in that of a node: runs the [`Introducer`] state machine on
-//! a `ping` thread, and serves membership requests over TCP.
+//! Runs an introducer, in its own process or inside a node: drives the [`Introducer`] state machine
+//! on a `ping` thread, and serves membership requests over TCP.
 
 use std::net::{IpAddr, SocketAddr};
 use std::slice::from_mut;
@@ -27,7 +27,7 @@ use crate::system::random_bytes;
 
 struct IntroducerDriver {
     introducer: Introducer,
-    /// The node in the same process.
+    /// The shared state of the node that hosts this introducer, or `None` for a standalone process.
     host: Option<Arc<Shared>>,
 }
 
@@ -108,11 +108,11 @@ pub fn start_introducer(bound: BoundSockets, keyring: Keyring) -> Result<Daemon,
 }
 
 impl Daemon {
-    /// Starts an introducer that ends with this node. If it fails, so does the node.
+    /// Starts an introducer inside this node's process. A failure of the introducer stops the node.
     ///
     /// # Errors
     ///
-    /// As for [`start_introducer`].
+    /// Fails if the system refuses a thread, a file descriptor or random bytes.
     pub fn host_introducer(&mut self, bound: BoundSockets) -> Result<(), StartError> {
         let introducer = start(bound, self.shared.keyring.clone(), Some(self.shared.clone()))?;
         let failures = introducer.exit_reasons.clone();

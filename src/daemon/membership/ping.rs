@@ -1,8 +1,8 @@
 //! The `ping` thread: owns the UDP socket and the membership state machine of a node or an
 //! introducer.
 //!
-//! It drains the socket before firing timers. Otherwise a process resuming from a pause would
-//! suspect its neighbours while their acks are still in the receive buffer.
+//! The thread drains the socket before firing timers. Otherwise a process resuming from a pause
+//! would suspect its neighbours while their acks are still in the receive buffer.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -28,21 +28,21 @@ const INPUTS_PER_ITERATION_MAX: usize = 1000;
 /// Delay after receiving a datagram that cannot be decrypted. During a flood it batches the reads,
 /// which takes less CPU time from running jobs.
 const UNAUTHENTICATED_BACKOFF: Duration = Duration::from_millis(1);
-/// Maximum time between iterations, since each one retries the sends to full channels.
+/// Maximum time between loop iterations, which bounds the delay of retried sends to full channels.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The action that the thread takes for one output of the state machine.
 pub(crate) enum Step {
     Transmit(SocketAddr, Datagram),
     Exchange(Exchange),
-    /// None: [`MembershipHandler::poll_step`] has handled the output itself.
+    /// No action is needed: [`MembershipHandler::poll_step`] has handled the output itself.
     Handled,
 }
 
 /// A membership state machine, together with the code that handles its outputs.
 pub(crate) trait MembershipHandler: Send {
     fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram);
-    /// Called for each datagram that holds no message.
+    /// Handles a datagram that yields no message, such as a handshake or undecryptable data.
     fn handle_unreadable_datagram(&mut self, _now: Time) {}
     fn handle_command(&mut self, now: Time, command: PingCommand);
     fn handle_timeout(&mut self, _now: Time) {}
@@ -62,7 +62,7 @@ pub(crate) struct PingThread<C> {
     pub(crate) waker: Waker,
     pub(crate) commands: Receiver<PingCommand>,
     pub(crate) exchanges: Sender<Exchange>,
-    /// Closed on shutdown.
+    /// The shutdown signal: this channel closes when the thread must exit.
     pub(crate) stop: Receiver<()>,
     pub(crate) shared: Arc<Shared>,
 }

@@ -33,7 +33,7 @@ pub(crate) fn discover(
     Some(SocketAddr::new(ip, listen.port()))
 }
 
-/// The IP address at which other machines reach this one, or `None` if it is offline.
+/// The IP address at which other machines reach this machine, or `None` if it is offline.
 ///
 /// This is `advertised`, unless that is a loopback or unspecified address, as in a single-machine
 /// cluster. Then it is the source address of the default route.

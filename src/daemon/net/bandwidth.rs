@@ -1,9 +1,10 @@
-//! The `bandwidth` thread: detects whether this machine is behind a slow link (guarantee P17).
+//! The `bandwidth` thread: detects whether this machine is behind a slow link. Such a machine must
+//! be reported, and then at most double the median latency of others' `put`s (guarantee P17).
 //!
 //! A slow transfer does not reveal which end is the bottleneck, and a node that receives no files
-//! would never notice that its link has recovered. The node therefore measures actively, downloading
-//! samples from several random machines in parallel. It does so only while it keeps receiving
-//! blobs, or while it is marked slow.
+//! would never notice that its link has recovered. The node therefore measures actively,
+//! downloading samples from several random machines in parallel. It does so only while it keeps
+//! receiving blobs, or while it is marked slow.
 //!
 //! A busy processor must not look like a slow link, at either end:
 //!
@@ -33,15 +34,17 @@ use crate::storage::incoming::ActiveUploads;
 
 /// A link is slow if it delivers fewer bytes per second than this.
 const RATE_MIN: f64 = (1 << 20) as f64;
-/// A [`Channel`] sends this much in one system call.
+/// Size of the test data for one measurement. A [`Channel`] sends this much in one system call.
 const SAMPLE_BYTES: usize = CHUNK_MAX;
-/// The receiver abandons a sample after it has waited this long for it.
+/// Maximum time to wait for a sample. The rate is then computed from the bytes received so far.
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
 const TICK: Duration = Duration::from_millis(25);
 const SENDERS_MAX: usize = 3;
-/// Generous, because queueing on a saturated link delays packets by seconds.
+/// Timeout for connecting to the sender of a sample. It is generous, because queueing on a
+/// saturated link delays packets by seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Transfers count as sustained if writes are pending at two consecutive polls this far apart.
+/// Interval between checks for incoming blobs. Transfers count as sustained if writes are pending
+/// at two consecutive checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between measurements.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(10);
@@ -106,13 +109,15 @@ impl BandwidthMonitor {
         // A random choice spreads the load, and does not depend on the same few members each time.
         members.sort_by_cached_key(|member| (member.slow, rng.next_u64()));
         std::thread::scope(|scope| {
-            let start = |addr| {
-                std::thread::Builder::new()
-                    .spawn_scoped(scope, move || receive_sample(addr, &self.shared))
-            };
-            let threads = Vec::from_iter(
-                members.iter().take(SENDERS_MAX).flat_map(|member| start(member.addr)),
-            );
+            let mut threads = Vec::new();
+            for member in members.iter().take(SENDERS_MAX) {
+                let addr = member.addr;
+                let spawned = std::thread::Builder::new()
+                    .spawn_scoped(scope, move || receive_sample(addr, &self.shared));
+                if let Ok(thread) = spawned {
+                    threads.push(thread);
+                }
+            }
             threads.into_iter().filter_map(|thread| thread.join().ok()?.ok()).reduce(|a, b| a + b)
         })
     }

@@ -16,7 +16,7 @@ use dlc_transport::{connect_udp, dial};
 use crate::ping_handle::{Exchange, PingCommand, PingHandle};
 use crate::system::random_bytes;
 
-/// Pool size. Once this many hosts are unreachable at the same time, other requests are delayed.
+/// Number of `dial-N` threads. Once this many hosts are unreachable, other requests are delayed.
 pub(crate) const DIAL_THREADS: usize = 4;
 /// Capacity of the pool's request channel.
 pub(crate) const EXCHANGES_MAX: usize = 64;
@@ -26,7 +26,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Number of UDP reachability probes sent to a new node.
 const UDP_PROBE_ATTEMPTS: u64 = 3;
 const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// By this time the exchange has expired in the state machine.
+/// How long to wait for space in the channel to `ping` when reporting a result. By then the
+/// exchange has expired in the state machine anyway.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(exchanges: Receiver<Exchange>, ping: PingHandle, keyring: &Keyring) {
@@ -36,18 +37,25 @@ pub(crate) fn run(exchanges: Receiver<Exchange>, ping: PingHandle, keyring: &Key
     }
 }
 
+/// Sends `request` on a new connection, and reads the reply.
+fn send_request(
+    to: SocketAddr,
+    request: &MembershipRequest,
+    keyring: &Keyring,
+) -> Result<MembershipReply, WireError> {
+    let mut channel = dial(to, Purpose::Membership, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT)?;
+    send_message(&mut channel, request)?;
+    read_message(&mut channel)
+}
+
+/// Performs a membership request, and translates the result for the state machine. A probe of a new
+/// node also tests whether that node is reachable over UDP.
 pub(crate) fn exchange(
     to: SocketAddr,
     request: &MembershipRequest,
     keyring: &Keyring,
 ) -> Result<MembershipReply, ExchangeError> {
-    let round_trip = || -> Result<MembershipReply, WireError> {
-        let purpose = Purpose::Membership;
-        let mut channel = dial(to, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT)?;
-        send_message(&mut channel, request)?;
-        read_message(&mut channel)
-    };
-    match (round_trip(), request) {
+    match (send_request(to, request, keyring), request) {
         (Ok(MembershipReply::Present { digest, .. }), MembershipRequest::Probe { is_new, .. }) => {
             let udp_reachable = !is_new || is_udp_reachable(to, keyring);
             Ok(MembershipReply::Present { digest, gets_datagrams: udp_reachable })

@@ -9,7 +9,8 @@ use crate::config::{HostPort, NodeArguments, ResolvedHosts};
 use crate::ping_handle::{PingCommand, PingHandle};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
-/// A send that times out is retried after the next lookup.
+/// How long to wait for space in the channel to `ping`. A failed send is retried after the next
+/// lookup.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports address changes to the `ping` thread until `stop` is closed.

@@ -44,7 +44,7 @@ pub(crate) struct Peer {
 /// Sends messages to one member. Dropping it stops the thread.
 pub(crate) struct PeerHandle {
     pub(crate) addr: SocketAddr,
-    /// `None` only during drop.
+    /// The queue of messages to send. `None` only while the handle is being dropped.
     queue: Option<Sender<PeerMessage>>,
     waker: Waker,
 }
@@ -69,7 +69,7 @@ impl PeerHandle {
         Ok(PeerHandle { addr, queue: Some(queue), waker })
     }
 
-    /// Drops the message if the queue is full.
+    /// Queues a message without blocking, or drops the message if the queue is full.
     pub(crate) fn send(&self, message: PeerMessage, shared: &Shared) {
         let queue = self.queue.as_ref().expect("set until dropped");
         if queue.try_send(message).is_err() {
@@ -132,7 +132,8 @@ impl PeerThread {
                 Err(error) => {
                     log::debug!("cannot connect to {}: {error}", self.peer.id.node);
                     let now = self.shared.clock.now();
-                    if *failing_since.get_or_insert(now) + UNREACHABLE_AFTER <= now {
+                    let first_failure = *failing_since.get_or_insert(now);
+                    if first_failure + UNREACHABLE_AFTER <= now {
                         self.report_reachability(false);
                     }
                     // The peer may have crashed before a connection was ever established.

@@ -1,7 +1,7 @@
 //! Holds new connections until their first handshake message is complete.
 //!
-//! Until then they cost no thread, and a byte that trickles in wakes none: a thread for each of 1,000
-//! slow connections took 120 MiB, and a sixth of a job's rate.
+//! A waiting connection has no thread, and bytes that trickle in cause no wakeup. With a thread per
+//! connection, 1,000 slow connections took 120 MiB and a sixth of a job's throughput.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
@@ -20,7 +20,7 @@ use crate::shared::PendingHandshakes;
 
 /// Deadline for the whole handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Stands for the listener in an event. Connections are numbered from 1.
+/// The number that identifies the listener in epoll events. Connections are numbered from 1.
 const LISTENER: u64 = 0;
 const EVENTS_MAX: usize = 64;
 
@@ -28,14 +28,14 @@ const EVENTS_MAX: usize = 64;
 pub(super) struct Arrival {
     pub(super) stream: Arc<TcpStream>,
     pub(super) from: SocketAddr,
-    /// When its handshake must be complete.
+    /// The time by which the connection must complete its handshake.
     pub(super) deadline: Instant,
 }
 
 pub(super) struct WaitingRoom {
     listener: TcpListener,
     epoll: OwnedFd,
-    /// By number, and so by deadline.
+    /// The connections whose first message is incomplete, by arrival number and thus by deadline.
     waiting: BTreeMap<u64, Arrival>,
     last_number: u64,
     ready: VecDeque<Arrival>,
@@ -50,7 +50,8 @@ impl WaitingRoom {
         Ok(WaitingRoom { listener, epoll, waiting, last_number: LISTENER, ready: VecDeque::new() })
     }
 
-    /// Blocks until something happens, and returns a connection if one is ready for its handshake.
+    /// Returns a connection that is ready for its handshake. If there is none, blocks until a
+    /// socket event or a deadline, and returns `None` if there is still none.
     pub(super) fn next(&mut self, handshakes: &PendingHandshakes) -> io::Result<Option<Arrival>> {
         if self.ready.is_empty() {
             self.close_expired(handshakes);
@@ -91,7 +92,8 @@ impl WaitingRoom {
         Ok(())
     }
 
-    /// A connection without its message has been closed, by its peer or by an eviction.
+    /// Moves a readable connection to the ready queue. If its first message is incomplete, the
+    /// connection was closed by the peer or evicted, and is dropped instead.
     fn release(&mut self, arrival: Arrival, handshakes: &PendingHandshakes) {
         let stream = &arrival.stream;
         let is_ready = epoll::delete(&self.epoll, stream).is_ok()
@@ -106,7 +108,8 @@ impl WaitingRoom {
             self.waiting.first_entry().filter(|entry| entry.get().deadline <= now)
         {
             let Arrival { stream, .. } = oldest.remove();
-            // A subprocess that is being spawned may keep the socket open, and so registered.
+            // Closing is not enough to leave the epoll set, because a subprocess that is being
+            // spawned may hold a duplicate of the descriptor.
             let _ = epoll::delete(&self.epoll, &stream);
             handshakes.remove(&stream);
         }

@@ -1,9 +1,9 @@
 //! Stops the Parquet encoder of a job that was cancelled.
 //!
-//! Such a job still saves the rows that exist, so that the next run need not compute them again.
-//! But a stranger's dataset decides how long each row takes to encode, so that work has a limit. A
-//! worker that reaches the limit loses its rows, and a writer leaves the table as a killed run
-//! does.
+//! A cancelled job still saves its finished rows, so that the next run need not compute them again.
+//! But an untrusted dataset can make rows very slow to encode, so that work has a time limit. A
+//! `part` thread that reaches the limit loses its rows, and a `writer` thread leaves the table as
+//! if the process had been killed.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use dlc_util::thread_usage::Usage;
 
-/// The CPU time that a thread may use after its job was cancelled. It suffices for about 50,000
-/// embeddings. Time on the clock would make a slow disk or a busy machine cost rows.
+/// The CPU time that a thread may use after its job was cancelled, enough to encode about 50,000
+/// embeddings. A limit on wall-clock time would lose rows on a slow disk or a busy machine.
 const GRACE_TIME: Duration = Duration::from_secs(4);
 
-/// The thread has used up its time.
+/// The error of a thread that has used up [`GRACE_TIME`] since its job was cancelled.
 #[derive(Debug, thiserror::Error)]
 #[error("the job was cancelled")]
 pub(super) struct Cancelled;

@@ -1,5 +1,5 @@
-//! Decodes a part in a sandbox. Whoever can write to a destination could forge one that makes the
-//! Parquet decoder allocate all memory.
+//! Decodes a part (one Parquet file of a result table) in a sandbox. Anyone who can write to the
+//! output directory could forge a part that makes the Parquet decoder allocate all memory.
 
 use std::io;
 use std::time::Duration;
@@ -18,17 +18,17 @@ const WORKLOAD: &str = "part";
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 const CPU_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Why a part gives no rows.
+/// Why a Parquet part could not be decoded.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub(super) enum DecodeFailure {
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
-    /// The message of the decoder.
+    /// The Parquet decoder rejected the file, with this message.
     #[error("{0}")]
     Damaged(String),
 }
 
-/// Decodes a part of a job with this `output`. May block.
+/// Decodes the Parquet `file` in a sandbox, with the schema that `output` implies. May block.
 pub(super) fn decode(output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, DecodeFailure> {
     let length = (file.len() as u64).to_le_bytes();
     let request = [&length, file, &encode(output)];
@@ -36,8 +36,8 @@ pub(super) fn decode(output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Decod
     Ok(decode_large(&rows).map_err(|_| SandboxError::MalformedMessage)?)
 }
 
-/// If this process was started as the sandbox for parts, runs that and exits. Otherwise returns
-/// immediately. The `main` of a node must call this first.
+/// Serves decode requests and exits, if this process was started as the sandbox for Parquet parts.
+/// Otherwise returns immediately. The `main` of a node must call this function first.
 pub fn run_if_sandboxed() {
     if std::env::args_os().skip(1).eq([SANDBOX_FLAG, WORKLOAD]) {
         exit_after(serve());

@@ -1,4 +1,4 @@
-//! Encodes the rows of a part as Parquet.
+//! Encodes result rows as a part: one Parquet file of a job's table.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::cancellation::Cancellation;
 #[derive(Default)]
 pub(super) struct PartEncoder {
     pub(super) cancellation: Cancellation,
-    /// The classes of the model, for the parts of a table in a destination.
+    /// The model's class names, to be recorded in the parts of a table written with `--out DIR/`.
     pub(super) labels: Option<Arc<[String]>>,
 }
 

@@ -1,4 +1,5 @@
-//! What a writer gets from its node: the destination, SDFS, and Parquet.
+//! Provides the I/O of a table's writer ([`dlc_sink::Writer`]): access to the output directory,
+//! reads from SDFS, and Parquet encoding and decoding.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
@@ -13,7 +14,7 @@ use crate::storage::reader::ReplicaReader;
 
 pub(super) struct NodeEnvironment {
     pub(super) writable: Writable,
-    /// The path or address of the destination.
+    /// The path or S3 address of the job's output directory.
     pub(super) root: String,
     pub(super) storage: Box<dyn Storage + Send>,
     pub(super) reader: ReplicaReader,

@@ -1,5 +1,8 @@
-//! The `job-files` thread: on the coordinator, uploads the pages, the logged rows and the summaries
-//! of jobs to their replica holders, and reads pages back.
+//! The `job-files` thread: stores the coordinator's files for each job in SDFS, and reads pages
+//! back.
+//!
+//! These files hold *pages* (batches of a job's input listing), the result rows that passed through
+//! the Raft log, and the job's summary.
 
 use std::sync::Arc;
 
@@ -55,7 +58,7 @@ impl JobFileThread {
         let name = file.name();
         let file = match self.encode(upload) {
             Some(content) => self.uploader.upload(name, placement, content),
-            // The coordinator tries a file without replicas again.
+            // Report the file as having no replicas, which makes the coordinator retry.
             None => {
                 let blob = Blob { id: placement.blob, name, bytes: 0, digest: Digest::of(&[]) };
                 UploadedFile { blob, replicas: Vec::new() }
@@ -71,7 +74,10 @@ impl JobFileThread {
             JobFileContent::Page { .. } | JobFileContent::Deferred(_) => false,
         };
         // A job that was cancelled because its model is lost must still be able to end.
-        let ends_cancelled_job = matches!(&upload.file.content, JobFileContent::Summary(summary) if !summary.is_complete);
+        let ends_cancelled_job = match &upload.file.content {
+            JobFileContent::Summary(summary) => !summary.is_complete,
+            _ => false,
+        };
         let mut encoder = PartEncoder::default();
         if needs_labels && let Some(file) = &upload.labels {
             encoder.labels = self.uploader.read_labels(&upload.format.output, file);

@@ -1,4 +1,4 @@
-//! Reads the classes of a job's model, which tables record, and against which accuracy is counted.
+//! Reads the class names of a job's model, which are recorded in tables and used for accuracy.
 //!
 //! A model can have 100,000 classes, which would be too many for the log. So each node reads the
 //! model's manifest, or the job's zero-shot labels, from SDFS once.
@@ -15,8 +15,8 @@ use crate::storage::reader::{ReadError, ReplicaReader, read_local};
 /// Size limit of a manifest or of zero-shot labels, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
-/// Returns the classes that `file` names, in the model's order. `output` describes the job's rows.
-/// This function may block.
+/// Returns the class names in the model's order. `file` holds zero-shot labels if `output` has its
+/// own label set, and the model's manifest otherwise. The result is cached. May block.
 ///
 /// # Errors
 /// No replica of the file can be read.
@@ -39,7 +39,7 @@ pub(super) fn read_labels(
         Some(_) => LabelSet::parse(&content).map(|set| set.labels),
         None => Manifest::parse(&content, "").ok().map(|manifest| manifest.class_names()),
     };
-    // No node has computed a row with a file that cannot be parsed.
+    // If the file cannot be parsed, no node has computed a row with it, so no names are needed.
     let labels: Arc<[String]> = parsed.unwrap_or_default().into();
     *cached.lock() = Some(labels.clone());
     Ok(labels)

@@ -1,4 +1,8 @@
-//! The threads that store the rows of jobs as Parquet parts.
+//! The threads that store the result rows of jobs.
+//!
+//! A *part* is one Parquet file of a job's table, and a *destination* is the directory or bucket of
+//! `--out DIR/`. Nodes *stage* parts there under temporary names. The one node that holds the
+//! table's lease, the *writer*, renames them into the table.
 //!
 //! | module | runs on | does |
 //! |---|---|---|

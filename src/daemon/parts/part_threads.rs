@@ -1,6 +1,7 @@
-//! The `part` threads, each of which encodes and stores one part of the rows that this node holds.
+//! The `part` threads. Each encodes result rows that this node has computed as one Parquet file (a
+//! *part*), and stores it in SDFS or in the job's output directory.
 //!
-//! Any access to a destination can hang, so nobody waits for such a thread. The state machine
+//! Any access to an output directory can hang, so these threads are never joined. The state machine
 //! limits their number: see [`dlc_scheduler::row_store`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,7 +22,7 @@ use super::encoder::PartEncoder;
 use super::uploader::Uploader;
 use crate::storage::scrub::Scrubber;
 
-/// The `node` thread's handle of the `part` threads. No method blocks.
+/// Starts and cancels `part` threads on behalf of the `node` thread. No method blocks.
 pub(crate) struct PartThreads {
     writable: Writable,
     scrubber: Scrubber,
@@ -40,7 +41,7 @@ impl PartThreads {
         PartThreads { writable, scrubber, results, running: Vec::new() }
     }
 
-    /// Starts writing a part. Returns its report if no thread can be started.
+    /// Starts a thread that writes `rows` as a part. Returns a failure event if it cannot start.
     pub(crate) fn start(&mut self, order: PartOrder, rows: Vec<Row>) -> Option<NodeEvent> {
         self.running.retain(|part| !part.thread.is_finished());
         let PartOrder { job, id, .. } = order;
@@ -56,7 +57,8 @@ impl PartThreads {
         };
         let results = self.results.clone();
         let spawned = std::thread::Builder::new().name("part".into()).spawn(move || {
-            // Kept values come from outside. If they cause a panic, the job must not wait forever.
+            // Columns copied from the dataset are untrusted. If they make the encoder panic, the
+            // failure must still be reported, or the job would wait forever.
             let result = catch_unwind(AssertUnwindSafe(|| part.write(rows)));
             let panicked = PartFailure::Encoding("the encoder has panicked".into());
             // Fails only during shutdown.
@@ -73,8 +75,8 @@ impl PartThreads {
         }
     }
 
-    /// Limits the time for encoding the parts of `job`. That includes the parts that the coordinator
-    /// has given up because they took too long.
+    /// Limits the remaining CPU time for encoding the parts of the cancelled `job`. The limit also
+    /// applies to parts that the coordinator has abandoned because they took too long.
     pub(crate) fn limit(&self, job: JobId) {
         for part in self.running.iter().filter(|part| part.job == job) {
             part.cancellation.request();

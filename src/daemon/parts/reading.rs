@@ -1,4 +1,5 @@
-//! Serves parts to clients, which may lack the mount or the credentials of a destination.
+//! Serves the parts (Parquet files) of a result table to clients, which may lack the mount or the
+//! credentials for the output directory.
 
 use dlc_protocol::client::{PART_CHUNK_MAX, Refusal, Reply};
 use dlc_protocol::listing::ByteRange;
@@ -6,25 +7,25 @@ use dlc_protocol::parts::{DestinationFile, PartName};
 use dlc_sink::{StorageError, list_parts, recorded_commits};
 use dlc_source::Writable;
 
-/// Lists the parts in `root`. May block.
+/// Lists the Parquet parts of the table in the directory `root`. May block.
 pub(crate) fn list(writable: &Writable, root: &str) -> Reply {
     let parts = writable.destination(root).and_then(|storage| list_parts(&*storage));
     parts.map_or_else(|error| refuse(root, &error), Reply::Parts)
 }
 
-/// Returns the commits of the models of the table in `root`. May block.
+/// Returns the Hugging Face commits of the models that computed the table in `root`. May block.
 pub(crate) fn commits(writable: &Writable, root: &str) -> Reply {
     let commits = writable.destination(root).and_then(|storage| recorded_commits(&*storage));
     commits.map_or_else(|error| refuse(root, &error), Reply::TableCommits)
 }
 
-/// Reads the next bytes of a part in `root`. May block.
+/// Reads up to [`PART_CHUNK_MAX`] bytes at `offset` of the part `name` in `root`. May block.
 pub(crate) fn read(writable: &Writable, root: &str, name: PartName, offset: u64) -> Reply {
     let range = ByteRange { offset: offset.min(i64::MAX as u64), length: PART_CHUNK_MAX };
     let storage = writable.destination(root);
     match storage.and_then(|storage| storage.read(DestinationFile::Part(name), range)) {
         Ok(bytes) => Reply::Bytes(bytes),
-        // The client notices that it is shorter than it was listed.
+        // The client notices the deletion, because it gets fewer bytes than the listed size.
         Err(StorageError::Missing) => Reply::Bytes(Vec::new()),
         Err(error) => refuse(root, &error),
     }

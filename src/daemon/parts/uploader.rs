@@ -1,4 +1,4 @@
-//! The accesses to SDFS that the files of a job need, on the coordinator and on its workers.
+//! Uploads and reads the SDFS files of jobs, for the `job-files` and `part` threads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::labels::read_labels;
 use crate::storage::reader::ReplicaReader;
 use crate::storage::scrub::Scrubber;
 
-/// Size limit of a page, in bytes.
+/// Maximum size of a file that [`Uploader::read`] loads into memory, in bytes.
 const READ_BYTES_MAX: u64 = 1 << 30;
 
 struct EncodedFile {
@@ -34,7 +34,7 @@ impl BlobSource for EncodedFile {
     }
 }
 
-/// Stores the files of jobs, and reads what they need. All methods may block.
+/// Uploads the files of jobs to SDFS, and reads input listings and class names. Methods may block.
 pub(super) struct Uploader {
     dialer: Dialer,
     reader: ReplicaReader,
@@ -46,7 +46,8 @@ impl Uploader {
         Uploader { dialer, reader: ReplicaReader::new(scrubber) }
     }
 
-    /// Returns the file with the targets that have stored it, which may be none.
+    /// Uploads `content` to the targets of `placement`. The result lists the nodes that have stored
+    /// a replica, which may be none.
     pub(super) fn upload(
         &self,
         name: FileName,
@@ -90,7 +91,7 @@ impl Uploader {
         accuracy
     }
 
-    /// Returns the classes that `file` names, or `None` if no replica can be read.
+    /// Returns the class names in `file`, or `None` if no replica can be read.
     pub(super) fn read_labels(
         &mut self,
         output: &OutputSpec,

@@ -1,7 +1,8 @@
-//! The `writer` threads, one for each job whose table's lease this node holds.
+//! The `writer` threads. Each drives the [`Writer`] of one job, which maintains the table in the
+//! job's output directory while this node holds the lease on that table.
 //!
-//! Any access to a destination can hang, so nobody waits for such a thread. One that is stopped
-//! ends when its access returns, and the lease keeps it from doing harm until then.
+//! Any access to an output directory can hang, so these threads are never joined. A stopped thread
+//! exits when its access returns, and the lease keeps it from doing harm until then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,14 +26,15 @@ use crate::storage::scrub::Scrubber;
 /// How long a writer waits before it tries again to read the labels of its model.
 const LABEL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The newest orders of a writer that it has not taken yet. Dropping it stops the writer.
+/// The channel to one `writer` thread, in which new orders replace unread orders. Dropping the
+/// mailbox stops the thread.
 struct Mailbox {
     sender: Sender<WriterOrders>,
     unread: Receiver<WriterOrders>,
     cancellation: Cancellation,
 }
 
-/// The `node` thread's handle of the writers. No method blocks.
+/// Starts, instructs and stops `writer` threads on behalf of the `node` thread. No method blocks.
 pub(crate) struct WriterThreads {
     writable: Writable,
     scrubber: Scrubber,
@@ -45,7 +47,8 @@ impl WriterThreads {
         WriterThreads { writable, scrubber, results, mailboxes: BTreeMap::new() }
     }
 
-    /// Passes `orders` to the writer of their job. Returns the report of one that cannot start.
+    /// Passes `orders` to their job's `writer` thread, which is started if necessary. Returns a
+    /// failure event if the thread cannot start.
     pub(crate) fn send(&mut self, orders: WriterOrders) -> Option<NodeEvent> {
         let WriterOrders { job, generation, .. } = orders;
         if !self.mailboxes.contains_key(&job)

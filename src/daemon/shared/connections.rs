@@ -18,7 +18,7 @@ use super::handshakes::PendingHandshakes;
 
 const HANDSHAKES_MAX: usize = 1_024;
 const CLIENT_CONNECTIONS_MAX: usize = 256;
-/// Two for each member of the largest cluster.
+/// Upper limit for each pool of member connections: two per member of the largest cluster.
 const MEMBER_CONNECTIONS_MAX: usize = 8_192;
 
 /// The connections that share a limit.
@@ -41,7 +41,7 @@ impl Pool {
         }
     }
 
-    /// The limit in a process that may open `descriptors` files.
+    /// Returns the pool's connection limit in a process that may open `descriptors` files.
     fn limit(self, descriptors: usize) -> usize {
         let share = descriptors / 4;
         match self {
@@ -49,7 +49,7 @@ impl Pool {
             Pool::Clients => (share / 4).min(CLIENT_CONNECTIONS_MAX),
             // Each member also costs an outbound connection and an eventfd.
             Pool::Peers => (share / 3).min(MEMBER_CONNECTIONS_MAX),
-            // Most are reads, which hold at most one file.
+            // Most transfers are reads, which also hold at most one file.
             Pool::MemberTransfers => (share / 2).min(MEMBER_CONNECTIONS_MAX),
         }
     }
@@ -71,7 +71,7 @@ pub(crate) struct ConnectionId(u64);
 #[derive(Debug)]
 struct OpenConnection {
     stream: Arc<TcpStream>,
-    /// The key that authenticated it.
+    /// The cluster key that authenticated the connection.
     key: Key,
     pool: Pool,
 }

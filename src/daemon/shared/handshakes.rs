@@ -1,7 +1,8 @@
 //! Tracks the connections that have not finished authenticating.
 //!
-//! Each occupies a descriptor, and later a thread, until the peer proves that it has the cluster key. Their number and
-//! duration are bounded, so that idle or trickling clients (Slowloris) cannot lock others out.
+//! Each such connection occupies a descriptor, and later a thread, until the peer proves that it
+//! has the cluster key. Their number and duration are bounded, so that idle or trickling clients
+//! (Slowloris) cannot lock others out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Shutdown, TcpStream};
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 #[derive(Debug)]
 pub(crate) struct PendingHandshakes {
     limit: usize,
-    /// Oldest first.
+    /// The unauthenticated connections and their remote hosts, oldest first.
     pending: Mutex<VecDeque<(IpAddr, Arc<TcpStream>)>>,
 }
 
@@ -21,10 +22,12 @@ impl PendingHandshakes {
         PendingHandshakes { limit, pending: Mutex::default() }
     }
 
-    /// Registers a handshake. At the limit, evicts the oldest one of the host that has the most.
+    /// Registers a connection. At the limit, first closes the oldest connection of the host that
+    /// has the most pending handshakes.
     pub(crate) fn add(&self, from: IpAddr, stream: &Arc<TcpStream>) {
         let mut pending = self.pending.lock();
         if pending.len() >= self.limit {
+            // For each host: the number of its connections, and the index of the oldest.
             let mut hosts: BTreeMap<IpAddr, (usize, usize)> = BTreeMap::new();
             for (index, (host, _)) in pending.iter().enumerate() {
                 hosts.entry(*host).or_insert((0, index)).0 += 1;

@@ -37,13 +37,13 @@ pub(crate) struct Shared {
     pub(crate) inference: InferenceActivity,
     pub(crate) unfinished: UnfinishedImages,
     pub(crate) connections: Connections,
-    /// The classes of recent models, by the digest of the file that names them.
+    /// The class names of recently used models, by the digest of their manifest or label file.
     pub(crate) labels: SmallLru<Digest, Option<Arc<[String]>>, CACHED_LABEL_LISTS>,
     /// This node's name and storage id. Unused by an introducer.
     pub(crate) me: ServerId,
     /// The address that this process advertises to others.
     pub(crate) advertised_addr: RwLock<SocketAddr>,
-    /// `None` until this node has joined a cluster.
+    /// The id of this node's cluster, or `None` until the node has joined.
     pub(crate) cluster: RwLock<Option<ClusterId>>,
     pub(crate) keyring: Keyring,
     pub(crate) dashboard: OnceLock<DashboardAddress>,

@@ -1,6 +1,7 @@
-//! Keeps the images that have more tiles or boxes than fit into one task, until their next task.
+//! Keeps partly processed images between two tasks of a job. An image can have more tiles or crops
+//! than the model can process within one task's time slice.
 //!
-//! It is only a cache: an image that is not here is read again, and starts over.
+//! This is only a cache: an image that is missing from it is read again, and starts over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +14,12 @@ use dlc_protocol::task::{Task, TaskInput};
 use dlc_protocol::types::{JobId, Time};
 use parking_lot::Mutex;
 
-/// The next task normally follows within seconds. After this time, the job has ended or is paused.
+/// How long unfinished images are kept. The next task normally follows within seconds, so after
+/// this time the job has probably ended or is paused.
 const LIFETIME: Duration = Duration::from_secs(120);
 
-/// What a task must have in common with an earlier task to continue its images. The job's id would
-/// not do, because `rebuild` can give it to another job.
+/// The properties of a task that a later task must share to resume its images. Comparing job ids is
+/// not enough, because an id can be reused after the `rebuild` command.
 pub(crate) struct Resumption {
     model: ModelKey,
     output: OutputSpec,
@@ -25,7 +27,8 @@ pub(crate) struct Resumption {
 }
 
 impl Resumption {
-    /// Returns `None` for a task that has neither tiles nor crops.
+    /// Captures the properties of a task. Returns `None` if the task has neither tiles nor crops,
+    /// and so never leaves an image unfinished.
     pub(crate) fn of(Task { model, output, inputs, .. }: &Task) -> Option<Resumption> {
         if output.tiling.is_none() && output.each_box.is_none() {
             return None;
@@ -34,8 +37,8 @@ impl Resumption {
         Some(Resumption { model: model.clone(), output: output.clone(), inputs })
     }
 
-    fn has(&self, input: &TaskInput) -> bool {
-        // A control shows that the source works, so it must be read each time.
+    fn can_resume(&self, input: &TaskInput) -> bool {
+        // A control input is reread to test that the storage works, so it must bypass the cache.
         let is_control = matches!(&input.content, InputRef::Shared(file) if file.is_control);
         !is_control && self.inputs.get(&input.index) == Some(&input.content)
     }
@@ -63,19 +66,22 @@ impl UnfinishedImages {
         self.0.lock().insert(job, entry);
     }
 
-    /// Removes the inputs from `assignment` that it continues, and returns their images. The job's
-    /// other images are dropped.
+    /// Returns the unfinished images that `assignment` resumes, by input index, and removes their
+    /// inputs from `assignment`. The job's other images are dropped.
     pub(crate) fn resume(&self, assignment: &mut Task) -> BTreeMap<u32, Prepared> {
         let entry = self.0.lock().remove(&assignment.job);
-        // The images of a cancelled job may have the memory that this task needs.
+        // Drop the images of ended jobs now, because this task may need their memory.
         self.0.lock().retain(|job, _| assignment.unfinished_jobs.contains(job));
         let Some(Entry { task, mut images, .. }) = entry else { return BTreeMap::new() };
         if task.model != assignment.model || task.output != assignment.output {
             return BTreeMap::new();
         }
-        let same = assignment.inputs.iter().filter(|input| task.has(input));
-        let resumed =
-            BTreeMap::from_iter(same.filter_map(|input| images.remove_entry(&input.index)));
+        let mut resumed = BTreeMap::new();
+        for input in assignment.inputs.iter().filter(|input| task.can_resume(input)) {
+            if let Some(image) = images.remove(&input.index) {
+                resumed.insert(input.index, image);
+            }
+        }
         assignment.inputs.retain(|input| !resumed.contains_key(&input.index));
         resumed
     }

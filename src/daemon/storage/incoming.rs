@@ -56,13 +56,10 @@ impl ActiveUploads {
     /// Aborts all uploads from other machines.
     pub(crate) fn abort_remote(&self) {
         let ip = |addr: std::io::Result<SocketAddr>| addr.map(|addr| addr.ip()).ok();
-        for stream in self
-            .open
-            .lock()
-            .values()
-            .filter(|stream| ip(stream.peer_addr()) != ip(stream.local_addr()))
-        {
-            let _ = stream.shutdown(Shutdown::Both);
+        for stream in self.open.lock().values() {
+            if ip(stream.peer_addr()) != ip(stream.local_addr()) {
+                let _ = stream.shutdown(Shutdown::Both);
+            }
         }
     }
 }
@@ -77,8 +74,10 @@ pub(crate) struct UploadPermit<'a> {
 impl Drop for UploadPermit<'_> {
     fn drop(&mut self) {
         let mut open = self.uploads.open.lock();
-        let is_same_stream = |stream: &Arc<TcpStream>| Arc::ptr_eq(stream, &self.stream);
-        if let Some(blob) = self.blob.filter(|blob| open.get(blob).is_some_and(is_same_stream)) {
+        // A newer upload of the same blob may have replaced this upload's entry.
+        if let Some(blob) = self.blob
+            && open.get(&blob).is_some_and(|stream| Arc::ptr_eq(stream, &self.stream))
+        {
             open.remove(&blob);
             self.uploads.ended.notify_all();
         }
@@ -97,9 +96,9 @@ pub(crate) struct IncomingUpload<'a> {
 struct UploadProgress {
     /// The temporary file of each blob started so far.
     files: Vec<PathBuf>,
-    /// Total bytes written to these files.
+    /// Total bytes written to the temporary files.
     bytes: u64,
-    /// Set once all blobs have been received and verified.
+    /// The digest of each blob, once all blobs have been received and verified.
     digests: Option<Vec<Digest>>,
     /// The upload has completed or was aborted, so readers must stop.
     is_closed: bool,

@@ -14,7 +14,7 @@ use crate::disk::DiskError;
 /// Why a file could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
-    /// Unlike the others, this error is permanent.
+    /// The file exceeds the caller's size limit. This is the only permanent read error.
     #[error("the file has {bytes} bytes, and the limit is {bytes_max} bytes: use a smaller file")]
     TooLarge { bytes: u64, bytes_max: u64 },
     #[error("no replica could be read: start a node that holds one")]

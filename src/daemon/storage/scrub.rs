@@ -38,7 +38,8 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    /// Lists the replicas that the state machine expects in one shard. Returns `None` on timeout.
+    /// Lists the replicas that the state machine expects in one shard (subdirectory of the blob
+    /// store). Returns `None` on timeout.
     pub(crate) fn shard_replicas(&self, shard: u8) -> Option<ShardReplicas> {
         let request = NodeRequest::ShardReplicas(shard).into();
         let request = |reply| DriverRequest::Request { request: Box::new(request), reply };

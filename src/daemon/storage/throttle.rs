@@ -6,7 +6,7 @@ use dlc_protocol::types::Time;
 
 use crate::shared::Shared;
 
-/// Must be shorter than the sender's write timeout.
+/// Maximum length of one pause. It must be shorter than the sending node's write timeout.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Limits the calling thread's duty cycle while this node runs inference.

@@ -20,8 +20,9 @@ use crate::shared::Shared;
 
 /// Capacity of the channel to the `log` thread. Raft has at most two writes in flight.
 pub(crate) const WRITES_MAX: usize = 4;
-/// Membership cannot join until it learns that the cluster id is durable. `ping` never blocks, so
-/// its channel drains long before this timeout.
+/// How long to wait for space in the channel to `ping` when reporting that the cluster id is
+/// durable. The node cannot join without that report. `ping` never blocks, so its channel drains
+/// long before this timeout.
 const CLUSTER_SAVED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between retries on a full disk, and between free-space checks.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,8 +97,10 @@ fn append(journal: &mut Journal, write: &mut LogWrite) -> Result<(), DiskError> 
     if let Err(error) = &result
         && error.is_full()
         && write.truncate_from.is_some()
-        && write.snapshot.take().is_some()
+        && write.snapshot.is_some()
     {
+        // `truncate_from` is set only if the old file can be continued without the snapshot.
+        write.snapshot = None;
         log::warn!("{error}. Skipping log compaction, so the log keeps growing");
         return journal.append(write);
     }
@@ -124,10 +127,11 @@ pub(crate) fn run_disk(
         }
         save_history(&mut directory, shared);
         let new_state = disk_state(&blobs, state);
-        if new_state != std::mem::replace(&mut state, new_state)
-            && results.send(NodeEvent::Disk(new_state)).is_err()
-        {
-            break;
+        if new_state != state {
+            state = new_state;
+            if results.send(NodeEvent::Disk(state)).is_err() {
+                break;
+            }
         }
         let command = match commands.recv_timeout(RETRY_INTERVAL) {
             Ok(command) => command,

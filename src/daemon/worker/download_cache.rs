@@ -1,4 +1,4 @@
-//! The model files that a worker has downloaded, on its disk, so that a restart finds them again.
+//! A disk cache of the model files that a `--worker` node has downloaded, which survives restarts.
 //!
 //! A file is named by its digest, which every read verifies. Writes therefore need to be neither
 //! atomic nor durable. The least recently used files are evicted first.
@@ -13,7 +13,8 @@ use dlc_protocol::types::Digest;
 
 use crate::disk::private_file;
 
-/// Size limit of the cache, in bytes. It also takes at most half of the space that it could.
+/// Size limit of the cache, in bytes. The cache is also limited to half of the disk space that
+/// would be free without it.
 const BYTES_MAX: u64 = 16 << 30;
 
 pub(crate) struct DownloadCache {

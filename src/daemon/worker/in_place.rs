@@ -1,12 +1,13 @@
-//! Reads and decodes the inputs that are on a share, without ever blocking on it.
+//! Reads and decodes inputs directly from a *share* (a directory or bucket given by `--share`),
+//! without ever blocking the `preprocess` thread on that storage.
 //!
 //! ```text
 //! preprocess ──► queue ──► the share's I/O threads ──► compute threads ──► preprocess
 //! ```
 //!
-//! Each *chunk*, which is one file or a few small ones, passes the stages on its own, so reading
-//! overlaps with decoding and inference. A task does not wait long for a read that is silent. The
-//! read goes on, and a later task gets its result.
+//! A *chunk* is one file or a few small files. Each chunk passes through the stages on its own, so
+//! reading overlaps with decoding and inference. A task does not wait long for a stalled read. The
+//! read continues, and a later task gets its result.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,31 +24,34 @@ use dlc_util::compute_threads;
 use super::inputs::{InputKey, check_file_size, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
-/// Memory for the files and pixels of the running chunks: at least this much, and this much per
-/// compute thread. A chunk that runs alone may exceed it.
+/// Minimum memory budget for the files and pixels of all running chunks, in bytes. A chunk that
+/// runs alone may exceed the budget.
 const RUNNING_BYTES_MIN: u64 = 48 << 20;
+/// Memory budget of the running chunks per compute thread, in bytes.
 const RUNNING_BYTES_PER_THREAD: u64 = 16 << 20;
-/// Enough to keep the I/O threads busy while others decode. A task waits behind that many.
+/// Maximum number of running chunks per I/O thread. Two keep a thread reading while its previous
+/// chunk is decoded. More would delay a new task, which waits behind the running chunks.
 const RUNNING_CHUNKS_PER_THREAD: usize = 2;
-/// Maximum size of a chunk with several files.
+/// Maximum total size of the files in a chunk, in bytes. A larger file gets its own chunk.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of inputs in a chunk of images that are in memory already.
 const MEMORY_CHUNK_INPUTS_MAX: usize = 8;
-/// The limits of a chunk whose inputs come from one shard, with one request.
+/// Maximum number of inputs in a chunk that is read from one shard (such as a tar archive).
 const SHARD_CHUNK_INPUTS_MAX: usize = 64;
 const SHARD_CHUNK_BYTES_MAX: u64 = 16 << 20;
-/// The size that is assumed for the entry of a list.
+/// The size that is assumed for a file of unknown size, such as an entry of a list of paths.
 const UNKNOWN_BYTES: u64 = 512 << 10;
-/// A task postpones an input whose read is silent for this long, and so does not become late.
-const SILENCE_MAX: Duration = Duration::from_secs(8);
-/// After this long the read counts as failed, for as long as it stays silent.
-const SILENCE_FAILURE: Duration = Duration::from_secs(50);
+/// How long a read may make no progress before its input is postponed, so that the task still
+/// finishes on time.
+const POSTPONE_AFTER: Duration = Duration::from_secs(8);
+/// How long a read may make no progress before its input is reported as unavailable.
+const FAIL_AFTER: Duration = Duration::from_secs(50);
 
 /// An input to read and decode.
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
     pub(crate) input: SharedFile,
-    /// See [`TaskInput::image`](dlc_protocol::task::TaskInput::image).
+    /// The encoded image, if the node has already read it together with its shard.
     pub(crate) image: Option<EncodedImage>,
     pub(crate) spec: Arc<DecodeSpec>,
 }
@@ -58,12 +62,12 @@ pub(crate) struct FinishedRead {
     pub(crate) decoded: Decoded,
 }
 
-/// What a locator is relative to.
+/// The location against which an input's [`Locator`] is resolved.
 #[derive(Clone, PartialEq)]
 enum Origin {
-    /// The root of a job, in whatever format.
+    /// The root of the job's dataset, in any format.
     Job(VerifiedRoot),
-    /// The entry of a list, which needs no root.
+    /// A complete path or URL from a list file, which needs no root.
     Address(Arc<str>),
 }
 
@@ -75,44 +79,37 @@ impl Origin {
 
     /// Returns the encoded image of each input. This may block forever.
     fn read(&self, shares: &Shares, inputs: &[Locator]) -> Vec<Result<Vec<u8>, SourceError>> {
-        let source = match self {
-            _ if inputs.is_empty() => return Vec::new(),
+        if inputs.is_empty() {
+            return Vec::new();
+        }
+        let root = match self {
             Origin::Address(address) => return vec![shares.read_address(address); inputs.len()],
-            Origin::Job(VerifiedRoot { path, selection, id, decompressors }) => {
-                Source::open(shares, path, selection.clone()).and_then(|source| {
-                    let is_same = source.store().id() == *id;
-                    if is_same {
-                        Ok(source.resuming(decompressors))
-                    } else {
-                        Err(RootError::Replaced(path.as_ref().into()))
-                    }
-                })
-            }
+            Origin::Job(root) => root,
         };
-        source.map_or_else(
-            |error| vec![Err(error.into()); inputs.len()],
-            |source| source.read(inputs),
-        )
+        match open_verified(shares, root) {
+            Ok(source) => source.read(inputs),
+            Err(error) => vec![Err(error.into()); inputs.len()],
+        }
     }
 }
 
-/// Where an input is, and what it must look like.
+/// The location of an input, and its encoded image if that is already in memory.
 #[derive(Clone)]
-struct ExpectedFile {
+struct LocatedFile {
     origin: Origin,
     locator: Locator,
     /// The image, if the node has read it together with its shard.
     image: Option<EncodedImage>,
-    /// The image of a URL, which a task never requests itself.
+    /// The downloaded image, if the input is a URL. URLs are downloaded before their task starts.
     downloaded: Option<Arc<Body>>,
 }
 
 #[derive(Clone)]
 struct QueuedRead {
     key: InputKey,
-    file: ExpectedFile,
+    file: LocatedFile,
     spec: Arc<DecodeSpec>,
-    /// Whether it needs a chunk of its own, because some file of its last one has hung.
+    /// Whether this read is retried in a chunk of its own, because its previous chunk stalled.
     is_alone: bool,
 }
 
@@ -120,7 +117,8 @@ struct RunningChunk {
     reads: Arc<[QueuedRead]>,
     bytes: u64,
     operation: Operation,
-    /// Whether it has been silent for [`SILENCE_MAX`]. Other chunks no longer wait for its room.
+    /// Whether the chunk has made no progress for [`POSTPONE_AFTER`]. An overdue chunk no longer
+    /// counts toward the limits on running chunks and memory.
     is_overdue: bool,
 }
 
@@ -132,21 +130,23 @@ impl RunningChunk {
 
 struct DecodedChunk {
     number: u64,
-    /// In the order of [`RunningChunk::reads`].
+    /// The decoded images or failures, in the order of [`RunningChunk::reads`].
     inputs: Vec<Decoded>,
 }
 
-/// The reads of the `preprocess` thread.
+/// Schedules the `preprocess` thread's reads from shared directories and buckets, within limits on
+/// memory and concurrency.
 pub(crate) struct InPlaceReader {
     pub(crate) sources: JobSources,
     queue: VecDeque<QueuedRead>,
-    /// By number. The result of a chunk that was removed is ignored.
+    /// The chunks being read or decoded, by chunk number. The result of a removed chunk is ignored.
     running: BTreeMap<u64, RunningChunk>,
     next_number: u64,
-    /// The number of running chunks bounds this channel, and compute threads must not block on it.
+    /// The channel on which compute threads return decoded chunks. It is unbounded, because they
+    /// must not block. The number of running chunks limits its length.
     sender: Sender<DecodedChunk>,
     decoded: Receiver<DecodedChunk>,
-    /// The results for the next poll.
+    /// The results that the next [`InPlaceReader::poll`] returns.
     finished: Vec<FinishedRead>,
     stalls_checked: Instant,
 }
@@ -171,18 +171,18 @@ impl InPlaceReader {
         !self.queue.is_empty()
     }
 
-    /// Returns the read that starts next.
+    /// Returns the key of the first queued read.
     pub(crate) fn next_key(&self) -> Option<&InputKey> {
         self.queue.front().map(|read| &read.key)
     }
 
-    /// Queues a read behind all others.
+    /// Adds a read to the back of the queue.
     pub(crate) fn prefetch(&mut self, request: ReadRequest) {
         let read = self.locate(request);
         self.queue.extend(read);
     }
 
-    /// Queues the reads of a task before all others. Those that are running are not repeated.
+    /// Puts the reads of a task at the front of the queue, except reads that are already running.
     pub(crate) fn prioritize(&mut self, mut requests: Vec<ReadRequest>) {
         let keys: BTreeSet<&InputKey> = requests.iter().map(|request| &request.key).collect();
         let queued = self.queue.iter().filter(|read| read.is_alone).map(|read| read.key.clone());
@@ -212,7 +212,7 @@ impl InPlaceReader {
         }
         if self.stalls_checked.elapsed() >= STALL_POLL_PERIOD {
             self.stalls_checked = Instant::now();
-            self.postpone_silent_reads();
+            self.postpone_stalled_reads();
         }
         while let Some(chunk) = self.next_chunk() {
             self.start(chunk);
@@ -220,24 +220,26 @@ impl InPlaceReader {
         std::mem::take(&mut self.finished)
     }
 
-    /// Reports the reads that are silent, each time that it is called. A chunk of several files is
-    /// split up, so that one that hangs does not hold the others.
-    fn postpone_silent_reads(&mut self) {
+    /// Reports the inputs of stalled chunks as postponed or unavailable, again on every call. A
+    /// stalled chunk of several files is requeued file by file, so that a hung file does not hold
+    /// up the other files.
+    fn postpone_stalled_reads(&mut self) {
         for chunk in self.running.values_mut() {
             let silence = chunk.operation.silence();
-            chunk.is_overdue = silence >= SILENCE_MAX;
+            chunk.is_overdue = silence >= POSTPONE_AFTER;
             let describe = |limit: Duration| {
                 format!("the file has not responded for {} s: check its storage", limit.as_secs())
             };
-            if silence >= SILENCE_FAILURE {
-                self.finished.extend(fail(&chunk.reads, unavailable(describe(SILENCE_FAILURE))));
+            if silence >= FAIL_AFTER {
+                self.finished.extend(fail(&chunk.reads, unavailable(describe(FAIL_AFTER))));
             } else if chunk.is_overdue {
-                self.finished.extend(fail(&chunk.reads, Outcome::Postponed(describe(SILENCE_MAX))));
+                self.finished
+                    .extend(fail(&chunk.reads, Outcome::Postponed(describe(POSTPONE_AFTER))));
             }
         }
-        let is_shared =
-            |_: &u64, chunk: &mut RunningChunk| chunk.is_overdue && chunk.reads.len() > 1;
-        for (_, chunk) in self.running.extract_if(.., is_shared) {
+        let to_split =
+            self.running.extract_if(.., |_, chunk| chunk.is_overdue && chunk.reads.len() > 1);
+        for (_, chunk) in to_split {
             let reads = chunk.reads.iter().cloned();
             self.queue.extend(reads.map(|read| QueuedRead { is_alone: true, ..read }));
         }
@@ -253,12 +255,13 @@ impl InPlaceReader {
         }
     }
 
-    /// Returns `None` if the request fails without a read. The next poll reports that.
+    /// Resolves the location of a request's input. If the input cannot be read, records the failure
+    /// for the next poll and returns `None`.
     fn locate(
         &mut self,
         ReadRequest { key, input, image, spec }: ReadRequest,
     ) -> Option<QueuedRead> {
-        match expect(&self.sources, input, image) {
+        match locate_file(&self.sources, input, image) {
             Ok(file) => Some(QueuedRead { key, file, spec, is_alone: false }),
             Err(failure) => {
                 self.finished.push(FinishedRead { key, decoded: Err(failure) });
@@ -267,7 +270,7 @@ impl InPlaceReader {
         }
     }
 
-    /// Takes the next chunk from the queue, if there is room for it.
+    /// Takes the next chunk from the queue, if the limits on running chunks and memory allow it.
     fn next_chunk(&mut self) -> Option<Arc<[QueuedRead]>> {
         let first = self.queue.front()?;
         let io_threads = self.sources.shares.threads(first.file.origin.path());
@@ -281,7 +284,11 @@ impl InPlaceReader {
         let used: u64 = running().map(|chunk| chunk.bytes).sum();
         let threads = compute_threads::count() as u64;
         let fits = used + needed <= RUNNING_BYTES_MIN.max(RUNNING_BYTES_PER_THREAD * threads);
-        (fits || used == 0).then(|| self.queue.drain(..count).collect())
+        // A chunk that exceeds the whole budget must still run, but only on its own.
+        if !fits && used > 0 {
+            return None;
+        }
+        Some(self.queue.drain(..count).collect())
     }
 
     /// Returns how many of the first queued reads can share an operation on `threads`.
@@ -293,13 +300,18 @@ impl InPlaceReader {
             None => (threads.reads_per_operation(), CHUNK_BYTES_MAX),
         };
         let mut bytes = 0;
-        let belongs = |QueuedRead { file, is_alone, .. }: &&QueuedRead| {
+        let mut count: usize = 0;
+        for QueuedRead { file, is_alone, .. } in self.queue.iter().take(files_max) {
             bytes += file.bytes();
-            let is_beside =
+            let has_same_source =
                 file.origin == first.origin && file.locator.shard() == first.locator.shard();
-            bytes <= bytes_max && is_beside && !is_alone
-        };
-        self.queue.iter().take(files_max).take_while(belongs).count().max(1)
+            if bytes > bytes_max || !has_same_source || *is_alone {
+                break;
+            }
+            count += 1;
+        }
+        // A first read that is too large, or is retried alone, forms a chunk by itself.
+        count.max(1)
     }
 
     fn start(&mut self, reads: Arc<[QueuedRead]>) {
@@ -331,7 +343,7 @@ impl InPlaceReader {
     }
 }
 
-impl ExpectedFile {
+impl LocatedFile {
     fn bytes(&self) -> u64 {
         let downloaded = self.downloaded.as_ref().map(|body| body.bytes().len() as u64);
         downloaded.or(self.locator.bytes()).unwrap_or(UNKNOWN_BYTES)
@@ -339,7 +351,7 @@ impl ExpectedFile {
 }
 
 impl QueuedRead {
-    /// Returns the size of the file and of its pixels.
+    /// Estimates the memory for the encoded file and its decoded pixels, in bytes.
     fn bytes(&self) -> u64 {
         self.file.bytes() + self.spec.view_bytes_max() as u64
     }
@@ -351,11 +363,22 @@ fn fail(reads: &[QueuedRead], outcome: Outcome) -> impl Iterator<Item = Finished
         .map(move |read| FinishedRead { key: read.key.clone(), decoded: Err(outcome.clone()) })
 }
 
-fn expect(
+/// Opens a job's input directory, unless it has been replaced since it was verified. May block.
+fn open_verified(shares: &Shares, root: &VerifiedRoot) -> Result<Source, RootError> {
+    let VerifiedRoot { path, selection, id, decompressors } = root;
+    let source = Source::open(shares, path, selection.clone())?;
+    if source.store().id() != *id {
+        return Err(RootError::Replaced(path.as_ref().into()));
+    }
+    Ok(source.resuming(decompressors))
+}
+
+/// Determines where to read `input`. The error is the outcome of an input that cannot be read now.
+fn locate_file(
     sources: &JobSources,
     input: SharedFile,
     image: Option<EncodedImage>,
-) -> Result<ExpectedFile, Outcome> {
+) -> Result<LocatedFile, Outcome> {
     let SharedFile { job, index, locator, .. } = input;
     let locator = locator.map_err(error_row)?;
     let root = sources.verified_root(job).map_err(|fault| Outcome::Postponed(fault.to_string()))?;
@@ -363,31 +386,47 @@ fn expect(
         Locator::Address(address) => Origin::Address(address.clone()),
         _ => Origin::Job(root),
     };
-    let downloaded = match locator.url().map(|url| sources.downloader.result(job, index, url)) {
+    let downloaded = match locator.url() {
         None => None,
-        Some(Some(Ok(body))) => Some(body),
-        Some(Some(Err(error))) => return Err(Outcome::Unreadable(error.to_string())),
-        Some(None) => return Err(Outcome::Postponed("the URL is not downloaded yet".into())),
+        Some(url) => match sources.downloader.result(job, index, url) {
+            Some(Ok(body)) => Some(body),
+            Some(Err(error)) => return Err(Outcome::Unreadable(error.to_string())),
+            None => return Err(Outcome::Postponed("the URL is not downloaded yet".into())),
+        },
     };
-    let file = ExpectedFile { origin, locator, image, downloaded };
+    let file = LocatedFile { origin, locator, image, downloaded };
     check_file_size(file.bytes())?;
     Ok(file)
 }
 
 /// Reads the files of a chunk, which have the same origin. This may block forever.
 fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Outcome>> {
-    let take = |QueuedRead { file, .. }: &QueuedRead| match &file.downloaded {
-        Some(body) => Some(body.bytes().to_vec()),
-        None => file.image.as_ref().map(|image| image.0.to_vec()),
-    };
-    let held = Vec::from_iter(reads.iter().map(take));
-    let others = reads.iter().zip(&held).filter(|(_, image)| image.is_none());
-    let others = Vec::from_iter(others.map(|(read, _)| read.file.locator.clone()));
-    let mut others = reads[0].file.origin.read(&sources.shares, &others).into_iter();
-    let contents = held.into_iter().filter_map(|image| image.map(Ok).or_else(|| others.next()));
-    let outcome = |error: SourceError| match sources.shares.is_final(&error) {
-        true => Outcome::Unreadable(error.to_string()),
-        false => unavailable(error),
-    };
-    contents.map(|content| content.map_err(outcome)).collect()
+    let mut in_memory = Vec::with_capacity(reads.len());
+    let mut to_read = Vec::new();
+    for QueuedRead { file, .. } in reads {
+        let image = match &file.downloaded {
+            Some(body) => Some(body.bytes().to_vec()),
+            None => file.image.as_ref().map(|image| image.0.to_vec()),
+        };
+        if image.is_none() {
+            to_read.push(file.locator.clone());
+        }
+        in_memory.push(image);
+    }
+    let mut from_storage = reads[0].file.origin.read(&sources.shares, &to_read).into_iter();
+    let mut contents = Vec::with_capacity(reads.len());
+    for image in in_memory {
+        if let Some(image) = image {
+            contents.push(Ok(image));
+        } else if let Some(result) = from_storage.next() {
+            contents.push(match result {
+                Ok(image) => Ok(image),
+                Err(error) if sources.shares.is_final(&error) => {
+                    Err(Outcome::Unreadable(error.to_string()))
+                }
+                Err(error) => Err(unavailable(error)),
+            });
+        }
+    }
+    contents
 }

@@ -1,7 +1,8 @@
 //! The `infer` thread: runs each task as one [`Pass`] of the predictor, and reports its result.
 //!
-//! It runs one task at a time, and the scheduler's worker accepts only one at a time
-//! (guarantee P8). Retries are left to the coordinator, which can choose another node.
+//! A node runs only one task at a time (guarantee P8): this thread is sequential, and the state
+//! machine accepts no second task. Retries are left to the coordinator, which can choose another
+//! node.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,13 +21,13 @@ use super::inputs::error_row;
 use super::load::ModelCache;
 use crate::shared::{Resumption, Shared};
 
-/// A task works on tiles and crops for this long. It then leaves its images unfinished, so that the
-/// node can serve other jobs, and does not look hung.
+/// Maximum time that a task spends on tiles and crops. The task then leaves its images unfinished,
+/// so that the node can serve other jobs, and does not look hung.
 const TIME_SLICE: Duration = Duration::from_secs(2);
 /// How often an idle node looks for unfinished images to drop.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(30);
 
-/// A task whose inputs are on their way.
+/// A task for the `infer` thread. Its decoded images arrive through the feed of `pass`.
 pub(crate) struct InferenceTask {
     pub(crate) id: AssignmentId,
     pub(crate) job: JobId,
@@ -34,7 +35,8 @@ pub(crate) struct InferenceTask {
     pub(crate) pass: Pass,
     /// When this node received the task.
     pub(crate) assigned_at: Time,
-    /// See [`TaskResult::waited`]. `preprocess` sets it before it closes the feed.
+    /// How long the task waited for files from other nodes. The `preprocess` thread sets this value
+    /// before it closes the feed.
     pub(crate) waited: Arc<OnceLock<Duration>>,
     pub(crate) resumption: Option<Resumption>,
 }
@@ -55,8 +57,8 @@ impl InferenceTask {
         shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
 
         for batch in failed_batches {
-            // The coordinator assigns an input without an outcome again. It retries one with an
-            // error alone, and believes only the second error.
+            // The inputs of an excused batch get no outcome, so the coordinator assigns them again.
+            // An input with an error is retried on its own, and only its second error is final.
             if !deaths.excuse(self.job.0, &batch) {
                 outcomes
                     .extend(batch.indices.iter().map(|index| (*index, error_row(&batch.error))));

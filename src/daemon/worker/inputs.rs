@@ -1,5 +1,5 @@
-//! Turns the inputs of a task into pixels: reads each one from wherever it is, and decodes it on
-//! the compute threads. Files on a share are passed on to [`in_place`](super::in_place).
+//! Reads a task's inputs from SDFS, and decodes them on the compute threads. Inputs in a shared
+//! directory or bucket are left to [`in_place`](super::in_place).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use dlc_util::compute_threads;
 
 use crate::storage::reader::{ReplicaReader, read_local};
 
-/// Limits on the inputs that are read together, in number and in bytes, to bound memory use. There may
-/// always be one per compute thread.
+/// Maximum number of inputs that are read together, to bound memory use. A batch may always have
+/// one input per compute thread.
 pub(super) const BATCH_INPUTS_MAX: usize = 64;
 const BATCH_BYTES_MAX: u64 = 64 << 20;
 
@@ -34,9 +34,11 @@ pub(crate) fn unavailable(reason: impl ToString) -> Outcome {
     Outcome::Unavailable(reason.to_string())
 }
 
-/// What [`read_and_decode`] has made of an input.
+/// The result of [`read_and_decode`] for one input.
 pub(crate) enum Fetched {
+    /// The decoded image of an SDFS file, or the reason why it could not be read or decoded.
     Decoded(Decoded),
+    /// An input in a shared directory or bucket, which the caller still has to read and decode.
     InPlace(SharedFile, Option<EncodedImage>),
 }
 
@@ -47,7 +49,7 @@ pub(crate) enum InputId {
     Shared(SharedFile),
 }
 
-/// Identifies how files become pixels.
+/// The model and decoding options that determine how an image file is preprocessed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Preparation {
     pub(crate) model: ModelKey,
@@ -60,7 +62,7 @@ impl Preparation {
     }
 }
 
-/// Identifies the pixels of an input.
+/// The cache key of a preprocessed image: the input, the model and the decoding options.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InputKey {
     pub(crate) id: InputId,
@@ -69,15 +71,16 @@ pub(crate) struct InputKey {
     decoding: Decoding,
 }
 
-/// An input, and the members that hold it.
+/// An input, with the information that is needed to read it.
 pub(crate) enum LocatedInput {
     Stored(LocatedBlob),
-    /// A file on a share, with its image if the node has read that together with its shard.
+    /// A file in a shared directory or bucket, with its image if that was read along with its
+    /// shard.
     Shared(SharedFile, Option<EncodedImage>),
 }
 
 impl LocatedInput {
-    /// Finds the holders of `input` among the live `holders`.
+    /// Locates `input`, looking up the nodes that have its replicas among the live `holders`.
     pub(crate) fn new(input: &TaskInput, holders: &BTreeMap<NodeId, Member>) -> LocatedInput {
         let own_holders = input.holders.iter().filter_map(|node| holders.get(node).cloned());
         match &input.content {
@@ -109,14 +112,19 @@ impl From<&InputRef> for InputId {
 /// Returns how many of the first `inputs` to pass to [`read_and_decode`] together.
 pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -> usize {
     let mut bytes = 0;
-    let fits = |(index, input): &(usize, &LocatedInput)| {
-        // Reads in place have their own limit.
+    let mut count = 0;
+    for input in inputs {
+        // Only SDFS files count, because reads from shares have their own memory limit.
         if let LocatedInput::Stored(file) = input {
             bytes += file.blob.bytes;
         }
-        *index < compute_threads::count() || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX)
-    };
-    inputs.enumerate().take_while(fits).count()
+        let exceeds_limits = count >= BATCH_INPUTS_MAX || bytes > BATCH_BYTES_MAX;
+        if count >= compute_threads::count() && exceeds_limits {
+            break;
+        }
+        count += 1;
+    }
+    count
 }
 
 /// Reads and decodes `inputs`, and returns the results by position. Once `should_continue` returns
@@ -152,8 +160,9 @@ pub(crate) fn read_and_decode(
     fetched
 }
 
-/// Reads local replicas first, and falls back to other nodes. Local reads run on the compute
-/// threads too, because reading a small file takes as long as decoding it.
+/// Reads and decodes SDFS files, and returns the results by position. Local replicas are tried
+/// first, then other nodes. Local reads run on the compute threads too, because reading a small
+/// file takes as long as decoding it.
 fn decode_stored(
     reader: &mut ReplicaReader,
     files: &[(usize, &LocatedBlob)],
@@ -165,7 +174,7 @@ fn decode_stored(
     let local = files.iter().map(|&(_, file)| {
         let shared = shared.clone();
         let file = file.clone();
-        // A file that is left out has no error.
+        // `Err(None)` marks a file that was skipped, as opposed to a failed read.
         move || {
             let (scrubber, should_continue) = &*shared;
             if !should_continue() {

@@ -1,4 +1,4 @@
-//! The zero-shot labels of the jobs that this node has worked on recently.
+//! Caches the zero-shot labels of the jobs that this node has worked on recently.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use dlc_protocol::types::{BlobId, FileName};
 
 use crate::storage::reader::{ReadError, ReplicaReader};
 
-/// Size limit of one file, and of the files that are kept, in bytes. 1,000 labels take 4 MiB.
+/// Size limit of one label file, and of the whole cache, in bytes. 1,000 labels take 4 MiB.
 const BYTES_MAX: u64 = 64 << 20;
 
 /// Why a task cannot get the labels of its job.
@@ -29,12 +29,13 @@ struct Entry {
     labels: Arc<LabelSet>,
 }
 
-/// A cache that evicts its oldest entry first.
+/// A FIFO cache of parsed zero-shot label sets.
 #[derive(Default)]
 pub(crate) struct LabelSets(VecDeque<Entry>);
 
 impl LabelSets {
-    /// Returns the labels of a task, or `None` if its job uses those of the model.
+    /// Returns the zero-shot labels of a task, reading them from SDFS unless they are cached.
+    /// Returns `None` if the job uses the model's own classes.
     pub(crate) fn get(
         &mut self,
         reader: &mut ReplicaReader,

@@ -57,11 +57,12 @@ impl ModelCache {
 
     pub(crate) fn remove(&self, key: &ModelKey) {
         let removed = self.0.lock().remove(key);
-        // Outside the lock, because it waits for the runner to exit.
+        // Drop the model outside the lock, because dropping waits for its subprocess to exit.
         drop(removed);
     }
 
-    /// Evicts the least recently used models until `has_room` holds, except those in `needed`.
+    /// Evicts the least recently used models that are not `needed` until `has_room` returns `true`.
+    /// Returns the evicted models.
     fn evict_lru(&self, needed: &BTreeSet<ModelKey>, has_room: impl Fn() -> bool) -> Vec<ModelKey> {
         let mut unloaded = Vec::new();
         while !has_room() {
@@ -82,7 +83,7 @@ impl ModelCache {
 pub(crate) struct LoadThread {
     pub(crate) clock: Clock,
     pub(crate) reader: ReplicaReader,
-    /// Only a worker has one, because it holds no replicas.
+    /// The disk cache of model files. Only `--worker` nodes need it, since they hold no replicas.
     pub(crate) downloads: Option<DownloadCache>,
     pub(crate) loader: Box<dyn BackendLoader>,
     pub(crate) models: ModelCache,

@@ -2,7 +2,7 @@
 //! to SDFS, which restores lost files from it.
 //!
 //! Requests carry a plain file name, never a path, so a client cannot read outside the directory.
-//! The directory of the wheel lacks the pretrained weights, which are [fetched](fetch) when a client
+//! The Python wheel ships without the pretrained weights, which are [fetched](fetch) when a client
 //! first asks for them.
 
 use std::fs::File;
@@ -41,12 +41,12 @@ impl LocalModels {
         }
     }
 
-    /// Returns the manifest or the weights whose content is that of `blob`, if any model has them.
+    /// Returns the content of `blob`, if a local manifest or weights file has the same digest.
     pub(crate) fn find(&self, blob: &Blob) -> Option<Vec<u8>> {
         let matches = |content: &Vec<u8>| Digest::of(content) == blob.digest;
         list_models(&self.0).ok()?.into_iter().find_map(|model| {
             let manifest = Manifest::read(&self.0.join(model.name.file("toml"))).ok()?;
-            // A manifest is published in this form, and not as its file has it.
+            // SDFS holds the reserialized manifest, whose bytes may differ from the local file.
             let published = manifest.to_bytes();
             if matches(&published) {
                 return Some(published);
@@ -57,17 +57,22 @@ impl LocalModels {
         })
     }
 
-    /// Returns the directory that has `file`, or else the reply that says how far fetching it is.
+    /// Returns the directory that contains `file`. If the file must first be downloaded, the error
+    /// is a reply with the progress or the failure of that download.
     fn directory_of(&self, file: &Path) -> Result<PathBuf, Box<Reply>> {
-        match fetch::wheel_python().zip(component_of(file)) {
-            Some((python, component)) if !self.0.join(file).exists() => poll(&python, component),
-            _ => Ok(self.0.clone()),
+        if let Some(python) = fetch::wheel_python()
+            && let Some(component) = component_of(file)
+            && !self.0.join(file).exists()
+        {
+            return poll(&python, component);
         }
+        Ok(self.0.clone())
     }
 
     /// Reads one chunk of `file`, starting at `offset`. The reply is empty at the end of the file.
     pub(crate) fn read(&self, file: &ModelFile, offset: u64) -> Reply {
-        // The client can show the progress now, but not while the model warms up.
+        // These weights need libtorch. Download it now, because the client cannot show progress
+        // later, while the model warms up.
         if file.extension() == "safetensors"
             && let Some(python) = fetch::wheel_python()
             && let Err(reply) = poll(&python, Component::Libtorch)
@@ -78,22 +83,23 @@ impl LocalModels {
             Ok(directory) => directory.join(file),
             Err(reply) => return *reply,
         };
-        let read = || -> io::Result<Vec<u8>> {
-            let mut file = File::open(&path)?;
-            file.seek(SeekFrom::Start(offset))?;
-            let mut bytes = Vec::new();
-            file.take(CHUNK_MAX as u64).read_to_end(&mut bytes)?;
-            Ok(bytes)
-        };
-        read().map_or_else(
-            |error| {
+        match read_chunk(&path, offset) {
+            Ok(bytes) => Reply::Bytes(bytes),
+            Err(error) => {
                 let path = path.display();
                 let reason = format!("cannot read {path}: {error}: check the file and try again");
                 Reply::Refused(Refusal::Failed(reason))
-            },
-            Reply::Bytes,
-        )
+            }
+        }
     }
+}
+
+fn read_chunk(path: &Path, offset: u64) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    file.seek(SeekFrom::Start(offset))?;
+    let mut bytes = Vec::new();
+    file.take(CHUNK_MAX as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 fn component_of(file: &Path) -> Option<Component> {

@@ -1,6 +1,6 @@
 //! A bounded cache of inputs that the `preprocess` thread reads and decodes ahead of their tasks.
 //!
-//! Each task names the next inputs of the node's leases: see [`Task::prefetches`].
+//! Each task names the inputs that this node is likely to get next: see [`Task::prefetches`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -42,12 +42,13 @@ impl Prefetcher {
         self.pending.is_empty()
     }
 
-    /// Returns whether the next batch is on a share, so that starting it does not block.
+    /// Returns whether the next batch is in a shared directory or bucket. Such reads are
+    /// asynchronous, whereas reads from SDFS block the caller.
     pub(crate) fn is_next_shared(&self) -> bool {
         self.pending.front().is_some_and(QueuedInput::is_shared)
     }
 
-    /// Moves the inputs to prefetch out of a task.
+    /// Moves the prefetch requests of `assignment` into the queue, up to [`PENDING_MAX`] inputs.
     pub(crate) fn enqueue(&mut self, assignment: &mut Task, now: Time) {
         for queued in std::mem::take(&mut assignment.prefetches) {
             let preparation = Preparation { model: queued.model, decoding: queued.decoding };
@@ -75,8 +76,9 @@ impl Prefetcher {
         self.pending.retain(|queued| !is_read(&queued.preparation.key(queued.input.id())));
     }
 
-    /// Returns the next batch to prefetch and its preparation, unless the cache has `capacity` bytes. The
-    /// inputs that are being read and decoded may exceed that.
+    /// Dequeues the next batch to prefetch. Returns `None` if the queue is empty, or the cache
+    /// holds at least `capacity` bytes. Inputs that are still being read or decoded are not
+    /// counted.
     pub(crate) fn next_batch(
         &mut self,
         now: Time,

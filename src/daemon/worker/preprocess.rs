@@ -1,5 +1,5 @@
-//! The `preprocess` thread: has the inputs of each task read and decoded, and passes them to the
-//! `infer` thread as they arrive.
+//! The `preprocess` thread: schedules the reading and decoding of each task's inputs, and streams
+//! the decoded images to the `infer` thread through a queue, the [`Feed`].
 //!
 //! ```text
 //! the task's inputs ──┐                    ┌──► Feed ──► infer
@@ -7,8 +7,8 @@
 //! the next inputs ────┘                    └──► Prefetcher
 //! ```
 //!
-//! The task's inputs go first, and each stage stops while the next one is full. An image that cannot
-//! be read or decoded is reported with the reason, and the rest of its task still runs.
+//! The task's inputs go first, and each stage stops while the next one is full. An image that
+//! cannot be read or decoded is reported with the reason, and the rest of its task still runs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -34,16 +34,16 @@ use super::prefetch::Prefetcher;
 use crate::shared::{Resumption, Shared};
 use crate::storage::reader::ReplicaReader;
 
-/// After this long, a task returns the inputs that it has not begun to read. It was meant to take
-/// less than a second, so its source hangs, or its images are far larger than the previous ones.
+/// Time after which a task gives up the inputs whose reads have not begun. A task should take less
+/// than a second, so its storage must be hanging, or its images are far larger than earlier images.
 const READ_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A task that this node has accepted.
 pub(crate) struct AssignedTask {
     pub(crate) assignment: Task,
-    /// When this node received it.
+    /// When this node received the task.
     pub(crate) assigned_at: Time,
-    /// The `node` thread raises this when the task's job has ended.
+    /// The signal that stops the task early, raised by the `node` thread when the job has ended.
     pub(crate) stop: StopSignal,
 }
 
@@ -53,17 +53,18 @@ impl AssignedTask {
     }
 }
 
-/// A task with inputs that have not arrived. Dropping it closes its feed.
+/// A task whose inputs have not all been decoded yet. Dropping it closes its [`Feed`].
 struct OpenTask {
     preparation: Preparation,
     spec: Arc<DecodeSpec>,
-    /// The index of each such input. If two have the same content, one returns to the coordinator.
+    /// The job-wide index of each input that is not decoded yet. If two inputs have the same key,
+    /// the earlier input gets no outcome, and the coordinator assigns it again.
     awaited: BTreeMap<InputKey, u32>,
-    /// Those whose reads have not begun.
+    /// The awaited inputs whose reads have not begun.
     unread: VecDeque<LocatedInput>,
-    /// When the first of them began.
+    /// When the task's first read began.
     first_read: Option<Time>,
-    /// See [`TaskResult::waited`].
+    /// How long the task has waited so far for files from other nodes.
     waited: Duration,
     /// Where `infer` finds the final value of `waited`.
     total_waited: Arc<OnceLock<Duration>>,
@@ -71,7 +72,7 @@ struct OpenTask {
 }
 
 impl OpenTask {
-    /// Passes on those of `inputs` that are prefetched, and awaits the others.
+    /// Pushes the prefetched `inputs` to the feed, and queues the other inputs for reading.
     fn add(
         &mut self,
         inputs: &[TaskInput],
@@ -107,9 +108,9 @@ pub(crate) struct PreprocessThread {
     prefetcher: Prefetcher,
     in_place: InPlaceReader,
     task: Option<OpenTask>,
-    /// That of the last task, which may still hold images.
+    /// The feed of the most recent task. The images that it still holds reduce the prefetch budget.
     feed: Option<Arc<Feed>>,
-    /// See [`Pass::new`].
+    /// The channel on which a feed signals that it may have room for more images.
     drained: (Sender<()>, Receiver<()>),
 }
 
@@ -150,16 +151,21 @@ impl PreprocessThread {
         }
     }
 
-    /// Collects finished reads, and begins one batch of new ones. Returns whether there was one.
+    /// Collects finished reads, and begins one batch of new reads. Returns `false` if no batch
+    /// could begin, so that the caller should wait.
     pub(crate) fn advance(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
         let _ = self.drained.1.try_recv();
-        self.in_place.poll().into_iter().for_each(|read| self.pass_on(read));
+        for read in self.in_place.poll() {
+            self.deliver(read);
+        }
+        // Dropping a task that has all its inputs closes its feed.
         self.task.take_if(|task| task.awaited.is_empty());
         match &self.task {
             Some(task) if !task.unread.is_empty() => self.read_for_task(),
-            // Any other read would block this thread, and with it the inputs of the task.
+            // Prefetching from SDFS would block this thread, and delay the inputs of the task.
             Some(_) if !self.prefetcher.is_next_shared() => false,
-            _ => !self.in_place.has_backlog() && self.prefetch(tasks),
+            _ if self.in_place.has_backlog() => false,
+            _ => self.prefetch(tasks),
         }
     }
 
@@ -173,8 +179,8 @@ impl PreprocessThread {
         self.in_place.wait(select);
     }
 
-    /// Hands a task to `infer`, with those of its inputs that are prefetched. Sends fail only during
-    /// shutdown, which closes the channel of tasks too.
+    /// Hands a task and its prefetched inputs to `infer`, and queues the other inputs for reading.
+    /// Failed sends are ignored: they occur only during shutdown, which ends this thread too.
     pub(crate) fn begin(&mut self, task: AssignedTask) {
         let AssignedTask { mut assignment, assigned_at, stop } = task;
         decoder::set_isolated(assignment.isolates_decoder);
@@ -228,7 +234,7 @@ impl PreprocessThread {
         self.prefetcher.enqueue(&mut assignment, assigned_at);
     }
 
-    /// Returns all inputs of a task to the coordinator.
+    /// Reports all inputs of a task as postponed, so that the coordinator assigns them again.
     fn postpone(&self, assignment: &Task, reason: &str) {
         let row = |input: &TaskInput| (input.index, Outcome::Postponed(reason.into()));
         let rows = assignment.inputs.iter().map(row).collect();
@@ -236,7 +242,8 @@ impl PreprocessThread {
         let _ = self.results.send(NodeEvent::TaskDone(result));
     }
 
-    /// Begins the next reads of the task, unless the stages after them are full.
+    /// Begins the next batch of reads for the current task. Returns `false` if there is no task,
+    /// its earlier reads are still queued, or its feed is full.
     fn read_for_task(&mut self) -> bool {
         let now = self.shared.clock.now();
         let Some(task) = &mut self.task else { return false };
@@ -244,27 +251,28 @@ impl PreprocessThread {
         if task.first_read.is_some() && is_queued || task.feed.room() == 0 {
             return false;
         }
-        let is_overdue = now.since(*task.first_read.get_or_insert(now)) >= READ_TIME_MAX;
-        let count = if is_overdue { task.unread.len() } else { batch_length(task.unread.iter()) };
-        let mut inputs = Vec::from_iter(task.unread.drain(..count));
-        if is_overdue {
-            inputs
-                .drain(..)
-                .for_each(|input| _ = task.awaited.remove(&task.preparation.key(input.id())));
+        let first_read = *task.first_read.get_or_insert(now);
+        if now.since(first_read) >= READ_TIME_MAX {
+            // These inputs get no outcome, so the coordinator assigns them again.
+            for input in task.unread.drain(..) {
+                task.awaited.remove(&task.preparation.key(input.id()));
+            }
         }
-        // A prefetch may have finished since.
+        let count = batch_length(task.unread.iter());
+        let mut inputs = Vec::from_iter(task.unread.drain(..count));
+        // Skip the inputs that a prefetch has delivered since they were queued.
         inputs.retain(|input| task.awaited.contains_key(&task.preparation.key(input.id())));
         let fetched = read_and_decode(&mut self.reader, &inputs, &task.spec, || true);
         task.waited += self.reader.waited_since(now);
         let spec = task.spec.clone();
         let preparation = task.preparation.clone();
-        let requests = self.sort_out(&inputs, fetched, &preparation, &spec);
+        let requests = self.deliver_decoded(&inputs, fetched, &preparation, &spec);
         self.in_place.prioritize(requests);
         true
     }
 
-    /// Reads and decodes the next batch of upcoming inputs, or only queues those that are on a
-    /// share. Stops early when a task arrives.
+    /// Prefetches the next batch of upcoming inputs, and returns whether there was a batch. SDFS
+    /// files are read at once, until a task arrives. Reads from shares are only queued.
     fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
         let now = self.shared.clock.now();
         // Prefetches come with a task, so there are none before the first feed.
@@ -279,7 +287,7 @@ impl PreprocessThread {
         let tasks = tasks.clone();
         let fetched = read_and_decode(&mut self.reader, &inputs, &spec, move || tasks.is_empty());
         let is_skipped = Vec::from_iter((0..inputs.len()).map(|at| !fetched.contains_key(&at)));
-        for request in self.sort_out(&inputs, fetched, &preparation, &spec) {
+        for request in self.deliver_decoded(&inputs, fetched, &preparation, &spec) {
             self.in_place.prefetch(request);
         }
         let skipped = inputs.into_iter().zip(is_skipped).filter(|(_, is_skipped)| *is_skipped);
@@ -287,8 +295,8 @@ impl PreprocessThread {
         true
     }
 
-    /// Delivers those of `inputs` that are decoded, and returns the reads of those on a share.
-    fn sort_out(
+    /// Delivers the decoded inputs, and returns requests for the inputs to be read from shares.
+    fn deliver_decoded(
         &mut self,
         inputs: &[LocatedInput],
         fetched: BTreeMap<usize, Fetched>,
@@ -299,7 +307,7 @@ impl PreprocessThread {
         for (position, fetched) in fetched {
             let key = preparation.key(inputs[position].id());
             match fetched {
-                Fetched::Decoded(decoded) => self.pass_on(FinishedRead { key, decoded }),
+                Fetched::Decoded(decoded) => self.deliver(FinishedRead { key, decoded }),
                 Fetched::InPlace(input, image) => {
                     requests.push(ReadRequest { key, input, image, spec: spec.clone() })
                 }
@@ -308,8 +316,9 @@ impl PreprocessThread {
         requests
     }
 
-    /// The failure of a prefetch is dropped: the input's task tries again, and reports it.
-    fn pass_on(&mut self, FinishedRead { key, decoded }: FinishedRead) {
+    /// Passes a finished read to the task that awaits it, or else to the prefetch cache. A failed
+    /// prefetch is dropped: the input's task will read it again, and report the failure.
+    fn deliver(&mut self, FinishedRead { key, decoded }: FinishedRead) {
         if let Some(task) = &mut self.task
             && let Some(index) = task.awaited.remove(&key)
         {

@@ -1,8 +1,12 @@
-//! The `sources` thread: checks and lists the directories and buckets of the jobs that read in place,
-//! and passes their URLs to the [`Downloader`].
+//! The `sources` thread: checks and lists the input directories and buckets of jobs, and passes
+//! their URLs to the [`Downloader`].
 //!
-//! The accesses themselves run on the [`IoThreads`](dlc_source::IoThreads) of each share. This thread answers in their
-//! place if the share stalls, so every command completes.
+//! A job's *root* is its input location, which lies in a *share* (a location given by `--share`).
+//! The same path may lead to different data on different machines, so each node first verifies the
+//! root against *witnesses*: sample files from the first page of the listing.
+//!
+//! The accesses themselves run on the [`IoThreads`](dlc_source::IoThreads) of each share. If a
+//! share stalls, this thread reports a failure in their place, so every command completes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +32,7 @@ use crate::storage::scrub::Scrubber;
 pub(crate) const COMMANDS_MAX: usize = 64;
 /// How often a waiting thread checks whether the share has stalled.
 pub(crate) const STALL_POLL_PERIOD: Duration = Duration::from_millis(200);
-/// A job without a command for this long has ended.
+/// Time without a command after which a job is assumed to have ended, and its state is dropped.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
@@ -38,13 +42,14 @@ pub(crate) enum SourceCommand {
     Download(DownloadOrder),
 }
 
-/// Why this node cannot read the inputs of a job, although another one may. Each message can follow
-/// the name of the node.
+/// Why this node cannot read the inputs of a job, although another node may be able to. Each
+/// message is worded to follow the name of the node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NodeFault {
     #[error(transparent)]
     Root(#[from] RootError),
-    /// The root itself may look healthy, as its attributes are cached.
+    /// Listing failed at `cursor`. Later checks repeat that listing, because the root itself may
+    /// look healthy while its attributes are cached.
     #[error("{cause}")]
     Listing { cursor: Cursor, cause: RootError },
     #[error("has not verified the directory yet")]
@@ -62,7 +67,7 @@ impl NodeFault {
     }
 }
 
-/// This node's shares, and what it knows about the directory of each job. Clones share that.
+/// This node's shares, and the state of each job's input directory. Clones share that state.
 #[derive(Clone, Default)]
 pub(crate) struct JobSources {
     pub(crate) shares: Shares,
@@ -70,7 +75,8 @@ pub(crate) struct JobSources {
     jobs: Arc<Mutex<BTreeMap<JobId, Arc<JobSource>>>>,
 }
 
-/// A directory that tasks may read from, while its path leads to the same identity.
+/// A job's verified input directory. Tasks may read from it as long as `path` still leads to the
+/// directory that `id` identifies.
 #[derive(Clone, PartialEq)]
 pub(crate) struct VerifiedRoot {
     pub(crate) path: Arc<str>,
@@ -98,7 +104,8 @@ impl JobSources {
         })
     }
 
-    /// Makes the checks of `job` fail until `fault` is gone. Returns the event that reports it.
+    /// Records why a listing of `job` failed, for its next check. Returns the event that reports
+    /// the fault.
     fn record_fault(&self, job: JobId, fault: NodeFault) -> NodeEvent {
         let access = fault.access();
         if let Some(source) = self.jobs.lock().get(&job) {
@@ -107,7 +114,8 @@ impl JobSources {
         NodeEvent::SourceChecked { job, access }
     }
 
-    /// Returns the record of `job`, which is created if necessary, and keeps it for a while.
+    /// Returns the state of `job`, creating it if necessary, and restarts its [`FORGET_AFTER`]
+    /// timer.
     fn renew(&self, job: JobId, listed: &listing::Source) -> Arc<JobSource> {
         let root = &listed.root;
         let create = || {
@@ -116,7 +124,7 @@ impl JobSources {
         };
         let mut jobs = self.jobs.lock();
         let source = jobs.entry(job).or_insert_with(create);
-        // `rebuild` may reuse the id of a job.
+        // After the `rebuild` command, a new job may have the id of an earlier job.
         if source.root != *root {
             *source = create();
         }
@@ -135,16 +143,17 @@ impl JobSources {
         for (job, _) in &ended {
             self.downloader.forget(*job);
         }
-        // This closes directories, so it must not hold the lock.
+        // Dropping the state closes directories, which may block, so the lock is released first.
         drop(ended);
     }
 }
 
-/// The directory of one job. Its methods block, so they run on [`IoThreads`](dlc_source::IoThreads).
+/// The input directory of one job. Most methods block on storage, so they run on
+/// [`IoThreads`](dlc_source::IoThreads).
 struct JobSource {
     shares: Shares,
     root: Arc<str>,
-    /// Never held during an access.
+    /// What is known about the directory. The lock is never held during I/O, which may hang.
     state: Mutex<SourceState>,
 }
 
@@ -155,18 +164,20 @@ struct SourceState {
     /// The content of [`Selection::uploaded`], once this node was asked to list it.
     uploaded: Option<Arc<Vec<u8>>>,
     verified: Option<Verified>,
-    /// What the last page has failed on.
+    /// Why the last listing failed, until a check succeeds.
     fault: Option<NodeFault>,
-    /// The next page of the root.
+    /// The background listing of the root's next page, started before that page is requested.
     ahead: Option<ReadAhead>,
     decompressors: Decompressors,
 }
 
-/// A directory that these witnesses do not refute. If they match, that holds even after they change.
+/// Records that a directory passed the comparison with `witnesses` (sample files from the listing).
+/// A confirmed directory is not compared again, so later changes to those files do no harm.
 #[derive(PartialEq)]
 struct Verified {
     id: Option<RootId>,
     witnesses: Vec<Witness>,
+    /// Whether the directory is known to match. Otherwise no witness matched or contradicted it.
     is_confirmed: bool,
 }
 
@@ -182,23 +193,28 @@ impl JobSource {
         }
     }
 
+    /// Checks that this node can read the directory, and repeats the last listing if that failed.
     fn check(&self, listed: listing::Source) -> Result<Access, NodeFault> {
         let access = self.examine(&listed)?;
         let fault = self.state.lock().fault.clone();
         if let Some(NodeFault::Listing { cursor, .. }) = &fault {
             Listing::new(self.open(&listed)?, cursor.clone())?.next_page()?;
         }
+        // Keep a different fault that a concurrent listing has recorded in the meantime.
         self.state.lock().fault.take_if(|latest| Some(&*latest) == fault.as_ref());
         Ok(access)
     }
 
+    /// Verifies the directory against the job's witnesses, or fingerprints it if there are none.
     fn examine(&self, listed: &listing::Source) -> Result<Access, RootError> {
         if listed.selection.uploaded.is_some() {
-            // All nodes have the same one.
+            // An uploaded list comes from SDFS, so it is the same on all nodes.
             let verified = Verified { id: None, witnesses: Vec::new(), is_confirmed: true };
             self.state.lock().verified = Some(verified);
-            let listable = Access::Listable(Digest::of(b""));
-            return Ok(listed.witnesses.as_ref().map_or(listable, |_| Access::Ready));
+            if listed.witnesses.is_some() {
+                return Ok(Access::Ready);
+            }
+            return Ok(Access::Listable(Digest::of(b"")));
         }
         let source = self.open(listed)?;
         source.store().check()?;
@@ -214,15 +230,18 @@ impl JobSource {
             return Ok(Access::Ready);
         }
         let access = witnesses::verify(root, &confirmed.witnesses);
-        let verified = |access| Verified { is_confirmed: access == &Access::Ready, ..confirmed };
-        self.state.lock().verified = access.as_ref().ok().map(verified);
+        self.state.lock().verified = match &access {
+            Ok(Access::Ready) => Some(confirmed),
+            Ok(_) => Some(Verified { is_confirmed: false, ..confirmed }),
+            Err(_) => None,
+        };
         access
     }
 
     fn list_root(&self, request: &ListRequest) -> Result<ListedPage, NodeFault> {
         let ListRequest { source, cursor, .. } = request;
         if let Some(inputs) = &request.lost_inputs {
-            // The coordinator compares it with the lost page.
+            // List a lost page again. The coordinator checks that the result matches the lost page.
             return Ok(Listing::new(self.open(source)?, cursor.clone())?.repeat_page(inputs.len())?);
         }
         let failed = |cause| NodeFault::Listing { cursor: cursor.clone(), cause };
@@ -270,7 +289,8 @@ impl JobSource {
     }
 }
 
-/// A command that is not answered yet. Whoever takes it answers it.
+/// A command that has not been answered yet. The I/O thread and the stall check race to take the
+/// command out, and only the winner sends a result.
 type Unanswered = Arc<Mutex<Option<SourceCommand>>>;
 
 struct RunningCommand {
@@ -302,10 +322,12 @@ impl SourcesThread {
                 continue;
             }
             polled = Instant::now();
-            running.retain(|RunningCommand { command, operation }| {
-                operation.check().unwrap_or_else(|stall| self.fail(command, stall.into()));
-                command.lock().is_some()
-            });
+            for RunningCommand { command, operation } in &running {
+                if let Err(stall) = operation.check() {
+                    self.fail(command, stall.into());
+                }
+            }
+            running.retain(|entry| entry.command.lock().is_some());
             self.sources.forget_ended();
         }
     }
@@ -358,8 +380,10 @@ impl SourcesThread {
     fn list(&self, directory: &JobSource, request: &ListRequest) -> Result<Listed, NodeFault> {
         if request.source.selection.uploaded.is_some() && directory.state.lock().uploaded.is_none()
         {
-            let read = |file| ReplicaReader::new(&self.scrubber).read(file, UPLOADED_BYTES_MAX);
-            let content = request.uploaded.as_ref().ok_or(ReadError::NoReplica).and_then(read);
+            let content = match &request.uploaded {
+                Some(file) => ReplicaReader::new(&self.scrubber).read(file, UPLOADED_BYTES_MAX),
+                None => Err(ReadError::NoReplica),
+            };
             let content = content.map_err(|error| NodeFault::Uploaded(error.to_string()))?;
             directory.state.lock().uploaded = Some(content.into());
         }

@@ -8,27 +8,29 @@ use std::path::{Path, PathBuf};
 
 use crate::files::list;
 
-/// Never granted as entries of `/`, which can be on a container's `PYTHONPATH`. They have devices
-/// and other processes, and no modules.
+/// The entries of `/` that stay unreadable even if `/` is on `PYTHONPATH`, as it can be in a
+/// container. They expose devices and other processes, and contain no Python modules.
 const KERNEL_DIRECTORIES: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// The paths that get a Landlock rule. All are canonical.
 pub(super) struct Grants {
     secrets: Vec<PathBuf>,
-    /// Files, and directories with all that is below them.
+    /// The readable files, and the directories that are readable with everything below them.
     pub(super) readable: Vec<PathBuf>,
     /// Directories of which only some entries are readable. Python lists them to find its modules.
     pub(super) listable: Vec<PathBuf>,
 }
 
 impl Grants {
-    /// `secrets` are absolute paths of files or directories, which need not exist.
+    /// Creates an empty set of grants that will exclude `secrets`. `secrets` are absolute paths of
+    /// files or directories, which need not exist.
     pub(super) fn new(secrets: &[PathBuf]) -> Grants {
         let secrets = secrets.iter().filter_map(|secret| resolve_links(secret)).collect();
         Grants { secrets, readable: Vec::new(), listable: Vec::new() }
     }
 
-    /// Adds a file or a directory. Hidden entries are left out only on the way to a secret.
+    /// Makes a file or a directory readable. A directory with a secret below it is granted entry by
+    /// entry, without the secret and without hidden entries.
     pub(super) fn add(&mut self, path: &Path) {
         let Ok(path) = path.canonicalize() else { return };
         if self.is_secret(&path) {
@@ -51,6 +53,8 @@ impl Grants {
         }
     }
 
+    /// Makes `directory` listable, and adds its entries except for hidden entries and symbolic
+    /// links.
     fn add_entries(&mut self, directory: PathBuf) {
         // A link could lead anywhere. It works if its target is readable for another reason.
         let is_harmless = |name: &str, entry: &DirEntry| {

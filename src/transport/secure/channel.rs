@@ -308,11 +308,13 @@ impl Channel {
 /// Tries each key on the initiator's first message, and returns the responder's state and the key
 /// that matched. An unauthenticated peer is rejected here, before the costly key exchange.
 fn authenticate_initiator(message: &[u8], keys: &[Key]) -> Option<(HandshakeState, Key)> {
-    keys.iter().find_map(|key| {
+    for key in keys {
         let mut noise = builder(key).build_responder().expect("the builder is complete");
-        let is_valid = noise.read_message(message, &mut []).is_ok();
-        is_valid.then(|| (noise, key.clone()))
-    })
+        if noise.read_message(message, &mut []).is_ok() {
+            return Some((noise, key.clone()));
+        }
+    }
+    None
 }
 
 impl Read for Channel {

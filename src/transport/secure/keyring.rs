@@ -97,9 +97,9 @@ impl KeyError {
 /// What an HTTP token allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenScope {
-    /// Every request.
+    /// The token authorizes every HTTP request.
     Api,
-    /// Only `/metrics`.
+    /// The token authorizes only `/metrics`.
     Metrics,
 }
 
@@ -172,7 +172,7 @@ impl Keyring {
         &self.0.path
     }
 
-    /// Returns all accepted keys. The first one is used for sending.
+    /// Returns all accepted keys. The first key is used for sending.
     pub fn keys(&self) -> Arc<[Key]> {
         self.0.keys.read().clone()
     }
@@ -187,8 +187,9 @@ impl Keyring {
         self.keys().iter().map(|key| derive(key).to_hex()[..32].into()).collect()
     }
 
-    /// Returns the tokens of `dlc dashboard`, one per key, that are valid until `expiry`, in seconds
-    /// since 1970. Each is `EXPIRY_MAC`, and reveals nothing about another one.
+    /// Returns the tokens of `dlc dashboard`, one per key, that are valid until `expiry`, in
+    /// seconds since 1970. A token has the form `EXPIRY_MAC`, and reveals nothing about other
+    /// tokens.
     pub fn expiring_tokens(&self, expiry: u64) -> Vec<String> {
         let sign = |key: &Key| {
             let key = blake3::derive_key("dlc 2026-12 expiring token of the dashboard", &key.0);
@@ -230,7 +231,10 @@ impl Keyring {
     pub fn reload(&self) -> Result<bool, KeyError> {
         let keys = read(&self.0.path)?;
         let last = std::mem::replace(&mut *self.0.last_read.lock(), keys.clone());
-        Ok(last == keys && self.replace(keys))
+        if last != keys {
+            return Ok(false);
+        }
+        Ok(self.replace(keys))
     }
 
     /// Replaces the keys and returns whether they changed.

@@ -1,4 +1,4 @@
-//! Shows long work that cannot be measured, by its current step and a clock.
+//! Shows the current step and the elapsed time of long work whose progress cannot be measured.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,14 @@ use super::{Unit, watchdog, with_clock};
 
 const REDRAW_PERIOD: Duration = Duration::from_millis(500);
 
-/// One line on a terminal, which disappears when the work ends. Elsewhere, each step gets a line.
+/// A progress display with the current step and the elapsed time. On a terminal it is one line that
+/// disappears when the work ends. Otherwise each step prints a line.
 pub struct StepClock {
     work: String,
     step_count: usize,
     current_step: usize,
     started: Instant,
-    /// Nothing is drawn before the first step, so another bar may have the terminal until then.
+    /// The status line. `None` before the first step, so that another bar may use the terminal.
     bar: Option<ProgressBar>,
 }
 

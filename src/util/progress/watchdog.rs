@@ -19,25 +19,25 @@ const TICK: Duration = Duration::from_secs(1);
 const REPORT_PERIOD: Duration = Duration::from_millis(200);
 /// Interval between progress lines.
 const LINE_PERIOD: Duration = Duration::from_secs(30);
-/// A file is first named after this time.
+/// How long a file access may block before the first warning.
 const STALL_TIME: Duration = Duration::from_secs(5);
-/// It is named again whenever the wait has grown by this factor.
+/// The factor by which the wait for a file must grow before the warning is repeated.
 const STALL_BACKOFF: u32 = 4;
 
 /// The bars on the terminal, oldest first.
 static DRAWN: Mutex<Vec<WeakProgressBar>> = Mutex::new(Vec::new());
 static LOGGED: Mutex<Vec<LoggedBar>> = Mutex::new(Vec::new());
-/// The file accesses in progress, by [`WatchGuard`].
+/// The file accesses in progress, by the id in their [`WatchGuard`].
 static ACCESSES: Mutex<BTreeMap<u64, Access>> = Mutex::new(BTreeMap::new());
 
-/// A bar without a terminal.
+/// A progress bar that has no terminal, and is reported as lines of text or JSON instead.
 struct LoggedBar {
-    /// Tells it from the other bars.
+    /// The number that identifies this bar in reports to the parent program.
     id: u64,
     bar: WeakProgressBar,
     unit: Unit,
     next_line: Instant,
-    /// The amount done at the previous line.
+    /// The bar's position when the previous progress line was printed.
     done: u64,
 }
 
@@ -71,11 +71,14 @@ impl LoggedBar {
         }
         let reading = Reading::from(&bar);
         let done = reading.position;
-        // The smoothed rate would still promise an end.
-        let pace = match std::mem::replace(&mut self.done, done) == done {
-            true => format!(", no progress for {} s", LINE_PERIOD.as_secs()),
-            false => self.unit.pace(&reading),
+        // Report a stall explicitly, because the smoothed rate would still predict a finishing
+        // time.
+        let pace = if done == self.done {
+            format!(", no progress for {} s", LINE_PERIOD.as_secs())
+        } else {
+            self.unit.pace(&reading)
         };
+        self.done = done;
         Some(format!("{}: {}{pace}", bar.message(), self.unit.amount(&reading)))
     }
 }
@@ -83,17 +86,17 @@ impl LoggedBar {
 struct Access {
     path: PathBuf,
     started: Instant,
-    /// The wait after which the file is named next.
-    patience: Duration,
+    /// The total wait at which the next warning is printed.
+    warn_after: Duration,
 }
 
 impl Access {
     fn due_line(&mut self, now: Instant) -> Option<String> {
         let waited = now.saturating_duration_since(self.started);
-        if waited < self.patience {
+        if waited < self.warn_after {
             return None;
         }
-        self.patience = waited * STALL_BACKOFF;
+        self.warn_after = waited * STALL_BACKOFF;
         Some(format!(
             "still waiting for {} after {} s: check that its disk or network share responds",
             self.path.display(),
@@ -112,13 +115,13 @@ impl Drop for WatchGuard {
     }
 }
 
-/// Names `path` on stderr if the guard is still alive after five seconds. Hold it during system
-/// calls that block for as long as a network share hangs.
+/// Warns about `path` on stderr if the returned guard is still alive after five seconds. Hold the
+/// guard during system calls that block for as long as a network share hangs.
 pub fn watch(path: &Path) -> WatchGuard {
     static NEXT_ID: AtomicU64 = AtomicU64::new(0);
     start();
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-    let access = Access { path: path.into(), started: Instant::now(), patience: STALL_TIME };
+    let access = Access { path: path.into(), started: Instant::now(), warn_after: STALL_TIME };
     ACCESSES.lock().insert(id, access);
     WatchGuard(id)
 }
@@ -140,7 +143,7 @@ pub fn suspend<T>(print: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Like [`terminal::notice`], but does not garble a bar.
+/// Prints a message with [`terminal::notice`], without garbling a progress bar.
 pub fn notice(text: &str) {
     suspend(|| terminal::notice(text));
 }
@@ -158,18 +161,24 @@ pub(super) fn register(bar: &ProgressBar, unit: Unit) {
 
 fn start() {
     static STARTED: Once = Once::new();
-    let run = || {
-        loop {
-            std::thread::sleep(if parent::is_program() { REPORT_PERIOD } else { TICK });
-            if parent::is_program() {
-                let newest = LOGGED.lock().iter().rev().find_map(LoggedBar::report);
-                newest.iter().for_each(parent::report);
-            }
-            due_lines(Instant::now()).iter().for_each(|line| notice(line));
-        }
-    };
-    // A command works without these messages.
+    // A failure to start the thread is ignored, because a command works without its messages.
     STARTED.call_once(|| drop(std::thread::Builder::new().name("progress".into()).spawn(run)));
+}
+
+/// Runs the `progress` thread until the process exits.
+fn run() {
+    loop {
+        std::thread::sleep(if parent::is_program() { REPORT_PERIOD } else { TICK });
+        if parent::is_program() {
+            let newest = LOGGED.lock().iter().rev().find_map(LoggedBar::report);
+            if let Some(report) = newest {
+                parent::report(&report);
+            }
+        }
+        for line in due_lines(Instant::now()) {
+            notice(&line);
+        }
+    }
 }
 
 fn due_lines(now: Instant) -> Vec<String> {

@@ -10,7 +10,8 @@ use dlc_protocol::types::BlobId;
 
 use super::{BlobStore, DiskError, io_error, list_directory, parse_blob_id};
 
-/// With a cold cache, listing a directory is bound by disk latency. This many reads overlap.
+/// Number of threads that list directories in parallel. With a cold cache, listing is bound by disk
+/// latency.
 const THREADS: usize = 16;
 
 impl BlobStore {
@@ -50,7 +51,8 @@ impl BlobStore {
         Ok(ids)
     }
 
-    /// Returns the blob that an entry of a shard directory names, if any.
+    /// Returns the id of the blob that a directory entry names. Returns `None` for a subdirectory,
+    /// and for a misnamed or misplaced file, which is quarantined.
     fn identify(&self, entry: &DirEntry) -> Option<BlobId> {
         let path = entry.path();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {

@@ -9,13 +9,13 @@ use super::wire::{self, Handshake};
 use crate::secure::keyring::Key;
 use crate::secure::noise::{HANDSHAKE_BYTES, PATTERN};
 
-/// Makes these handshakes invalid on TCP connections, which use the same pattern and key.
+/// The Noise prologue. It makes UDP handshakes invalid on TCP, which uses the same pattern and key.
 const PROLOGUE: &[u8] = b"dlc datagrams";
 
 /// A handshake that this process has started.
 pub(super) struct Initiation {
-    /// Retransmitted unchanged. That costs no new key, and on a slow link the response to the first
-    /// copy arrives after the second was sent.
+    /// The encoded initiation. It is retransmitted unchanged, which needs no new ephemeral key and
+    /// keeps a late response to an earlier copy valid.
     pub(super) datagram: Vec<u8>,
     pub(super) key: Key,
     noise: Box<HandshakeState>,

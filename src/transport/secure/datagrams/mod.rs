@@ -51,7 +51,8 @@ use self::rate_limit::RateLimiter;
 use self::session::Received;
 use super::keyring::Keyring;
 
-/// Maximum number of peers. A new one evicts the least recently used.
+/// Maximum number of peers. A new peer evicts the least recently used, preferring peers that have
+/// no session.
 const PEERS_MAX: usize = 4096;
 
 /// What [`DatagramSessions::open`] found in a datagram.
@@ -74,7 +75,8 @@ pub enum OpenOutcome {
 /// [`open`](Self::open).
 pub struct DatagramSessions {
     endpoint: Endpoint,
-    /// Only own messages and completed handshakes add a peer, so an attacker cannot.
+    /// The state for each remote address. Only outgoing messages and completed handshakes add an
+    /// entry, so an attacker cannot fill the table.
     peers: BTreeMap<SocketAddr, Peer>,
     offers: Offers,
     /// Limits the answers to initiations, which may be replayed. Each offer may cost a key exchange
@@ -130,12 +132,15 @@ impl DatagramSessions {
         let data = wire::Data::parse(datagram)?;
         let endpoint = &mut self.endpoint;
         let peer = self.peers.get_mut(&from);
-        let received = peer.and_then(|peer| peer.receive(now, &data, endpoint)).or_else(|| {
-            let session = self.offers.confirm(from, &data, &endpoint.keyring)?;
+        let mut received = peer.and_then(|peer| peer.receive(now, &data, endpoint));
+        // Data from no established session may be the first datagram of a half-open session.
+        if received.is_none()
+            && let Some(session) = self.offers.confirm(from, &data, &endpoint.keyring)
+        {
             let peer = find_or_add(&mut self.peers, now, from);
             peer.establish(now, session, endpoint);
-            peer.receive(now, &data, endpoint)
-        });
+            received = peer.receive(now, &data, endpoint);
+        }
         if received.is_none() && self.resets.allow(now, from) {
             endpoint.outputs.push_back((from, wire::encode_reset(&data.tag)));
         }
@@ -197,7 +202,8 @@ impl DatagramSessions {
     }
 }
 
-/// Returns the peer at `addr`, evicting another one if it is new and the table is full.
+/// Returns the peer at `addr`, adding it if necessary. If the table is full, another peer is
+/// evicted.
 fn find_or_add(peers: &mut BTreeMap<SocketAddr, Peer>, now: Time, addr: SocketAddr) -> &mut Peer {
     if peers.len() >= PEERS_MAX && !peers.contains_key(&addr) {
         let victim = peers.iter().min_by_key(|(_, peer)| (peer.has_session(), peer.last_used()));

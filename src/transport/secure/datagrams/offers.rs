@@ -1,5 +1,5 @@
-//! The responder's half-open sessions. Replayed initiations create them too, so they are bounded
-//! and kept apart from the established ones.
+//! The responder's half-open sessions, called *offers*. Replayed initiations create offers too, so
+//! their number is bounded and they are kept apart from the established sessions.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,10 +10,11 @@ use super::session::Session;
 use super::wire::Data;
 use crate::secure::keyring::Keyring;
 
-/// Maximum number of offers. A new one evicts the oldest. At its rate limit, one host needs three
-/// seconds to replace them all, which is longer than a handshake takes.
+/// Maximum number of offers (half-open sessions). A new offer evicts the oldest. At its rate limit,
+/// one host needs three seconds to replace them all, which is longer than a handshake takes.
 pub(super) const OFFERS_MAX: usize = 1024;
-/// The same for one address. Unreadable data from there is tried with each of them.
+/// Maximum number of offers to one address. This bounds the decryption attempts for a datagram that
+/// belongs to no established session.
 pub(super) const OFFERS_PER_ADDRESS_MAX: usize = 4;
 
 /// The unconfirmed offers, oldest first.
@@ -22,8 +23,8 @@ pub(super) struct Offers(VecDeque<Entry>);
 
 struct Entry {
     to: SocketAddr,
-    /// Shared by all addresses that sent the same initiation, so that replaying it from many
-    /// addresses costs a single key exchange.
+    /// The half-open session. All addresses that sent the same initiation share it, so that a
+    /// replay from many addresses costs a single key exchange.
     offer: Arc<Offer>,
 }
 

@@ -12,15 +12,17 @@ use super::session::{Received, Session};
 use super::wire::{Data, Handshake, Tag};
 use crate::secure::keyring::{Key, Keyring};
 
-/// Maximum number of messages that wait for a session. A new one evicts the oldest.
+/// Maximum number of messages that wait for a session. A new message evicts the oldest.
 pub(super) const QUEUED_MAX: usize = 8;
 /// Minimum time between initiations while there is no working session.
 const RETRY_INTERVAL: Duration = Duration::from_millis(150);
-/// Minimum time between initiations while the session may well be working.
+/// Minimum time between initiations while there is a session that the peer has not reset.
 const REKEY_INTERVAL: Duration = Duration::from_secs(5);
-/// A peer that has not replied for this long may have restarted, and its resets may be lost.
+/// Time without a reply after which a new handshake starts. The peer may have restarted, and its
+/// resets may have been lost.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A process that only receives replies this often, so that the sender does not time out.
+/// Interval between the keepalives of a process that only receives, so that the sender does not
+/// reach [`SILENCE_TIMEOUT`].
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The local state that all peers share.
@@ -35,8 +37,8 @@ pub(super) struct Endpoint {
 pub(super) struct Peer {
     addr: SocketAddr,
     current: Option<Session>,
-    /// Only receives. Its datagrams may be in flight, and after simultaneous handshakes the peer
-    /// keeps sending in it.
+    /// The session that `current` replaced, kept only for receiving. Its datagrams may still be in
+    /// flight, and after simultaneous handshakes the peer keeps sending in it.
     previous: Option<Session>,
     initiation: Option<Initiation>,
     last_attempt: Option<Attempt>,
@@ -89,7 +91,7 @@ impl Peer {
         self.initiate_if_due(now, endpoint);
     }
 
-    /// Decrypts `data`. Returns `None` if it belongs to neither session.
+    /// Decrypts `data`. Returns `None` unless it belongs to the current or the previous session.
     pub(super) fn receive(
         &mut self,
         now: Time,
@@ -123,7 +125,7 @@ impl Peer {
         let Some(session) = initiation.and_then(|initiation| initiation.complete(response)) else {
             return false;
         };
-        // The responder needs data as confirmation.
+        // The responder adopts the session only when data arrives, so send at least a keepalive.
         if self.queued.is_empty() {
             self.queued.push_back(Vec::new());
         }
@@ -143,7 +145,7 @@ impl Peer {
         true
     }
 
-    /// Makes `session` the current one, and sends the queued messages in it.
+    /// Makes `session` the current session, and sends the queued messages in it.
     pub(super) fn establish(&mut self, now: Time, session: Session, endpoint: &mut Endpoint) {
         self.previous = self.current.replace(session);
         self.last_received = now;
@@ -185,9 +187,12 @@ impl Peer {
         let Some(interval) = self.initiation_interval(now, key) else {
             return;
         };
-        // Completed handshakes count too: during a rotation, each side prefers another key.
-        let is_recent = |attempt: &Attempt| attempt.key == *key && now.since(attempt.at) < interval;
-        if self.last_attempt.as_ref().is_some_and(is_recent) {
+        // The interval also applies after a completed handshake. During a key rotation the two
+        // sides prefer different keys, and would otherwise rekey constantly.
+        if let Some(attempt) = &self.last_attempt
+            && attempt.key == *key
+            && now.since(attempt.at) < interval
+        {
             return;
         }
         self.last_attempt = Some(Attempt { at: now, key: key.clone() });

@@ -20,9 +20,9 @@ pub(super) const PER_ADDRESS_MAX: usize = 10;
 pub(super) struct RateLimiter {
     window_start: Time,
     total: usize,
-    /// Has at most [`TOTAL_MAX`] entries.
+    /// The events in this window by IP address, with at most [`TOTAL_MAX`] entries.
     per_host: BTreeMap<IpAddr, usize>,
-    /// Has at most [`TOTAL_MAX`] entries.
+    /// The events in this window by IP address and port, with at most [`TOTAL_MAX`] entries.
     per_address: BTreeMap<SocketAddr, usize>,
 }
 

@@ -16,7 +16,7 @@ const RECENT_TAGS_MAX: usize = 32;
 pub(super) enum Received {
     Message(Vec<u8>),
     Keepalive,
-    /// It has arrived before, or is too old to tell.
+    /// The datagram has arrived before, or is older than the anti-replay window.
     Duplicate,
 }
 

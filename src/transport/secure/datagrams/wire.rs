@@ -30,7 +30,7 @@ pub(super) type Tag = [u8; TAG_BYTES];
 /// A data datagram that is not yet authenticated.
 pub(super) struct Data<'a> {
     pub(super) truncated_counter: u16,
-    /// Includes the tag.
+    /// The encrypted message, including the AEAD tag at its end.
     pub(super) ciphertext: &'a [u8],
     pub(super) tag: Tag,
 }

@@ -394,7 +394,7 @@ fn forged_resets_lose_no_message_and_cause_few_handshakes() {
     assert_eq!(network.sent_of_kind(INITIATION).len(), 11);
 }
 
-/// The known limit that the module's documentation describes.
+/// Shows a known limitation: an eavesdropper can relay a handshake to a third process.
 #[test]
 fn a_diverted_handshake_costs_one_message() {
     let mut network = Network::new(3);

@@ -11,7 +11,7 @@ use crate::raw::extract_preview;
 /// Size limit of an image file in bytes, enough for 400 megapixels of uncompressed RGBA.
 pub const UNCONVERTED_BYTES_MAX: u64 = 26 * FILE_BYTES_MAX;
 
-/// Why a file cannot be converted. The message is meant for its error row.
+/// Why a file cannot be converted. The message goes into the file's row of the result table.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
     /// The file is not a supported image, or cannot be decoded.
@@ -23,16 +23,17 @@ pub enum ConvertError {
     /// A raw file has no embedded JPEG.
     #[error("this raw file has no preview: convert it to JPEG and try again")]
     NoPreview,
-    /// The file has this many bytes, before or after its conversion.
+    /// The file exceeds the size limit, before or after its conversion. The value is its size in
+    /// bytes.
     #[error("the file is too large ({} MiB): convert it to JPEG", .0 >> 20)]
     TooLarge(u64),
 }
 
-/// Returns a file that can be decoded: `file` itself, or a JPEG or PNG of it. The program must serve
-/// [`heif::WORKLOAD`].
+/// Returns a file that can be decoded: `file` itself, or a JPEG or PNG of it. The program must
+/// serve [`heif::WORKLOAD`].
 ///
 /// # Errors
-/// It is not an image, cannot be converted, or is still too large.
+/// Fails if the file is not an image, cannot be converted, or is still too large.
 pub fn convert(file: &[u8]) -> Result<Cow<'_, [u8]>, ConvertError> {
     let converted = match Format::detect(file)? {
         Format::Heif => heif::transcode_sandboxed(file)?,

@@ -5,8 +5,8 @@
 //! - 16-bit samples are truncated to their high byte. Palettes and lower bit depths are expanded.
 //! - Only the first frame of an animation is decoded.
 //! - Color profiles and gamma are ignored, as in torchvision.
-//! - A file with missing or corrupt pixel data is rejected, not partially decoded. A missing trailer
-//!   is tolerated, and so is a PNG file of whose two checksums only one is wrong.
+//! - A file with missing or corrupt pixel data is rejected, not partially decoded. A missing
+//!   trailer is tolerated. A PNG file is accepted if either of its two checksums is right.
 
 use std::io::ErrorKind;
 use std::panic::catch_unwind;
@@ -38,8 +38,8 @@ const OVERHEAD_BYTES_MAX: usize = 16 << 20;
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn decode(file: &[u8]) -> Result<DecodedImage, ImageError> {
-    // The caller may keep it for long, and other decoders must not wait for that. From now on, they
-    // see it in the available memory.
+    // Release the memory permit: the caller may keep the image for long, and other decoders must
+    // not wait for that. They still account for the image, because it reduces the available memory.
     Ok(DecodedImage { _permit: None, ..decode_for(file, &[], TILED_PIXELS_MAX)? })
 }
 
@@ -135,8 +135,8 @@ fn is_heif(bytes: &[u8]) -> bool {
     BRANDS.iter().any(|known| brand.starts_with(known))
 }
 
-/// Decodes an image in its stored orientation. If there are `inputs`, a JPEG is decoded only as far as
-/// they need it: see [`jpeg::decode`].
+/// Decodes an image in its stored orientation. If there are `inputs`, a JPEG is decoded only as far
+/// as they need it: see [`jpeg::decode`].
 pub(crate) fn decode_for(
     bytes: &[u8],
     inputs: &[&InputSpec],
@@ -160,6 +160,7 @@ pub(crate) fn decode_for(
         },
         Format::Heif => Err(ImageError::Heif),
     });
+    // `error::reject` unwinds with an `ImageError`. Any other payload is a real panic.
     decoded.unwrap_or_else(|panic| {
         let error = panic.downcast().map(|error| *error);
         Err(error.unwrap_or_else(|_| corrupt("image", "the decoder panicked")))
@@ -187,6 +188,7 @@ enum PngChecksum {
     Crc,
 }
 
+/// Decodes a PNG that has its `IEND` chunk, and accepts it if either kind of checksum is right.
 /// Some programs write one of the checksums wrongly, but damage to the pixels breaks both.
 fn decode_complete_png(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
     match decode_verified_png(bytes, pixels_max, PngChecksum::Adler32) {
@@ -197,6 +199,7 @@ fn decode_complete_png(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, Im
     }
 }
 
+/// Decodes a PNG, and verifies only the given kind of `checksum`.
 fn decode_verified_png(
     bytes: &[u8],
     pixels_max: u64,
@@ -232,6 +235,7 @@ fn decode_verified_png(
 
 /// Returns the mode that Pillow gives the file, if the expanded pixels do not show it.
 fn png_mode(info: &png::Info) -> Option<Mode> {
+    // Pillow uses a color key if one entry is fully transparent and all others are opaque.
     let is_key = |alphas: &[u8]| alphas.iter().filter(|alpha| **alpha < u8::MAX).eq([&0]);
     match (info.color_type, &info.trns) {
         (ColorType::Indexed, Some(alphas)) if is_key(alphas) => Some(Mode::PaletteKey),
@@ -243,7 +247,8 @@ fn png_mode(info: &png::Info) -> Option<Mode> {
     }
 }
 
-/// The decoder would keep a header of any length, and quote it in an error at ten times its size.
+/// Decodes a Netpbm file, unless its header reaches 1 MiB. The decoder would buffer a header of any
+/// length, and quote it in an error message of ten times its size.
 fn decode_pnm(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
     const HEADER_BYTES_MAX: usize = 1 << 20;
     if let Some(mut unread) = bytes.get(..HEADER_BYTES_MAX) {
@@ -257,7 +262,8 @@ fn decode_pnm(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError>
 
 fn decode_tga(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
     let mut decoded = decode_generic(bytes, ImageFormat::Tga, "TGA", pixels_max)?;
-    // The fourth byte is then padding, and often 0.
+    // If the header declares no alpha bits, the fourth byte is padding. It is often 0, which would
+    // make the image transparent.
     if let DynamicImage::ImageRgba8(image) = &mut decoded.image
         && headers::tga_alpha_bits(bytes) == 0
     {
@@ -274,7 +280,7 @@ fn decode_webp(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError
     // The decoder keeps its own copy of the pixels.
     let permit = meter.admit((width, height), length.saturating_mul(2) as u64)?;
     inner_sizes::check_webp(bytes, (width, height))?;
-    // It applies only to metadata, which is not compressed.
+    // This limit applies only to metadata, which is not compressed.
     decoder.set_memory_limit(bytes.len());
     let exif = decoder.exif_metadata().ok().flatten().unwrap_or_default();
     let xmp = decoder.xmp_metadata().ok().flatten().unwrap_or_default();
@@ -287,6 +293,7 @@ fn decode_webp(bytes: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError
     Ok(DecodedImage::full_size(image, orientation, permit))
 }
 
+/// Decodes a file with the `image` crate. `name` is the name of the format in error messages.
 fn decode_generic(
     bytes: &[u8],
     format: ImageFormat,
@@ -321,7 +328,8 @@ fn decode_generic(
     let mode = if is_bilevel { Some(Mode::Bilevel) } else { headers::indexed_mode(format, bytes) };
     drop(decoder);
     if format == ImageFormat::Tiff {
-        // The tags have passed the meter, and this check bounds the buffers of each strip.
+        // Memory needs no further metering: the tags are parsed, and `check_tiff` bounds the
+        // buffers of each strip.
         meter.ignore_memory();
         inner_sizes::check_tiff(bytes, &meter)?;
         if let Some(tiff) = GeoTiff::open(meter.reader(bytes)).map_err(convert_tiff_error)? {
@@ -338,7 +346,7 @@ fn decode_generic(
         Err(CodecError::Limits(_)) => return Err(ImageError::MemoryLimit),
         decoded => decoded.map_err(convert_error)?,
     };
-    // An editor's filters may overshoot a little.
+    // White is 1.0, but allow some more, because an image editor's filters may overshoot.
     if image.as_flat_samples_f32().is_some_and(|flat| flat.samples.iter().any(|value| *value > 2.0))
     {
         return Err(ImageError::FloatRange);

@@ -12,7 +12,7 @@ const TRANSCODE_QUALITY: u8 = 95;
 ///
 /// # Panics
 ///
-/// As for [`to_jpeg`].
+/// Panics if a side of the image is zero, or exceeds 65,535 pixels in a JPEG.
 pub(crate) fn transcode(image: DynamicImage) -> Vec<u8> {
     let color = image.color();
     let mut pixels = image.as_bytes().chunks_exact(color.channel_count().into());

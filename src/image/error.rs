@@ -1,5 +1,5 @@
-//! Why an image gives no pixels. The message ends up in an error row, so it is one short line that
-//! says what to do.
+//! The errors of decoding and preprocessing. A message ends up in the image's row of the result
+//! table, so it is one short line that says what to do.
 
 /// Decoder messages are truncated to this many characters.
 const REASON_LENGTH_MAX: usize = 80;
@@ -16,7 +16,7 @@ pub enum ImageError {
     /// The file uses a feature of the named format that the decoder lacks.
     #[error("this {0} variant is not supported: convert the file to PNG or JPEG")]
     UnsupportedVariant(&'static str),
-    /// The samples are floats whose white is not 1.
+    /// The image has floating-point samples far above 1, which is the value of white.
     #[error("the image has floats far above 1: scale them to 0 to 1, or convert it to 8 bits")]
     FloatRange,
     /// The file is HEIC or AVIF, and must pass [`crate::convert`] first.
@@ -49,7 +49,7 @@ pub enum ImageError {
         width: u32,
         /// Height in pixels.
         height: u32,
-        /// The limit of their product.
+        /// The maximum number of pixels in the tensor.
         pixels_max: u64,
     },
     /// Decoding needs this many MiB, which are not available at the moment.
@@ -77,7 +77,7 @@ pub enum ImageError {
         /// The decoder's message, shortened to one line.
         reason: String,
     },
-    /// A view was asked of a region that is empty, or not within the image.
+    /// The requested region is empty, or is not within the image.
     #[error("the box covers no pixel of the image")]
     InvalidRegion,
     /// Resizing failed, for the given reason.

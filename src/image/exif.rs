@@ -1,20 +1,23 @@
 //! Reads when and where a photograph was taken from its EXIF block (CIPA DC-008).
 //!
-//! The crate `kamadak-exif` parses the block. It keeps every entry of every directory, and directories
-//! may overlap, so a block of 64 KB could take a gigabyte. `is_within_limits` therefore runs first.
+//! The crate `kamadak-exif` parses the block. It keeps every entry of every directory, and
+//! directories may overlap, so a block of 64 KB could take a gigabyte. `is_within_limits` therefore
+//! runs first.
 
 use ::exif::{Context, DateTime, Exif, In, Reader, Tag, Value};
 use jiff::civil;
 
 use crate::orientation::read_integer;
 
-/// The directories of a block may have this many entries together. A camera writes about a hundred.
+/// Maximum total number of entries in the directories of an EXIF block. A camera writes about a
+/// hundred.
 const ENTRIES_MAX: usize = 4_096;
-/// A tag that is read may have this many values. A date has 20 characters.
+/// Maximum number of values of a tag in `READ_TAGS`. A date has 20 characters.
 const VALUES_MAX: u32 = 64;
-/// The parser follows the chain of the top directories this far.
+/// Maximum number of linked top-level directories that the parser visits.
 const CHAIN_LENGTH_MAX: usize = 8;
-/// An entry has a tag, a type, a count, and a value or its offset (TIFF 6.0, section 2).
+/// Size of a directory entry, which has a tag, a type, a count, and a value or its offset (TIFF
+/// 6.0, section 2).
 const ENTRY_BYTES: usize = 12;
 // The types that a pointer to a directory may have.
 const BYTE: u32 = 1;
@@ -48,7 +51,7 @@ impl Capture {
         if !is_within_limits(block) {
             return Capture::default();
         }
-        // A damaged entry says nothing against the other entries.
+        // The other entries remain usable if one entry is damaged.
         let parsed = Reader::new().continue_on_error(true).read_raw(block.to_vec());
         let Ok(exif) = parsed.or_else(|error| error.distill_partial_result(drop)) else {
             return Capture::default();
@@ -87,7 +90,7 @@ fn read_position(exif: &Exif) -> Option<(f64, f64)> {
         b"W" => -read_degrees(exif, Tag::GPSLongitude)?,
         _ => return None,
     };
-    // A camera without a fix writes zeros, and the status "void".
+    // A camera without a GPS fix writes zeros, and the status "void".
     if (latitude, longitude) == (0.0, 0.0) && read_text(exif, Tag::GPSStatus) == Some(b"V") {
         return None;
     }
@@ -171,7 +174,8 @@ mod tests {
 
     use super::*;
 
-    /// Parses a block with a date of `date_bytes`, and with this many `pointers` to a directory of 100 entries.
+    /// Parses a block with a date of `date_bytes`, and with this many `pointers` to a directory of
+    /// 100 entries.
     fn time_of(date_bytes: u32, pointers: u32) -> Option<i64> {
         let date_offset = 26 + 12 * pointers;
         let mut entries = vec![(0x9003, 2, date_bytes, date_offset)];

@@ -21,7 +21,7 @@ const PLANAR: u16 = 2;
 /// The value of `Predictor` for none.
 const NO_PREDICTOR: u16 = 1;
 
-/// A file with such a layout. Its *chunks* are its strips or tiles.
+/// A TIFF file with a layout that the `tiff` crate misreads. Its *chunks* are its strips or tiles.
 pub(crate) struct GeoTiff<'a> {
     decoder: Decoder<MeteredReader<'a>>,
     color: ColorType,
@@ -33,7 +33,8 @@ pub(crate) struct GeoTiff<'a> {
 }
 
 impl<'a> GeoTiff<'a> {
-    /// Returns `None` for any other layout. The caller must have checked the sizes in the file.
+    /// Opens a TIFF file, or returns `None` if the `tiff` crate reads its layout correctly. The
+    /// caller must have checked the sizes in the file.
     pub(crate) fn open(file: MeteredReader<'a>) -> TiffResult<Option<GeoTiff<'a>>> {
         let mut decoder = Decoder::new(file)?;
         let color = decoder.colortype()?;
@@ -80,12 +81,14 @@ impl<'a> GeoTiff<'a> {
         Ok((image.expect("the buffer matches the dimensions"), bits.into()))
     }
 
-    /// Each of the `targets` begins at the first sample that one row of the chunk provides.
+    /// Decodes the strip or tile `index` into the image. Each of the `targets` begins at the first
+    /// sample that one row of the chunk provides.
     fn copy_chunk<'b>(
         &mut self,
         index: u32,
         targets: impl Iterator<Item = &'b mut [u8]>,
     ) -> TiffResult<()> {
+        // A sparse file omits empty chunks. Their pixels keep the no-data value.
         if self.lengths.get(index as usize) == Some(&0) {
             return Ok(());
         }
@@ -117,8 +120,10 @@ impl<'a> GeoTiff<'a> {
     }
 }
 
-/// The crate drops the further bands first, and then sums differences that are `bands` apart. This
-/// restores the differences, and sums those that are `channels` apart (TIFF 6.0, section 14).
+/// Repairs a row to which the `tiff` crate has applied the horizontal predictor wrongly.
+///
+/// The crate drops the extra bands first, and then sums differences that are `bands` apart. This
+/// function restores the differences, and sums them `channels` apart (TIFF 6.0, section 14).
 fn correct_prediction(row: &mut [u16], bands: usize, channels: usize) {
     for index in (bands..row.len()).rev() {
         row[index] = row[index].wrapping_sub(row[index - bands]);

@@ -5,13 +5,13 @@ use std::ops::Range;
 use image::metadata::Orientation;
 use serde::{Deserialize, Serialize};
 
-/// A rectangle in pixels of the upright, full-size image. With that of a [`View`](crate::View), a
-/// postprocessor maps a model's coordinates back to the image.
+/// A rectangle in pixels of the upright, full-size image. A postprocessor uses the rectangle of a
+/// [`View`](crate::View) to map a model's coordinates back to the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Geometry {
-    /// The distance of its origin from the image's left edge.
+    /// The distance of the rectangle from the image's left edge.
     pub left: u32,
-    /// The distance of its origin from the image's top edge.
+    /// The distance of the rectangle from the image's top edge.
     pub top: u32,
     /// The number of columns.
     pub width: u32,
@@ -30,8 +30,8 @@ impl Geometry {
         (self.width, self.height)
     }
 
-    /// Returns the columns and the rows that it covers in a stored image of this size, or `None` if
-    /// it is empty or not within the image.
+    /// Returns the columns and the rows that the rectangle covers in a stored image of this size,
+    /// or `None` if it is empty or not within the image.
     pub(crate) fn as_stored(
         &self,
         (width, height): (u32, u32),

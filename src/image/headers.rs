@@ -1,5 +1,5 @@
-//! What the decoders do not tell: whether a file with a weak signature is an image, and whether it
-//! has a palette.
+//! Reads from file headers what the decoders do not report: whether a file with a weak signature is
+//! an image, and whether it has a palette.
 
 use std::slice::ChunksExact;
 
@@ -29,8 +29,8 @@ pub(crate) fn is_pnm(bytes: &[u8]) -> bool {
         }
 }
 
-/// Returns whether `bytes` begin with a TGA header. It has no signature, so every field must have a
-/// value that the specification allows for its type of image.
+/// Returns whether `bytes` begin with a TGA header. TGA has no signature, so every field must have
+/// a value that the specification allows for its type of image.
 pub(crate) fn is_tga(bytes: &[u8]) -> bool {
     const RUN_LENGTH_ENCODED: u8 = 8;
     let Some(header) = bytes.first_chunk::<18>() else {
@@ -61,7 +61,8 @@ pub(crate) fn tga_alpha_bits(header: &[u8]) -> u8 {
 }
 
 /// Returns the mode that Pillow gives a file whose pixels are indexes. A GIF or BMP file can store
-/// gray only with a palette, so Pillow takes a ramp of gray levels for no palette.
+/// gray only with a palette, so Pillow treats a file whose palette is a ramp of gray levels as
+/// grayscale.
 pub(crate) fn indexed_mode(format: ImageFormat, file: &[u8]) -> Option<Mode> {
     match format {
         ImageFormat::Gif if gif_palette(file).is_some_and(is_ramp) => Some(Mode::GrayKey),
@@ -78,6 +79,7 @@ fn is_black_and_white(colors: ChunksExact<u8>) -> bool {
     colors.map(|color| &color[..3]).eq([[0; 3], [u8::MAX; 3]])
 }
 
+/// Returns whether each entry of a palette is the gray level that equals its index.
 fn is_ramp(colors: ChunksExact<u8>) -> bool {
     colors.zip(0..=u8::MAX).all(|(color, level)| color[..3] == [level; 3])
 }
@@ -89,7 +91,8 @@ fn gif_palette(file: &[u8]) -> Option<ChunksExact<'_, u8>> {
     Some(file.get(13..13 + 3 * colors)?.chunks_exact(3))
 }
 
-/// Returns what lies between the headers and the pixels, if these have at most 8 bits.
+/// Returns the palette of a BMP file, which lies between the headers and the pixels. Returns `None`
+/// if a pixel has more than 8 bits.
 fn bmp_palette(file: &[u8]) -> Option<ChunksExact<'_, u8>> {
     const FILE_HEADER_BYTES: usize = 14;
     const OS2_HEADER_BYTES: usize = 12;

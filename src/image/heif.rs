@@ -18,12 +18,13 @@ use crate::limits::{DecodePermit, PIXELS_MAX, SIDE_MAX, check_size};
 
 /// The name of the sandbox workload that calls [`serve_request`] on each request.
 pub const WORKLOAD: &str = "heif";
-/// There is one sandbox process per compute thread, if each can have this much memory.
+/// The memory budgeted for each sandbox process. There is one process per compute thread, or fewer
+/// if the available memory does not suffice.
 const SANDBOX_BYTES: u64 = 512 << 20;
-/// Images are stored as tiles, which may extend this many pixels past the edge.
+/// The number of pixels by which the tiles of an image may extend past its edge.
 const TILE_SIDE: u32 = 1024;
 
-// The first byte of a request says what the sandbox makes of the file that follows.
+// The first byte of a request selects the operation on the file that follows.
 const TRANSCODE_REQUEST: u8 = b't';
 const EXIF_REQUEST: u8 = b'e';
 
@@ -111,7 +112,7 @@ struct Libheif {
 }
 
 impl Libheif {
-    /// Loads the library once. A failure is not remembered, because it may be installed later.
+    /// Loads the library once. A failure is not remembered, because libheif may be installed later.
     fn get() -> Result<&'static Libheif, HeifError> {
         static LIBHEIF: OnceLock<Libheif> = OnceLock::new();
         match LIBHEIF.get() {
@@ -205,7 +206,7 @@ unsafe fn symbol<T: Copy>(library: &Library, name: &str) -> Result<T, HeifError>
 
 /// An owned libheif object.
 struct Owned {
-    /// Null until libheif has created the object.
+    /// The object, or null until libheif has created it.
     pointer: Pointer,
     release: unsafe extern "C" fn(Pointer),
 }
@@ -223,10 +224,10 @@ impl Drop for Owned {
 ///
 /// # Errors
 ///
-/// Fails if it is not installed, or lacks a function.
+/// Fails if libheif is not installed, or lacks a function.
 pub fn check_installed() -> Result<(), HeifError> {
     let libheif = Libheif::get()?;
-    // SAFETY: the context is freed once. The first one makes libheif load its plugins.
+    // SAFETY: the context is freed once. Creating the first context makes libheif load its plugins.
     unsafe { (libheif.context_free)((libheif.context_alloc)()) };
     Ok(())
 }
@@ -260,7 +261,7 @@ fn read_exif(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     Ok(rest.get(u32::from_be_bytes(*offset) as usize..).unwrap_or_default().to_vec())
 }
 
-/// Answers one request in the sandbox.
+/// Handles one request inside the sandbox process: transcodes a file, or extracts its EXIF block.
 ///
 /// # Errors
 ///
@@ -282,8 +283,8 @@ pub(crate) fn read_exif_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     }
 }
 
-/// Runs [`transcode`] in a sandbox process, so that an untrusted file cannot crash this one. The
-/// program must serve the [`WORKLOAD`], as `node` does.
+/// Runs [`transcode`] in a sandbox process, so that an untrusted file cannot crash the calling
+/// process. The program must serve the [`WORKLOAD`], as `node` does.
 ///
 /// # Errors
 ///
@@ -292,6 +293,8 @@ pub(crate) fn transcode_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     request(TRANSCODE_REQUEST, bytes)
 }
 
+/// Sends a request of this `kind` for the file `bytes` to a pooled sandbox process, and waits for
+/// the response.
 fn request(kind: u8, bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     static SANDBOXES: LazyLock<Vec<Mutex<OnDemandSandbox>>> = LazyLock::new(|| {
         let by_memory = available_memory().unwrap_or(u64::MAX) / SANDBOX_BYTES;
@@ -299,10 +302,12 @@ fn request(kind: u8, bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
         (0..count).map(|_| OnDemandSandbox::new(WORKLOAD).into()).collect()
     });
     static WAITS: AtomicUsize = AtomicUsize::new(0);
-    // A process starts on its first request, so prefer the first ones.
-    let free = SANDBOXES.iter().find_map(Mutex::try_lock);
-    let wait = || SANDBOXES[WAITS.fetch_add(1, Ordering::Relaxed) % SANDBOXES.len()].lock();
-    let mut sandbox = free.unwrap_or_else(wait);
+    // A process starts on its first request, so taking the first free sandbox starts the fewest.
+    let mut sandbox = SANDBOXES.iter().find_map(Mutex::try_lock).unwrap_or_else(|| {
+        // All sandboxes are busy. Spread the waiting threads over them round-robin.
+        let index = WAITS.fetch_add(1, Ordering::Relaxed) % SANDBOXES.len();
+        SANDBOXES[index].lock()
+    });
     let result = sandbox.request(&[&[kind], bytes]);
     if let Err(HeifError::NotInstalled | HeifError::MissingFunction(_)) = result {
         // A confined process cannot load a library that is installed later.

@@ -9,7 +9,7 @@ use crate::error::{ImageError, corrupt};
 use crate::jpeg_segments::pixel_count;
 use crate::meter::Meter;
 
-/// A tile may be larger than a small image, up to this width and height.
+/// The width and height that a tile may always have, even in a smaller image.
 const TILE_SIDE_MAX: u64 = 4_096;
 /// Maximum number of samples in one row of a strip or tile, including those that are discarded.
 const ROW_SAMPLES_MAX: u64 = 1 << 22;
@@ -48,16 +48,24 @@ fn are_tiles_plausible(file: &[u8], meter: &Meter) -> TiffResult<bool> {
     if compression != Some(CompressionMethod::ModernJPEG.to_u16()) {
         return Ok(true);
     }
+    // Each JPEG tile declares its own size, which must not exceed the size in the TIFF tags.
     let tables = decoder.get_tag_u8_vec(Tag::JPEGTables).unwrap_or_default();
     let head = tables.split_last_chunk::<2>().map_or(&b"\xff\xd8"[..], |(head, _end)| head);
-    let pixels = |(offset, length): (u64, u64)| {
-        let content = file.get(offset as usize..)?.get(2..length as usize)?;
-        meter.count(head.len() + content.len());
-        pixel_count(&[head, content].concat())
-    };
     let offsets = decoder.get_tag_u64_vec(offsets)?;
-    let mut sizes = offsets.into_iter().zip(decoder.get_tag_u64_vec(lengths)?).map(pixels);
-    Ok(sizes.all(|size| size.is_some_and(|size| size <= u64::from(width) * u64::from(height))))
+    let lengths = decoder.get_tag_u64_vec(lengths)?;
+    let tile_pixels = u64::from(width) * u64::from(height);
+    for (offset, length) in offsets.into_iter().zip(lengths) {
+        // Skip the tile's start-of-image marker, which `head` replaces.
+        let content = file.get(offset as usize..).and_then(|rest| rest.get(2..length as usize));
+        let Some(content) = content else {
+            return Ok(false);
+        };
+        meter.count(head.len() + content.len());
+        if pixel_count(&[head, content].concat()).is_none_or(|pixels| pixels > tile_pixels) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Checks that no lossy frame of a WebP file is larger than its canvas (RFC 9649, section 2.7).
@@ -69,16 +77,19 @@ pub(crate) fn check_webp(file: &[u8], (width, height): (u32, u32)) -> Result<(),
         matches!(*payload, [_, _, _, 0x9d, 0x01, 0x2a, w0, w1, h0, h1, ..]
             if side(w0, w1) > width || side(h0, h1) > height)
     };
-    let has_large_frame = |(kind, payload): (&[u8; 4], &[u8])| match kind {
-        b"VP8 " => is_too_large(payload),
-        // After an alpha channel, the decoder takes any chunk for the frame.
-        b"ANMF" => riff_chunks(payload, FRAME_HEADER_BYTES)
-            .take(2)
-            .any(|(_, payload)| is_too_large(payload)),
-        _ => false,
-    };
-    if riff_chunks(file, FILE_HEADER_BYTES).any(has_large_frame) {
-        return Err(corrupt("WebP", "a frame is larger than the image"));
+    for (kind, payload) in riff_chunks(file, FILE_HEADER_BYTES) {
+        let has_large_frame = match kind {
+            b"VP8 " => is_too_large(payload),
+            // After an alpha channel, the decoder treats the next chunk as the frame, whatever its
+            // kind.
+            b"ANMF" => riff_chunks(payload, FRAME_HEADER_BYTES)
+                .take(2)
+                .any(|(_, payload)| is_too_large(payload)),
+            _ => false,
+        };
+        if has_large_frame {
+            return Err(corrupt("WebP", "a frame is larger than the image"));
+        }
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! An image at the size of a model's input, and its conversion to floats.
 //!
-//! Pixels stay 8-bit from the decoder to the runner, which converts each batch just before it runs.
-//! They take a third of the memory, and the floats are still in the processor's cache.
+//! Pixels stay 8-bit from the decoder to the runner (the process that runs the model), which
+//! converts each batch just before it runs. They take a third of the memory, and the floats are
+//! still in the processor's cache.
 
 use std::borrow::Cow;
 
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::input_spec::InputSpec;
 
-/// The weights of ITU-R BT.601, as Pillow has them. The `image` crate uses BT.709 instead.
+/// Pillow's grayscale weights of red, green and blue (ITU-R BT.601), in units of 1/65,536. The
+/// `image` crate uses BT.709 instead.
 const LUMA: [u32; 3] = [19_595, 38_470, 7_471];
 
 /// An upright image that is resized, and cropped or padded.
@@ -17,7 +19,7 @@ const LUMA: [u32; 3] = [19_595, 38_470, 7_471];
 pub struct InputImage<'a> {
     /// How to read `bytes`.
     pub layout: Layout,
-    /// In row-major order.
+    /// The samples in row-major order, encoded as `layout` describes.
     pub bytes: Cow<'a, [u8]>,
 }
 
@@ -28,9 +30,9 @@ pub struct Layout {
     pub height: u32,
     /// The number of columns.
     pub width: u32,
-    /// What its bytes are.
+    /// How the image's bytes encode its samples.
     pub samples: Samples,
-    /// Which of its pixels do not show the image.
+    /// The padded rows and columns at each edge.
     pub padding: Padding,
 }
 
@@ -78,7 +80,8 @@ pub enum Samples {
     /// `[height, width, channels]` bytes, with this many channels: 1 for gray, 3 for RGB, or 4 for
     /// RGB and a byte that is ignored.
     Pixels(u8),
-    /// The values of an [`InputTensor`], in this machine's byte order. Checks of a model need them.
+    /// The values of an [`InputTensor`], in this machine's byte order. Checks of a model use this
+    /// encoding to pass exact input values.
     Floats,
 }
 
@@ -88,7 +91,7 @@ impl InputImage<'_> {
         InputImage { layout: self.layout, bytes: self.bytes[..].into() }
     }
 
-    /// Returns the size in bytes of the largest one that a decoder returns for `input`.
+    /// Returns the size in bytes of the largest [`InputImage`] that a decoder returns for `input`.
     pub fn decoded_bytes_max(input: &InputSpec) -> usize {
         4 * input.height as usize * input.width as usize
     }
@@ -101,7 +104,7 @@ pub struct InputTensor {
     pub height: u32,
     /// The number of columns.
     pub width: u32,
-    /// `[channels, height, width]`, in row-major order.
+    /// The normalized values, with the shape `[channels, height, width]` in row-major order.
     pub values: Vec<f32>,
 }
 
@@ -115,38 +118,39 @@ impl From<InputTensor> for InputImage<'_> {
 /// How a model's input values follow from pixels: `(pixel / 255 - mean) / std`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Normalization {
-    /// One for each channel of the model.
+    /// The normalization of each of the model's input channels.
     planes: Vec<Plane>,
-    /// If all planes get one gray, the weights of red, green and blue in it. Their sum is 65,536.
+    /// The weights of red, green and blue, if the image is converted to grayscale. Their sum is
+    /// 65,536.
     gray: Option<[u32; 3]>,
 }
 
-/// The formula is rearranged to avoid slow divisions. The result differs by one or two ulps.
+/// The normalization of one input channel, as `pixel * scale + shift`. This form avoids slow
+/// divisions, and differs from `(pixel / 255 - mean) / std` by one or two ulps.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Plane {
     /// The index of the color among red, green and blue.
     color: usize,
     scale: f32,
     shift: f32,
-    /// The level of the padding, which 8 bits may be unable to hold.
+    /// The pixel value of the padding. It may be fractional, so the 8-bit image cannot always hold
+    /// it.
     fill: f32,
 }
 
 impl Normalization {
-    /// Takes one `mean` and one `std` for each channel of `input`.
+    /// Creates a normalization from one `mean` and one `std` for each channel of `input`.
     pub fn new(input: &InputSpec, mean: &[f32], std: &[f32]) -> Normalization {
         let window = input.steps().last().and_then(|step| step.window);
-        let plane = |(index, (mean, std)): (usize, (&f32, &f32))| {
+        let mut planes = Vec::new();
+        for (index, (mean, std)) in mean.iter().zip(std).enumerate() {
             let color = if input.is_bgr { 2 - index.min(2) } else { index.min(2) };
             let fill = window.map_or(0.0, |window| window.fill[color]);
-            Plane { color, scale: 1.0 / (255.0 * std), shift: -mean / std, fill }
-        };
+            planes.push(Plane { color, scale: 1.0 / (255.0 * std), shift: -mean / std, fill });
+        }
         let gray =
             input.gray.map(|weights| weights.map(|weight| (weight * 65_536.0).round() as u32));
-        Normalization {
-            planes: mean.iter().zip(std).enumerate().map(plane).collect(),
-            gray: if mean.len() == 1 { gray.or(Some(LUMA)) } else { gray },
-        }
+        Normalization { planes, gray: if mean.len() == 1 { gray.or(Some(LUMA)) } else { gray } }
     }
 
     /// Returns the input tensor of `image`.
@@ -164,23 +168,26 @@ impl Normalization {
         )
     }
 
-    /// Like [`Normalization::batch`], but returns the 8-bit levels to which [`Normalization::affine`]
-    /// applies.
+    /// Returns `[channels, height, width]` 8-bit pixel values for each of `images`, without
+    /// normalizing them. [`Normalization::affine`] gives the scale and the shift that remain to be
+    /// applied.
     pub fn levels(&self, images: &[InputImage]) -> Vec<u8> {
         let to_level =
             |plane: &Plane, value: f32| ((value - plane.shift) / plane.scale).round() as u8;
         self.convert(images, |_, level| level, to_level)
     }
 
-    /// Returns the scale and the shift of each channel. Returns `None` if the padding is no 8-bit level.
+    /// Returns the scale and the shift of each channel. Returns `None` if the padding's value is
+    /// not an integer from 0 to 255.
     pub fn affine(&self) -> Option<Vec<[f32; 2]>> {
-        let is_level = |plane: &Plane| f32::from(plane.fill as u8) == plane.fill;
-        self.planes
-            .iter()
-            .map(|plane| is_level(plane).then_some([plane.scale, plane.shift]))
-            .collect()
+        if self.planes.iter().any(|plane| f32::from(plane.fill as u8) != plane.fill) {
+            return None;
+        }
+        Some(self.planes.iter().map(|plane| [plane.scale, plane.shift]).collect())
     }
 
+    /// Lays out `images` as one NCHW batch. `of_level` converts an 8-bit pixel value, and
+    /// `of_value` converts a value that is already normalized.
     fn convert<T: Copy>(
         &self,
         images: &[InputImage],
@@ -210,8 +217,9 @@ impl Normalization {
         values
     }
 
-    /// Appends one plane. A grayscale image is replicated to all of them. Color is converted to
-    /// grayscale here, after resizing, because there are fewer pixels by then.
+    /// Appends one channel of an image to `values`. A grayscale image is replicated to all
+    /// channels. Color is converted to grayscale here, after resizing, because there are fewer
+    /// pixels by then.
     fn append<T: Copy>(
         &self,
         pixels: &[u8],
@@ -269,7 +277,7 @@ fn append_color_with_avx2<T: Copy>(
     append_color(pixels, color, convert, values);
 }
 
-/// Returns the gray of a pixel.
+/// Converts an RGB pixel to gray, with `weights` in units of 1/65,536.
 fn mix<const N: usize>(pixel: &[u8; N], weights: [u32; 3]) -> u8 {
     let [red, green, blue] = [0, 1, 2].map(|color| u32::from(pixel[color]) * weights[color]);
     ((red + green + blue + 0x8000) >> 16).min(255) as u8

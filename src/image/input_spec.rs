@@ -8,8 +8,10 @@ use crate::is_default;
 use crate::modes::Modes;
 use crate::steps::{Extent, Filter, Formula, Rounding, Scaling, Step, Window, WindowEnd};
 
+/// Maximum height or width of an input tensor, and of any size in its steps.
 const SIDE_MAX: u32 = 4096;
-/// Bounds memory use: a runner holds the tensors of several images, at 12 bytes per pixel.
+/// Maximum number of pixels in an input tensor. The process that runs the model holds the tensors
+/// of several images, at 12 bytes per pixel.
 const PIXELS_MAX: u32 = 2 << 20;
 
 const STEPS_MAX: usize = 4;
@@ -26,9 +28,9 @@ pub struct InputSpec {
     pub channels: u32,
     /// Height in pixels. If the size varies, the height of the largest tensor in landscape format.
     pub height: u32,
-    /// Width in pixels. If the size varies, the width of that tensor.
+    /// Width in pixels. If the size varies, the width of the largest tensor in landscape format.
     pub width: u32,
-    /// What happens to an image with another aspect ratio.
+    /// How an image whose aspect ratio differs from the tensor's is fitted into the tensor.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fit: Fit,
     /// For [`Fit::Variable`]: both sides are rounded down to a multiple of this.
@@ -46,17 +48,18 @@ pub struct InputSpec {
     /// Whether the channel order is BGR. Its TOML key is `bgr`.
     #[serde(rename = "bgr", default, skip_serializing_if = "is_default")]
     pub is_bgr: bool,
-    /// The weights of red, green and blue in a gray that all channels get. A single channel has
-    /// those of ITU-R BT.601 by default.
+    /// The weights of red, green and blue for a conversion to grayscale, whose result fills all
+    /// channels. A single-channel input uses the weights of ITU-R BT.601 by default.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gray: Option<[f32; 3]>,
     /// Whether a JPEG is never decoded at a reduced scale. Its TOML key is `full_decode`.
     #[serde(rename = "full_decode", default, skip_serializing_if = "is_default")]
     pub is_full_decode: bool,
-    /// What happens to transparency and palettes.
+    /// How images with transparency or a palette are converted to RGB.
     #[serde(default, skip_serializing_if = "is_default")]
     pub modes: Modes,
-    /// If there are any, they replace the short form.
+    /// Explicit resize, crop and pad steps. If not empty, they replace the fields from `fit` to
+    /// `rounds_down`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub steps: Vec<Step>,
 }
@@ -65,12 +68,12 @@ pub struct InputSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fit {
-    /// It is resized as [`InputSpec::resize`] says, and its center is cropped.
+    /// The image is resized as [`InputSpec::resize`] says, and its center is cropped.
     #[default]
     Crop,
     /// The whole image is centered on a gray background, as in YOLO.
     Letterbox,
-    /// The shorter side becomes `height`, unless the longer one would exceed `width`, as in DETR.
+    /// The shorter side becomes `height`, unless the longer side would exceed `width`, as in DETR.
     Variable,
 }
 
@@ -95,7 +98,7 @@ pub enum InputSpecError {
     Side {
         /// `height` or `width`.
         side: &'static str,
-        /// Its value.
+        /// The length of the side in pixels.
         pixels: u32,
         /// The largest valid value.
         max: u32,
@@ -126,10 +129,10 @@ pub enum InputSpecError {
          1 <= multiple_of <= height <= width"
     )]
     Fit,
-    /// The steps are invalid. This says what they need.
+    /// The steps are invalid. The text states the requirement that they violate.
     #[error("the steps need {0}")]
     Steps(&'static str),
-    /// The weights of the gray are invalid.
+    /// The weights of the grayscale conversion are invalid.
     #[error("`gray` needs three weights from 0 to 1 whose sum is 1")]
     Gray,
 }
@@ -151,7 +154,8 @@ impl InputSpec {
         self.resize.unwrap_or(default)
     }
 
-    /// Returns `steps`, or those that the short form stands for.
+    /// Returns the resize, crop and pad steps: the field `steps` or, if that is empty, the step
+    /// that the fields from `fit` to `rounds_down` describe.
     pub fn steps(&self) -> Cow<'_, [Step]> {
         if !self.steps.is_empty() {
             return self.steps[..].into();
@@ -180,7 +184,7 @@ impl InputSpec {
         vec![Step { resize: Some(scaling), window: Some(window) }].into()
     }
 
-    /// Returns the same input with other steps.
+    /// Returns a copy that uses `steps`, with the fields from `fit` to `rounds_down` reset.
     pub fn with_steps(&self, steps: Vec<Step>) -> InputSpec {
         let InputSpec { channels, height, width, is_bgr, gray, is_full_decode, modes, .. } = *self;
         let short_form = InputSpec::default();
@@ -202,6 +206,8 @@ impl InputSpec {
         self.fixed_size().is_none()
     }
 
+    /// Returns the `[height, width]` that the last step always produces, or `None` if the size
+    /// varies.
     fn fixed_size(&self) -> Option<[u32; 2]> {
         match *self.steps().last()? {
             Step { window: Some(Window { size: Extent::Pixels(size), .. }), .. } => Some(size),
@@ -210,8 +216,8 @@ impl InputSpec {
         }
     }
 
-    /// Returns whether the JPEG decoder should be that of TensorFlow. In the short form, only models
-    /// of Keras stretch or crop without antialiasing.
+    /// Returns whether JPEGs should be decoded with TensorFlow's settings. Among the inputs without
+    /// explicit `steps`, only Keras models stretch or crop without antialiasing.
     pub(crate) fn is_from_tensorflow(&self) -> bool {
         self.filter == Filter::Linear && self.fit == Fit::Crop
     }
@@ -234,12 +240,12 @@ impl InputSpec {
         if height * width > PIXELS_MAX {
             return Err(InputSpecError::TooManyPixels { width, height });
         }
-        let is_gray = |weights: [f32; 3]| {
-            weights.iter().all(|weight| *weight >= 0.0)
-                && (weights.iter().sum::<f32>() - 1.0).abs() < 1e-3
-        };
-        if !self.gray.is_none_or(is_gray) {
-            return Err(InputSpecError::Gray);
+        if let Some(weights) = self.gray {
+            let is_valid = weights.iter().all(|weight| *weight >= 0.0)
+                && (weights.iter().sum::<f32>() - 1.0).abs() < 1e-3;
+            if !is_valid {
+                return Err(InputSpecError::Gray);
+            }
         }
         if !self.steps.is_empty() {
             return self.check_steps().map_err(InputSpecError::Steps);
@@ -264,8 +270,12 @@ impl InputSpec {
             return Err("no `fit`, `resize`, `filter`, `multiple_of` or `rounds_down` beside them");
         }
         for step in &self.steps {
-            step.resize.as_ref().map_or(Ok(()), check_scaling)?;
-            step.window.as_ref().map_or(Ok(()), check_window)?;
+            if let Some(scaling) = &step.resize {
+                check_scaling(scaling)?;
+            }
+            if let Some(window) = &step.window {
+                check_window(window)?;
+            }
         }
         if self.fixed_size().is_some_and(|size| size != [self.height, self.width]) {
             return Err("to end with the `height` and the `width` of the input");

@@ -1,8 +1,9 @@
-//! Decodes images in sandbox processes, so that one which crashes its decoder, exhausts the memory
-//! or never finishes costs only an error row.
+//! Decodes images in sandbox processes, so that an image which crashes its decoder, exhausts the
+//! memory or never finishes costs only an error row.
 //!
 //! The pixels are the same as in the node's own process. This path is slower by one round trip per
-//! image, so nodes take it only when the coordinator has a reason to ask for it.
+//! image, so nodes take it only when the coordinator asks for it, for example because an input may
+//! have killed a node.
 
 use std::borrow::Cow;
 
@@ -34,12 +35,15 @@ pub(crate) const THUMBNAIL_QUALITY: u8 = 80;
 /// The sandboxes that no thread is using.
 static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());
 
-/// What a sandbox makes of the file that follows.
+/// The header of a request to a sandbox, which says what to compute from the file that follows.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Request {
+    /// The image, preprocessed for this model input.
     View(InputSpec),
-    /// A view of an image that may be as large as one for tiles.
+    /// The image, resized for this input, with the higher size limit of images that are cut into
+    /// tiles.
     Thumbnail(InputSpec),
+    /// All pixels of the image, at full size.
     Pixels,
 }
 
@@ -53,7 +57,8 @@ struct PixelsHeader {
     warning: Option<Warning>,
 }
 
-/// Why an image was not decoded, in a sandbox or not. The message is meant for its error row.
+/// Why an image was not decoded, in a sandbox or not. The message goes into the image's row of the
+/// result table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes of the file are at fault, so any machine would give this message.
@@ -128,6 +133,7 @@ pub fn decode(file: &[u8]) -> Result<DecodedImage, DecodeError> {
     Ok(parse_pixels(request(&Request::Pixels, file)?).ok_or(SandboxError::MalformedMessage)?)
 }
 
+/// Parses a sandbox's untrusted response to [`Request::Pixels`]. Returns `None` if it is malformed.
 pub(crate) fn parse_pixels(mut response: Vec<u8>) -> Option<DecodedImage> {
     let (PixelsHeader { size, channels, mode, exif_orientation, warning }, pixels) =
         split_header(&response)?;
@@ -141,7 +147,8 @@ pub(crate) fn parse_pixels(mut response: Vec<u8>) -> Option<DecodedImage> {
     Some(DecodedImage { mode, warning, ..decoded })
 }
 
-/// The response is untrusted, so its pixels must have exactly the size that `input` needs.
+/// Parses a sandbox's response with a preprocessed image, or returns `None` if it is malformed. The
+/// response is untrusted, so its pixels must have exactly the size that `input` needs.
 pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
     let ((geometry, warning), pixels) = split_header::<(Geometry, _)>(response)?;
     let plan = Plan::checked(input, geometry.size()).ok()?;
@@ -154,8 +161,9 @@ pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
     Some(View { image: InputImage { layout, bytes: pixels.to_vec().into() }, geometry, warning })
 }
 
-/// Returns an upright, uncropped JPEG of an image file, whose longer side has about `side` pixels. Only
-/// pixels pass from the file to it. As for [`prepare`], the program must serve the [`WORKLOAD`].
+/// Returns an upright, uncropped JPEG of an image file, whose longer side has about `side` pixels.
+/// The thumbnail has none of the file's metadata. As for [`prepare`], the program must serve the
+/// [`WORKLOAD`].
 ///
 /// # Errors
 /// As for [`prepare`].
@@ -180,8 +188,11 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
     Ok(to_jpeg(image.ok_or(SandboxError::MalformedMessage)?, THUMBNAIL_QUALITY))
 }
 
-/// A sandbox may also die of a signal, or because the others need the memory. So only a second
-/// failure counts, in a new process that runs alone. Its CPU time does not depend on the others.
+/// Sends `request` and `file` to a sandbox, and retries once if the sandbox dies.
+///
+/// The file need not be the cause: a sandbox may die of a signal, or because other sandboxes use up
+/// the memory. The retry therefore runs alone, in a new process. An exceeded CPU time limit is not
+/// retried, because CPU time does not depend on the other sandboxes.
 fn request(request: &Request, file: &[u8]) -> Result<Vec<u8>, DecodeError> {
     static RUNNING: RwLock<()> = RwLock::new(());
     // libheif has its own sandboxes, and one sandbox cannot start another.
@@ -210,7 +221,8 @@ pub fn stop_idle_sandboxes() {
     drop(idle);
 }
 
-/// Runs in the sandbox. A request is a header and a file, and the response is a header and pixels.
+/// Decodes one image inside the sandbox process. A request is a header and a file, and the response
+/// is a header and pixels.
 ///
 /// # Errors
 /// The file cannot be decoded, or the request is malformed.
@@ -229,7 +241,7 @@ pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, DecodeError> {
 }
 
 fn encode_pixels(decoded: DecodedImage) -> Result<Vec<u8>, ImageError> {
-    // The receiver gets a copy.
+    // The response is a copy of the pixels, so there must be memory for it.
     check_memory(decoded.bytes() as u64)?;
     let header = header(&PixelsHeader {
         size: decoded.original_size,

@@ -31,14 +31,16 @@ use crate::resample::{Resampling, reduction_max};
 
 mod bindings;
 
-/// `make libtorch` and `make dist` install this library on the executable's rpath.
+/// The file name of libjpeg-turbo. `make libtorch` and `make dist` install this library on the
+/// executable's rpath.
 const LIBRARY_FILE: &str = "libjpeg.so.62";
 /// Maximum number of scans. A progressive JPEG usually has about 10, or 18 with four components.
 /// Each scan visits every block, so a small file with many scans could take hours.
 const SCANS_MAX: usize = 32;
 /// Maximum number of pixels before DCT scaling. Larger images take seconds to read at any scale.
 const SOURCE_PIXELS_MAX: u64 = 4 * PIXELS_MAX;
-/// At the edge of a cropped scanline, this many pixels may get their color from fewer neighbours.
+/// Number of extra pixels decoded on each side of a crop, because chroma upsampling has fewer
+/// neighbours at the edge of a cropped scanline.
 const UPSAMPLING_MARGIN: u32 = 4;
 /// Warnings after which pixels are missing or wrong.
 const FATAL_WARNINGS: [J_MESSAGE_CODE; 4] =
@@ -48,8 +50,8 @@ const FATAL_WARNINGS: [J_MESSAGE_CODE; 4] =
 static LIBRARY: LazyLock<Result<Libjpeg, libloading::Error>> =
     LazyLock::new(|| unsafe { Libjpeg::new(LIBRARY_FILE) });
 
-/// Loads libjpeg, for a process that is about to lose the right to. If that fails, each JPEG file
-/// gets the error.
+/// Loads libjpeg now, for a process that is about to be sandboxed and could not load it later. If
+/// loading fails, the error is reported for each JPEG file.
 pub fn preload() {
     LazyLock::force(&LIBRARY);
 }
@@ -66,8 +68,8 @@ pub(crate) fn suits(image: &DecodedImage, input: &InputSpec) -> bool {
     image.jpeg_settings.is_none_or(|own| own == settings_for(input, image.geometry().size()))
 }
 
-/// Decodes a JPEG in its stored orientation. If there are `inputs`, it uses the [`JpegSettings`] of the
-/// first input, and skips what is beside and below the crops of all inputs with those settings.
+/// Decodes a JPEG in its stored orientation. If there are `inputs`, it uses the [`JpegSettings`] of
+/// the first input, and skips what is beside and below the crops of all inputs with those settings.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
 pub(crate) fn decode(
@@ -135,7 +137,8 @@ struct Context {
 /// A decompressor for one file, whose header has been read.
 struct Decoder<'a> {
     library: &'static Libjpeg,
-    /// Owned. Not a `Box`, because it holds pointers into itself.
+    /// The state shared with libjpeg, which this decoder owns. Not a `Box`, because it holds
+    /// pointers into itself.
     context: NonNull<Context>,
     file: PhantomData<&'a [u8]>,
 }
@@ -209,7 +212,8 @@ impl<'a> Decoder<'a> {
         pixels * state.output_components as u64 + rgb_bytes + self.coefficient_bytes()
     }
 
-    /// Like [`check_size`], but also limits the source, and reports its size if it is too large.
+    /// Applies [`check_size`] to the decoded size, and also limits the size before DCT scaling.
+    /// [`ImageError::TooLarge`] always reports the size before scaling.
     fn check_size(&self, pixels_max: u64) -> Result<DecodePermit, ImageError> {
         let state = self.state();
         let too_large =
@@ -225,8 +229,8 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Decodes these `columns` of the first `rows` rows, and leaves most of the rest black. Must follow
-    /// [`Self::configure`].
+    /// Decodes these `columns` of the first `rows` rows, and leaves most of the rest black. Must
+    /// follow [`Self::configure`].
     fn read_region(&mut self, columns: Range<u32>, rows: u32) -> Result<Vec<u8>, ImageError> {
         // SAFETY: the header has been read.
         unsafe { self.library.jpeg_start_decompress(self.as_ptr()) };
@@ -241,16 +245,18 @@ impl<'a> Decoder<'a> {
         let height = state.output_height;
         let mut first = columns.start.saturating_sub(UPSAMPLING_MARGIN);
         let mut width = state.output_width.min(columns.end + UPSAMPLING_MARGIN) - first;
-        // SAFETY: no row has been read. It moves `first` to the left, and increases `width` to match.
+        // SAFETY: no row has been read. The call moves `first` to the left, and increases `width`
+        // to match.
         unsafe { self.library.jpeg_crop_scanline(self.as_ptr(), &mut first, &mut width) };
         let pixel_bytes = self.state().output_components as usize;
         let [left, decoded] = [first, width].map(|pixels| pixels as usize * pixel_bytes);
-        // Only what is not decoded gets cleared.
+        // To save time, only the bytes that libjpeg does not write are zeroed.
         let mut pixels = Vec::<u8>::with_capacity(row_length * height as usize);
         for row in 0..rows.min(height) as usize {
             pixels.resize(row * row_length + left, 0);
             let mut start = pixels.spare_capacity_mut()[..decoded].as_mut_ptr().cast();
-            // SAFETY: there is room for one cropped scanline, all of which is written if it is read.
+            // SAFETY: there is room for one cropped scanline, all of which is written if it is
+            // read.
             unsafe {
                 let count = self.library.jpeg_read_scanlines(self.as_ptr(), &mut start, 1);
                 pixels.set_len(pixels.len() + decoded * count as usize);
@@ -279,7 +285,8 @@ fn output_color_space(
     is_resized: bool,
 ) -> Result<J_COLOR_SPACE, ImageError> {
     match stored {
-        // The luma of a color file is not the gray of its colors where those are saturated.
+        // Only a grayscale file is decoded as gray. For saturated colors, the luma channel of a
+        // color file differs from the gray that is computed from its RGB values.
         JCS_GRAYSCALE => Ok(JCS_GRAYSCALE),
         JCS_CMYK | JCS_YCCK => Ok(JCS_CMYK),
         // Four-byte pixels, with one byte of padding, resize twice as fast as three-byte ones.

@@ -2,25 +2,29 @@
 
 use std::ops::Range;
 
-/// Limits on the segments before the first scan, and on the fill bytes before each. They make
-/// [`pixel_count`] take constant time, because it is tried at many offsets of a raw file.
+/// Maximum number of segments that [`pixel_count`] examines. That function must take constant time,
+/// because it is tried at many offsets of a camera raw file.
 const SEGMENTS_MAX: usize = 64;
+/// Maximum number of bytes searched for the end of the fill bytes before a marker.
 const FILL_BYTES_MAX: usize = 64;
 
-/// The signatures of two kinds of APP1 segments.
+/// The signature of an APP1 segment with EXIF metadata.
 pub(crate) const EXIF: &[u8] = b"Exif\0\0";
+/// The signature of an APP1 segment with XMP metadata.
 pub(crate) const XMP: &[u8] = b"http://ns.adobe.com/xap/1.0/\0";
 
-/// Returns the content of the first APP1 segment with this signature, or nothing. libjpeg would copy
-/// all segments of this kind, at 20 times the size of an empty one.
+/// Returns the content of the first APP1 segment with this signature, or an empty slice.
+///
+/// libjpeg is not used for this because it would copy every APP1 segment, and needs 20 times as
+/// much memory for an empty segment as the segment takes in the file.
 pub(crate) fn find_metadata<'a>(jpeg: &'a [u8], signature: &[u8]) -> &'a [u8] {
     let headers = lenient_segments(jpeg).take_while(|(marker, _)| *marker != 0xda);
     let mut candidates = headers.filter(|(marker, _)| *marker == 0xe1);
     candidates.find_map(|(_, payload)| payload.strip_prefix(signature)).unwrap_or_default()
 }
 
-/// Returns the index of a file with several pictures, which has the structure of a TIFF file (CIPA
-/// DC-007).
+/// Returns the Multi-Picture Format index of a JPEG with several pictures (CIPA DC-007). The index
+/// has the structure of a TIFF file.
 pub(crate) fn find_picture_index(jpeg: &[u8]) -> Option<&[u8]> {
     let headers = lenient_segments(jpeg).take_while(|(marker, _)| *marker != 0xda);
     let mut candidates = headers.filter(|(marker, _)| *marker == 0xe2);

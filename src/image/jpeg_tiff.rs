@@ -12,8 +12,9 @@ use crate::pixels::DecodedImage;
 use crate::{jpeg, raw};
 
 const NAME: &str = "JPEG-compressed TIFF";
-/// Limits that bound the decoding time. No valid file is near them.
+/// Maximum number of strips or tiles, which bounds the decoding time. No valid file comes close.
 const TILES_MAX: u64 = 1 << 18;
+/// Maximum size of the shared JPEG tables, which are parsed again for every tile.
 const TABLES_BYTES_MAX: usize = 4 << 10;
 
 pub(crate) const WIDTH: u32 = 0x100;
@@ -36,10 +37,11 @@ pub(crate) fn is_jpeg_compressed(file: &[u8]) -> bool {
     !raw::is_big_tiff(file) && tiff_integer(file, COMPRESSION) == Some(7)
 }
 
+/// Decodes a JPEG-compressed TIFF file to RGB, one strip or tile at a time.
 pub(crate) fn decode(file: &[u8], pixels_max: u64) -> Result<DecodedImage, ImageError> {
     let head = jpeg_head(file)?;
     let (width, height) = (side(file, WIDTH)?, side(file, HEIGHT)?);
-    // One tile may be as large as the image.
+    // Reserve memory for two RGB copies, because one tile may be as large as the image.
     let permit = check_size(
         (width, height),
         (u64::from(width) * u64::from(height)).saturating_mul(6),
@@ -92,11 +94,11 @@ fn jpeg_head(file: &[u8]) -> Result<Vec<u8>, ImageError> {
     Ok([b"\xff\xd8", color_space, tables].concat())
 }
 
-/// The parts of an image. A strip is a tile as wide as the image.
+/// The tiles of a TIFF image. A strip is a tile as wide as the image.
 struct Tiles<'a> {
-    /// The width and height of each, in pixels.
+    /// The width and height of each tile, in pixels.
     size: (u32, u32),
-    /// Their JPEG streams, row by row.
+    /// The JPEG streams of the tiles, row by row.
     contents: Vec<&'a [u8]>,
 }
 
@@ -121,11 +123,11 @@ impl Tiles<'_> {
         }
         let values =
             |tag| tiff_integers(file, tag, count as usize).ok_or(ImageError::Truncated(NAME));
-        let content =
-            |(offset, length): (u32, u32)| file.get(offset as usize..)?.get(..length as usize);
-        let contents: Option<Vec<_>> =
-            values(offsets)?.zip(values(lengths)?).map(content).collect();
-        let contents = contents.ok_or(ImageError::Truncated(NAME))?;
+        let mut contents = Vec::new();
+        for (offset, length) in values(offsets)?.zip(values(lengths)?) {
+            let content = file.get(offset as usize..).and_then(|rest| rest.get(..length as usize));
+            contents.push(content.ok_or(ImageError::Truncated(NAME))?);
+        }
         if contents.iter().map(|content| content.len()).sum::<usize>() > file.len() {
             return Err(corrupt(NAME, "its strips overlap"));
         }

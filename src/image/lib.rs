@@ -1,4 +1,5 @@
-//! Decodes image files, and takes the views of them that models see.
+//! Decodes image files, and preprocesses them for models. A *view* is an image, or a region of it,
+//! after it has been resized, cropped and padded to a model's input.
 //!
 //! ```text
 //! file ── decode ──► DecodedImage ── view(region, input) ──► View ── Normalization ──► floats
@@ -11,12 +12,13 @@
 //! one image, and [`resample`] computes the pixels.
 //!
 //! Image files are untrusted. [`limits`] and [`inner_sizes`] check what a file declares, the
-//! [`meter`] checks what its decoder uses, and [`isolated`] runs the decoders in a sandbox. HEIC and
-//! AVIF files pass [`convert`] first, which always decodes them in a sandbox.
+//! [`meter`] checks what its decoder uses, and [`isolated`] runs the decoders in a sandbox. HEIC
+//! and AVIF files pass [`convert`] first, which always decodes them in a sandbox.
 //!
-//! A change that gives some file other pixels needs a new `DECODER_VERSION` in
-//! `protocol/outcome.rs`. Every existing table then refuses its model, so a fix that concerns only
-//! files that violate their format is listed in the changelog instead.
+//! A change to the decoded pixels of any file needs a new `DECODER_VERSION` in
+//! `protocol/outcome.rs`. Every existing result table then treats its model as changed and refuses
+//! to be continued, so a fix that concerns only files that violate their format is listed in the
+//! changelog instead.
 
 pub mod convert;
 mod decode;
@@ -65,8 +67,8 @@ pub use self::plan::Plan;
 pub use self::steps::{Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window, WindowEnd};
 pub use self::view::View;
 
-/// Returns the view of a whole image file. A JPEG is decoded only at the scale that `input` needs,
-/// and without what its crop discards.
+/// Decodes an image file, and resizes, crops and pads it for the model input `input`. A JPEG is
+/// decoded only at the scale that `input` needs, and without the parts that the crop discards.
 ///
 /// # Errors
 ///
@@ -90,9 +92,10 @@ pub fn prepare_all(file: &[u8], inputs: &[&InputSpec]) -> Result<Vec<Arc<View>>,
     while let Some(first) = views.iter().position(Option::is_none) {
         let image = decode::decode_for(file, &inputs[first..], limits::PIXELS_MAX)?;
         assert!(jpeg::suits(&image, inputs[first]), "an image is decoded for its first input");
-        for (index, input) in
-            inputs.iter().enumerate().filter(|(_, input)| jpeg::suits(&image, input))
-        {
+        for (index, input) in inputs.iter().enumerate() {
+            if !jpeg::suits(&image, input) {
+                continue;
+            }
             views[index] = match inputs[..index].iter().position(|earlier| earlier == input) {
                 Some(earlier) => views[earlier].clone(),
                 None => Some(image.view(image.geometry(), input)?.into()),

@@ -13,15 +13,16 @@ pub const FILE_BYTES_MAX: u64 = 64 << 20;
 pub(crate) const SIDE_MAX: u32 = 65_535;
 /// Maximum number of pixels of a decoded image.
 pub(crate) const PIXELS_MAX: u64 = 64 << 20;
-/// The same for an image that is cut into regions.
+/// Maximum number of pixels of a decoded image that is cut into regions, such as tiles.
 pub(crate) const TILED_PIXELS_MAX: u64 = 400 << 20;
 /// Maximum memory per pixel of a decoded image and the decoder's buffers: two copies of 16 bytes.
 const BYTES_PER_PIXEL_MAX: u64 = 32;
 /// Maximum memory in bytes for decoding an image that is not cut into regions.
 pub const DECODED_BYTES_MAX: u64 = BYTES_PER_PIXEL_MAX * PIXELS_MAX;
-/// Images that need more memory than this share a budget.
+/// The memory in bytes above which an image counts as large, and needs a [`Permit`].
 const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
-/// Far below the rate at which slow decoders read files and write pixels, in bytes per second.
+/// The decoding rate that time limits assume, in bytes per second. Even slow decoders read files
+/// and write pixels far faster.
 const BYTES_PER_SECOND_MIN: f64 = (4 << 20) as f64;
 
 /// Returns the CPU time after which the decoder of `file` is given up, whatever it is doing. The
@@ -36,12 +37,12 @@ pub(crate) fn time_for(bytes: u64) -> Duration {
     Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)
 }
 
-/// Held while a large image is in memory, so that a process does not have too many. `None` for
-/// small images.
+/// A memory reservation that limits how many large images a process holds at once. `None` for small
+/// images.
 pub(crate) type DecodePermit = Option<Permit>;
 
 /// Checks an image's dimensions before its pixels are decoded. `bytes` is the peak memory that
-/// decoding needs. For a large image, this blocks until the others leave room for it.
+/// decoding needs. For a large image, this blocks until the other large images leave room for it.
 ///
 /// # Errors
 ///
@@ -57,7 +58,7 @@ pub(crate) fn check_size(
     if width.max(height) > SIDE_MAX || pixels > pixels_max || bytes > bytes_max {
         return Err(ImageError::TooLarge { width, height });
     }
-    let permit = (bytes > LARGE_IMAGE_BYTES).then(|| Permit::acquire(bytes)).transpose()?;
+    let permit = if bytes > LARGE_IMAGE_BYTES { Some(Permit::acquire(bytes)?) } else { None };
     check_memory(bytes)?;
     Ok(permit)
 }
@@ -66,7 +67,7 @@ pub(crate) fn check_size(
 ///
 /// # Errors
 ///
-/// [`ImageError::OutOfMemory`] if there is not.
+/// [`ImageError::OutOfMemory`] if too little memory is free.
 pub fn check_memory(bytes: u64) -> Result<(), ImageError> {
     // The model needs some memory too, and the OOM killer would end the whole node.
     let needed = bytes + bytes / 8;

@@ -1,4 +1,5 @@
-//! Maps are gray PNG files with one value per pixel, such as a class or a depth.
+//! Encodes and decodes *maps*: grayscale PNG files with one value per pixel, such as a class or a
+//! depth.
 
 use std::io::Write as _;
 
@@ -7,7 +8,7 @@ use image::{DynamicImage, ImageFormat};
 use crate::encode::to_jpeg;
 use crate::isolated::THUMBNAIL_QUALITY;
 
-/// The size of a map's values.
+/// The bit depth of a map's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bits {
     /// Values up to 255.
@@ -16,8 +17,8 @@ pub enum Bits {
     Sixteen,
 }
 
-/// Encodes a map of this width and height. `fill_line` gets each line in turn, from the top, so that the
-/// whole map is never in memory.
+/// Encodes a map of this width and height. `fill_line` gets each line in turn, from the top, so
+/// that the whole map is never in memory.
 ///
 /// # Errors
 ///
@@ -37,7 +38,7 @@ pub fn encode<E>(
         Bits::Eight => png::BitDepth::Eight,
         Bits::Sixteen => png::BitDepth::Sixteen,
     });
-    // Most lines are nearly the line above.
+    // Most lines nearly equal the line above, so their differences compress well.
     encoder.set_filter(png::Filter::Up);
     const INFALLIBLE: &str = "the sides are valid, and writing to a Vec cannot fail";
     let mut writer = encoder.write_header().expect(INFALLIBLE);
@@ -56,14 +57,14 @@ pub fn encode<E>(
     Ok(file)
 }
 
-/// A decoded map.
+/// A decoded segmentation or depth map, with one value per pixel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Map {
     /// The number of columns.
     pub width: u32,
     /// The number of lines.
     pub height: u32,
-    /// In row-major order.
+    /// The value of each pixel, in row-major order.
     pub values: Vec<u16>,
 }
 
@@ -81,8 +82,9 @@ impl Map {
         Some(Map { width, height, values })
     }
 
-    /// Stretches the map over a JPEG `thumbnail`, and returns another one. `shade` gets the position of
-    /// a pixel, its color and its value, and returns its new color.
+    /// Stretches the map over a JPEG `thumbnail`, and returns the overlay as a JPEG, or `None` if
+    /// the thumbnail cannot be decoded. `shade` gets the position of a pixel, its color and its
+    /// value, and returns its new color.
     pub fn paint(
         &self,
         thumbnail: &[u8],

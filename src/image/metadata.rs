@@ -20,11 +20,12 @@ use crate::{heif, raw};
 pub struct FileMetadata {
     /// The name that Pillow gives the format, such as `JPEG`.
     pub format: &'static str,
-    /// The size of the file.
+    /// The size of the file in bytes.
     pub bytes: u64,
     /// The SHA-256 of the file, in 64 lowercase hexadecimal digits.
     pub sha256: String,
-    /// What the EXIF block says. A missing or damaged block says nothing.
+    /// The time and the position in the EXIF block. Both are `None` if the block is missing or
+    /// unreadable.
     pub capture: Capture,
 }
 
@@ -32,7 +33,8 @@ impl FileMetadata {
     /// Describes `file`. For HEIC and AVIF, the program must serve [`heif::WORKLOAD`].
     ///
     /// # Errors
-    /// The file is no supported image, or this machine lacks the memory or the library to read it.
+    /// Fails if the file is not a supported image, or this machine lacks the memory or the library
+    /// to read it.
     pub fn read(file: &[u8]) -> Result<FileMetadata, ConvertError> {
         let format = Format::detect(file)?;
         let block = find_exif(format, file)?;
@@ -67,7 +69,8 @@ fn pillow_name(format: Format, file: &[u8]) -> &'static str {
     }
 }
 
-/// Returns whether a JPEG file has further pictures. Pillow does not count the gain map of Ultra HDR.
+/// Returns whether a JPEG file has further pictures. Pillow does not count the gain map of Ultra
+/// HDR.
 fn is_multi_picture(jpeg: &[u8]) -> bool {
     const NUMBER_OF_IMAGES: u32 = 0xb001;
     let count = find_picture_index(jpeg).and_then(|index| tiff_integer(index, NUMBER_OF_IMAGES));

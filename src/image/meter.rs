@@ -13,15 +13,17 @@ use dlc_util::thread_usage::Usage;
 use crate::error::{ImageError, reject};
 use crate::limits::{DecodePermit, check_size, time_for};
 
-/// What any file may use, in addition to the allowance for its size.
+/// The CPU time that decoding any file may use, in addition to the allowance for its size.
 const BASE_TIME: Duration = Duration::from_secs(1);
+/// The memory that decoding any file may use, in addition to the allowance for its size.
 const BASE_BYTES: u64 = 48 << 20;
-/// The usage is measured once per this many bytes, so a small file costs no system call.
+/// Number of bytes read between two measurements. A smaller file costs no system call.
 const INTERVAL_BYTES: usize = 32 << 10;
-/// Some hypervisors count a pause of the machine as CPU time, so no interval costs more than this.
+/// Maximum CPU time charged between two measurements, because some hypervisors count a pause of the
+/// machine as CPU time.
 const INTERVAL_TIME_MAX: Duration = Duration::from_millis(400);
 
-/// What is left of the allowance for decoding one file on the current thread.
+/// The remaining allowance of CPU time and memory for decoding one file on the current thread.
 pub(crate) struct Meter {
     pixels_max: u64,
     time_left: Cell<Duration>,
@@ -42,16 +44,19 @@ impl Meter {
         }
     }
 
-    /// Like [`check_size`], and adds the allowance for such an image.
+    /// Checks an image with [`check_size`], and raises the allowance for the `bytes` that decoding
+    /// it needs.
     pub(crate) fn admit(&self, size: (u32, u32), bytes: u64) -> Result<DecodePermit, ImageError> {
         let permit = check_size(size, bytes, self.pixels_max)?;
         self.time_left.update(|left| left + time_for(bytes));
-        // A page counts again if the kernel moves it, or if it is read before it is written.
+        // Allow four times the size: a page counts again if the kernel moves it, or if it is read
+        // before it is written.
         self.bytes_left.update(|left| left.saturating_add(4 * bytes));
         Ok(permit)
     }
 
-    /// For a decoder that frees and allocates buffers all the time, each of which might count.
+    /// Lifts the memory limit, for a decoder that keeps freeing and allocating buffers. The meter
+    /// might count each of those buffers, because it never subtracts freed memory.
     pub(crate) fn ignore_memory(&self) {
         self.bytes_left.set(u64::MAX);
     }
@@ -61,8 +66,8 @@ impl Meter {
         MeteredReader { cursor: Cursor::new(bytes), meter: self }
     }
 
-    /// Notes that `bytes` were read. [Rejects](reject) the file if its allowance is used up, because
-    /// a decoder might ignore an I/O error.
+    /// Records that `bytes` were read. [Rejects](reject) the file if its allowance is used up,
+    /// because a decoder might ignore an I/O error.
     #[inline]
     pub(crate) fn count(&self, bytes: usize) {
         self.unmeasured.update(|unmeasured| unmeasured + bytes);
@@ -89,7 +94,7 @@ impl Meter {
     }
 }
 
-/// See [`Meter::reader`].
+/// A reader of an in-memory file that reports each read to a [`Meter`].
 pub(crate) struct MeteredReader<'a> {
     cursor: Cursor<&'a [u8]>,
     meter: &'a Meter,

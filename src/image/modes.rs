@@ -12,41 +12,43 @@ pub(crate) enum Mode {
     Opaque,
     GrayAlpha,
     ColorAlpha,
-    /// Gray, of which one value is transparent. It has been given an alpha channel.
+    /// Gray, of which one value is transparent. The decoder has added an alpha channel.
     GrayKey,
-    /// The same in color.
+    /// Color, of which one value is transparent. The decoder has added an alpha channel.
     ColorKey,
-    /// Indexed, and already expanded. It may have an alpha channel.
+    /// Indexed color, which the decoder has expanded. The pixels may have an alpha channel.
     Palette,
-    /// Likewise, with at most one transparent entry, which is fully transparent.
+    /// Indexed color, already expanded, with at most one transparent entry, which is fully
+    /// transparent.
     PaletteKey,
-    /// Likewise, for one bit per pixel.
+    /// Black and white with one bit per pixel, which the decoder has expanded.
     Bilevel,
 }
 
-/// The treatment of each mode.
+/// How an image of each Pillow mode, such as `RGBA` or `P`, is converted to opaque RGB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Modes {
-    /// Color with an alpha channel.
+    /// The treatment of color images with an alpha channel.
     #[serde(skip_serializing_if = "is_default")]
     pub rgba: Treatment,
-    /// Gray with an alpha channel.
+    /// The treatment of grayscale images with an alpha channel.
     #[serde(skip_serializing_if = "is_default")]
     pub la: Treatment,
-    /// A file with a palette, which may have transparent entries.
+    /// The treatment of images with a palette, which may have transparent entries.
     #[serde(skip_serializing_if = "is_default")]
     pub p: Treatment,
-    /// Black and white with one bit per pixel, which is Pillow's mode `1`.
+    /// The treatment of images with one bit per pixel, which is Pillow's mode `1`.
     #[serde(skip_serializing_if = "is_default")]
     pub bilevel: Treatment,
-    /// A palette, of which one entry is transparent. It applies if `p` has its default.
+    /// The treatment of images whose palette has one transparent entry. Applies only if `p` has its
+    /// default.
     #[serde(skip_serializing_if = "is_default")]
     pub p_key: Treatment,
-    /// Color, of which one value is transparent.
+    /// The treatment of color images in which one color is transparent.
     #[serde(skip_serializing_if = "is_default")]
     pub rgb_key: Treatment,
-    /// Gray, of which one value is transparent.
+    /// The treatment of grayscale images in which one level is transparent.
     #[serde(skip_serializing_if = "is_default")]
     pub l_key: Treatment,
 }
@@ -58,8 +60,8 @@ pub enum Treatment {
     /// The alpha channel is dropped, as by `convert("RGB")`.
     #[default]
     Convert,
-    /// That happens only after the resize. Pillow then weights colors by their alpha, and resizes a
-    /// palette or bilevel image with the nearest pixel.
+    /// The alpha channel is dropped only after the resize. Pillow then weights colors by their
+    /// alpha, and resizes a palette or bilevel image with the nearest pixel.
     ResizeFirst,
     /// The image is composited onto this red, green and blue.
     Background([u8; 3]),
@@ -95,7 +97,7 @@ impl Modes {
 }
 
 impl Treatment {
-    /// Returns whether it needs pixels of its own for `image`, because it changes them.
+    /// Returns whether this treatment modifies the pixels of `image`, and so needs an owned copy.
     pub(crate) fn changes(self, image: &DynamicImage) -> bool {
         match image {
             DynamicImage::ImageLumaA8(_) => true,
@@ -104,7 +106,8 @@ impl Treatment {
         }
     }
 
-    /// Does what precedes the resize. The result has 1, 3 or 4 channels.
+    /// Applies the part of this treatment that precedes the resize. The result has 1, 3 or 4
+    /// channels.
     pub(crate) fn apply(self, image: DynamicImage) -> DynamicImage {
         match (self, image) {
             (Treatment::Convert, DynamicImage::ImageLumaA8(pixels)) => {
@@ -123,7 +126,7 @@ impl Treatment {
     }
 }
 
-/// Multiplies the colors by their alpha, so that invisible ones do not bleed into visible ones.
+/// Multiplies the colors by their alpha, so that invisible pixels do not bleed into visible pixels.
 pub(crate) fn premultiply(image: &mut DynamicImage) {
     map_colors(image, |color, alpha, _| (color * alpha + 127) / 255);
 }

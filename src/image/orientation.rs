@@ -27,13 +27,13 @@ pub(crate) fn without_signature(mut exif: &[u8]) -> &[u8] {
     exif
 }
 
-/// A TIFF file has the structure of an EXIF block.
+/// Reads the orientation of a TIFF file, which has the structure of an EXIF block.
 pub(crate) fn orientation_from_tiff(file: &[u8]) -> Orientation {
     const XMP: u32 = 700;
     orientation_from_metadata(file, tiff_value(file, XMP).unwrap_or_default())
 }
 
-/// The property is an attribute or an element.
+/// Returns the `tiff:Orientation` property of XMP metadata, which is an XML attribute or element.
 fn xmp_orientation(xmp: &[u8]) -> Option<u32> {
     let mut rests =
         xmp.utf8_chunks().flat_map(|text| text.valid().split("tiff:Orientation").skip(1));
@@ -56,7 +56,8 @@ fn xmp_from_png_text(info: &Info) -> Option<String> {
     text.get_text().ok()
 }
 
-/// Older software stores the EXIF block in a text chunk, in hexadecimal.
+/// Returns the EXIF block that older software stores as hexadecimal digits in a PNG text chunk. The
+/// result is empty if there is no such chunk.
 pub(crate) fn exif_from_png_text(info: &Info) -> Result<Vec<u8>, ImageError> {
     let is_exif = |keyword: &str| {
         ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
@@ -70,7 +71,8 @@ pub(crate) fn exif_from_png_text(info: &Info) -> Result<Vec<u8>, ImageError> {
         (None, Some(mut text)) => match text.decompress_text_with_limit(TEXT_BYTES_MAX) {
             // After an error, `get_text` would decompress it again without a limit.
             Ok(()) => text.get_text().unwrap_or_default(),
-            // Only the message tells the limit from damaged metadata, which is ignored.
+            // Only the message distinguishes an exceeded limit from damaged metadata, which is
+            // ignored.
             Err(error) if error.to_string().contains("decompression space") => {
                 return Err(ImageError::MemoryLimit);
             }
@@ -113,10 +115,11 @@ pub(crate) fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
 pub(crate) fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
     const EXIF_IFD: u32 = 0x8769;
     let first = read_integer(bytes, bytes.get(4..8)?);
-    let value = find_in_ifd(bytes, first, tag_id);
-    value.or_else(|| {
-        find_in_ifd(bytes, read_integer(bytes, find_in_ifd(bytes, first, EXIF_IFD)?), tag_id)
-    })
+    if let Some(value) = find_in_ifd(bytes, first, tag_id) {
+        return Some(value);
+    }
+    let exif_directory = read_integer(bytes, find_in_ifd(bytes, first, EXIF_IFD)?);
+    find_in_ifd(bytes, exif_directory, tag_id)
 }
 
 /// Looks up a tag in the IFD at the offset `directory`. Each 12-byte entry holds a tag, a type, a
@@ -127,6 +130,7 @@ fn find_in_ifd(bytes: &[u8], directory: u32, tag_id: u32) -> Option<&[u8]> {
     let directory = directory as usize;
     let mut entries = (0..read_integer(directory, 2)?).map(|index| directory + 2 + 12 * index);
     let entry = entries.find(|entry| read_integer(*entry, 2) == Some(tag_id as usize))?;
+    // The types are BYTE (1), ASCII (2), SHORT (3), LONG (4) and UNDEFINED (7).
     let size = match read_integer(entry + 2, 2)? {
         1 | 2 | 7 => 1,
         3 => 2,

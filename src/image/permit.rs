@@ -1,6 +1,7 @@
 //! The memory budget that the large images of a process share.
 //!
-//! Unlike that of a semaphore, a permit can be taken from a thread that will never return it.
+//! The budget works like a semaphore, except that a permit can be revoked from a thread that will
+//! never return it.
 
 use std::thread::{self, ThreadId};
 
@@ -9,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::error::ImageError;
 
-/// Large images may use the available memory divided by this.
+/// The ratio of the available memory to the budget for large images.
 const MEMORY_DIVISOR: u64 = 4;
 
 static BUDGET: Budget = Budget::new();
@@ -17,13 +18,15 @@ static BUDGET: Budget = Budget::new();
 struct Budget {
     state: Mutex<State>,
     returned: Condvar,
-    /// Held by the thread that is served next, so that smaller images cannot starve a larger one.
+    /// The lock held by the thread that is served next, so that smaller images cannot starve a
+    /// larger image.
     turn: Mutex<()>,
 }
 
 struct State {
     /// The thread and the bytes of each permit.
     permits: Vec<(ThreadId, u64)>,
+    /// The threads that get no further permits. See [`revoke_permits`].
     revoked: Vec<ThreadId>,
 }
 
@@ -35,7 +38,8 @@ impl Budget {
 
     fn acquire(&'static self, bytes: u64, capacity: u64) -> Result<Permit, ImageError> {
         let me = thread::current().id();
-        // A strip of a large TIFF may be a large JPEG. Two such threads would wait for each other.
+        // A thread that already holds a permit never waits, because two such threads could
+        // deadlock. Permits nest when a strip of a large TIFF is itself a large JPEG.
         let may_wait = self.state.lock().permits.iter().all(|(holder, _)| *holder != me);
         let _turn = may_wait.then(|| self.turn.lock());
         let mut state = self.state.lock();
@@ -51,7 +55,7 @@ impl Budget {
     }
 }
 
-/// Held while a large image is in memory.
+/// A reservation in the process's memory budget, held while a large image is in memory.
 pub(crate) struct Permit {
     budget: &'static Budget,
     entry: (ThreadId, u64),
@@ -75,8 +79,8 @@ impl Drop for Permit {
     }
 }
 
-/// Ensures that no decoder ever waits for `thread` again, because it may never finish. From now on
-/// that thread fails to decode large images.
+/// Releases the memory reservations of `thread`, which may never finish, so that no decoder waits
+/// for it. From now on that thread fails to decode large images.
 pub fn revoke_permits(thread: ThreadId) {
     let mut state = BUDGET.state.lock();
     state.permits.retain(|(holder, _)| *holder != thread);

@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use crate::limits::DecodePermit;
 use crate::modes::Mode;
 
-/// Why the row of an image may mislead, although the image was decoded.
+/// Why the result for an image may be misleading, although the image was decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Warning {
-    /// It has 16-bit samples that are all below 4,096.
+    /// The image has 16-bit samples that are all below 4,096, so it looks nearly black.
     TwelveBit,
-    /// The second model has no result for one of its boxes.
+    /// The second model, which runs on the crops of a detector's boxes, has no result for one box.
     FailedCrop,
 }
 
@@ -32,16 +32,16 @@ impl fmt::Display for Warning {
 
 /// The pixels of an image file, of which [views](DecodedImage::view) are taken.
 pub struct DecodedImage {
-    /// In the stored orientation.
+    /// The pixels, in the orientation in which the file stores them.
     pub(crate) image: DynamicImage,
     pub(crate) mode: Mode,
     /// Width and height declared in the file.
     pub(crate) original_size: (u32, u32),
-    /// Present if the file is a JPEG that was decoded for particular inputs.
+    /// The decoder's settings, if the file is a JPEG that was decoded for particular inputs.
     pub(crate) jpeg_settings: Option<JpegSettings>,
     /// The transform that makes the image upright.
     pub(crate) orientation: Orientation,
-    /// While large images fill their memory budget, other threads wait before they decode another.
+    /// The memory reservation of a large image, which is released when the image is dropped.
     pub(crate) _permit: DecodePermit,
     pub(crate) warning: Option<Warning>,
 }
@@ -51,8 +51,8 @@ pub struct DecodedImage {
 pub(crate) struct JpegSettings {
     /// The factor by which the image is downscaled: 1, 2, 4 or 8.
     pub(crate) reduction: u32,
-    /// TensorFlow decodes with a less accurate inverse DCT, and small models are sensitive to the
-    /// difference.
+    /// Whether to use the fast, less accurate inverse DCT, as TensorFlow does. Small models are
+    /// sensitive to the difference.
     pub(crate) has_fast_dct: bool,
 }
 
@@ -80,7 +80,8 @@ impl DecodedImage {
         }
     }
 
-    /// Records the size of the file's samples. Of 16-bit ones, `image` must hold the high bytes.
+    /// Sets [`Warning::TwelveBit`] if the file has 16 `bits` per sample but uses at most 12.
+    /// `image` must hold the high bytes of 16-bit samples.
     pub(crate) fn with_sample_bits(self, bits: u16) -> DecodedImage {
         let color = self.image.color();
         let colors = if color.has_color() { 3 } else { 1 };
@@ -90,12 +91,12 @@ impl DecodedImage {
         DecodedImage { warning: is_twelve_bit.then_some(Warning::TwelveBit), ..self }
     }
 
-    /// Returns the factor by which the pixels are fewer than in the file, along each side.
+    /// Returns the factor by which the decoder has downscaled each side: 1, 2, 4 or 8.
     pub(crate) fn reduction(&self) -> u32 {
         self.jpeg_settings.map_or(1, |settings| settings.reduction)
     }
 
-    /// Returns the size of its pixels.
+    /// Returns the size of the pixel buffer in bytes.
     pub fn bytes(&self) -> usize {
         self.image.as_bytes().len()
     }

@@ -1,4 +1,4 @@
-//! What the steps of an input do to an image of one size.
+//! Computes the sizes and offsets of a model's resize, crop and pad steps for an image of one size.
 
 use std::ops::Range;
 
@@ -7,14 +7,14 @@ use crate::input_image::Padding;
 use crate::input_spec::InputSpec;
 use crate::steps::{Filter, Step};
 
-/// What one step does along one axis of the upright image.
+/// The resize, and the crop or padding, of one step along one axis of the upright image.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Placement {
     /// The number of pixels before the step.
     pub(crate) source: u32,
-    /// Their number after the resize.
+    /// The number of pixels after the resize, which may be fractional.
     pub(crate) resized: f64,
-    /// Where the result begins among those. It is negative if there is padding before them.
+    /// Where the result begins, in resized pixels. Negative if padding precedes the image.
     pub(crate) offset: f64,
     /// The number of pixels of the result.
     pub(crate) length: u32,
@@ -44,7 +44,7 @@ impl Placement {
     }
 }
 
-/// One step, for one image.
+/// A preprocessing [`Step`] with its sizes and offsets computed for one image.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Stage {
     pub(crate) rows: Placement,
@@ -110,7 +110,7 @@ impl Stage {
 /// How an upright image of one size becomes a model's input.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// Not empty.
+    /// One stage per step, in order. Never empty.
     pub(crate) stages: Vec<Stage>,
 }
 
@@ -152,8 +152,8 @@ impl Plan {
         self.last().padding()
     }
 
-    /// Returns where the image lies in the tensor: its horizontal and its vertical extent, as fractions
-    /// of the tensor's sides. Returns `None` if a step crops it.
+    /// Returns where the image lies in the tensor: its horizontal and its vertical extent, as
+    /// fractions of the tensor's sides. Returns `None` if a step crops the image.
     pub fn image_extent(&self) -> Option<[Range<f64>; 2]> {
         let place = |extent: Range<f64>, placement: &Placement| {
             let length = f64::from(placement.length);
@@ -162,9 +162,13 @@ impl Plan {
             // A fraction of a pixel is lost where a size is rounded.
             (start > -0.5 && end < length + 0.5).then_some(start / length..end / length)
         };
-        self.stages.iter().try_fold([0.0..1.0, 0.0..1.0], |[across, down], stage| {
-            Some([place(across, &stage.columns)?, place(down, &stage.rows)?])
-        })
+        let mut across = 0.0..1.0;
+        let mut down = 0.0..1.0;
+        for stage in &self.stages {
+            across = place(across, &stage.columns)?;
+            down = place(down, &stage.rows)?;
+        }
+        Some([across, down])
     }
 
     /// Returns the width and the height of one pixel of the tensor, in pixels of the image.

@@ -6,7 +6,7 @@ use crate::jpeg_segments::{jpeg_end, pixel_count};
 use crate::jpeg_tiff::{COMPRESSION, HEIGHT, PHOTOMETRIC, WIDTH};
 use crate::orientation::{orientation_from_tiff, tiff_integer};
 
-/// Most raw files contain a TIFF header, which starts within this many bytes.
+/// Number of bytes at the start of a raw file that are searched for a TIFF header.
 const HEADER_SEARCH_BYTES: usize = 64 << 10;
 /// Maximum number of start-of-image markers that are tried. Sensor data has some by chance.
 const CANDIDATES_MAX: usize = 1 << 16;
@@ -57,15 +57,19 @@ fn is_ordinary_tiff(bytes: &[u8]) -> bool {
     const OLD_STYLE_JPEG: u32 = 6;
     /// The photometric interpretations of sensor data: a color filter array, and linear raw.
     const SENSOR_DATA: [u32; 2] = [32_803, 34_892];
+    if is_big_tiff(bytes) {
+        return true;
+    }
+    if !is_tiff(bytes) {
+        return false;
+    }
     let tag = |tag_id| tiff_integer(bytes, tag_id).unwrap_or_default();
-    let is_raw = || {
-        tag(WIDTH) == 0
-            || tag(SUBFILE_TYPE) & 1 == 1
-            || tag(COMPRESSION) == OLD_STYLE_JPEG
-            || SENSOR_DATA.contains(&tag(PHOTOMETRIC))
-            || tag(DNG_VERSION) > 0
-    };
-    is_big_tiff(bytes) || is_tiff(bytes) && !is_raw()
+    let is_raw = tag(WIDTH) == 0
+        || tag(SUBFILE_TYPE) & 1 == 1
+        || tag(COMPRESSION) == OLD_STYLE_JPEG
+        || SENSOR_DATA.contains(&tag(PHOTOMETRIC))
+        || tag(DNG_VERSION) > 0;
+    !is_raw
 }
 
 /// Returns whether this is a TIFF file with 64-bit offsets, which no camera writes.

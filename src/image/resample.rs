@@ -1,4 +1,5 @@
-//! Computes the content of one stage from the pixels as a file stores them.
+//! Resizes and crops an image in its stored orientation, for one [`Stage`] of preprocessing. The
+//! *content* of a stage is the part of its result that shows the image, without the padding.
 //!
 //! Only what survives the crop is resized, and only the result is rotated. That yields the same
 //! pixels as rotating, resizing and cropping the whole image.
@@ -24,7 +25,8 @@ const REDUCING_GAP: f64 = 2.0;
 /// The radius of the widest filter, in pixels of the coarser of the two images.
 const FILTER_RADIUS_MAX: f64 = 4.0;
 
-/// A stage, as it applies to stored pixels.
+/// The resize and crop of a [`Stage`], mapped from the upright image to the pixels as they were
+/// decoded.
 pub(crate) struct Resampling {
     stage: Stage,
     orientation: Orientation,
@@ -32,11 +34,13 @@ pub(crate) struct Resampling {
     rows: StoredAxis,
 }
 
+/// The resize and crop along one axis of the image as the file stores it.
 #[derive(Clone, Copy)]
 struct StoredAxis {
     placement: Placement,
+    /// Whether the EXIF orientation flips this axis.
     is_reversed: bool,
-    /// One decoded pixel stands for this many of the file.
+    /// The factor by which the JPEG decoder has downscaled the image: 1, 2, 4 or 8.
     reduction: u32,
 }
 
@@ -48,6 +52,7 @@ struct Span {
 }
 
 impl StoredAxis {
+    /// Returns the number of output pixels along this axis, without padding.
     fn count(&self) -> u32 {
         self.placement.content().len() as u32
     }
@@ -60,7 +65,7 @@ impl StoredAxis {
         let length = f64::from(self.count()) * scale;
         let start = self.placement.cropped() * scale;
         let start = if self.is_reversed { extent - start - length } else { start }.max(0.0);
-        // Rounding errors can make it overshoot the image.
+        // Rounding errors can make the span overshoot the image.
         let mut length = length.min(extent - start);
         if start + length > extent {
             length = length.next_down();
@@ -89,17 +94,24 @@ impl StoredAxis {
 
 /// Returns the largest factor by which a JPEG may be reduced for `stage`: 1, 2, 4 or 8.
 pub(crate) fn reduction_max(stage: &Stage) -> u32 {
-    // The other filters depend on where the individual pixels are.
+    // The filters in `taps` depend on the positions of individual pixels, which DCT scaling loses.
     if convolution(stage.filter).is_none() {
         return 1;
     }
-    let is_enough = |reduction: &u32| {
-        let axes = [stage.rows, stage.columns];
-        axes.iter().all(|axis| f64::from(axis.source / reduction) >= REDUCING_GAP * axis.resized)
-    };
-    [8, 4, 2].into_iter().find(is_enough).unwrap_or(1)
+    let axes = [stage.rows, stage.columns];
+    for reduction in [8_u32, 4, 2] {
+        let has_enough_pixels = axes
+            .iter()
+            .all(|axis| f64::from(axis.source / reduction) >= REDUCING_GAP * axis.resized);
+        if has_enough_pixels {
+            return reduction;
+        }
+    }
+    1
 }
 
+/// Returns the equivalent filter of `fast_image_resize`, or `None` if `filter` needs explicit
+/// weights.
 fn convolution(filter: Filter) -> Option<FilterType> {
     match filter {
         Filter::Bilinear => Some(FilterType::Bilinear),
@@ -111,7 +123,8 @@ fn convolution(filter: Filter) -> Option<FilterType> {
 }
 
 impl Resampling {
-    /// `reduction` must not exceed [`reduction_max`].
+    /// Maps `stage` to an image that is stored in `orientation`, and that the decoder has
+    /// downscaled by `reduction`. `reduction` must not exceed [`reduction_max`].
     pub(crate) fn new(stage: Stage, orientation: Orientation, reduction: u32) -> Resampling {
         let (is_transposed, columns_reversed, rows_reversed) = decompose_orientation(orientation);
         let (columns, rows) = swap_if((stage.columns, stage.rows), is_transposed);
@@ -128,7 +141,7 @@ impl Resampling {
         [self.columns.needed(), self.rows.needed()]
     }
 
-    /// Returns the upright content of the stage, without its padding.
+    /// Resizes, crops and rotates `image`. The result is upright and has no padding yet.
     pub(crate) fn apply(&self, image: Cow<DynamicImage>) -> Result<DynamicImage, ImageError> {
         let size = (self.columns.count(), self.rows.count());
         let mut content = if self.stage.resamples() {
@@ -151,6 +164,8 @@ impl Resampling {
         Ok(content)
     }
 
+    /// Resizes `image` with a filter of `fast_image_resize`, in one pass per axis.
+    ///
     /// The order of the two passes affects the result: even rounding alone changes a confidence of
     /// ViT by 0.02. So the horizontal pass of the upright image runs first, as in Pillow.
     fn convolve(
@@ -169,6 +184,7 @@ impl Resampling {
         Ok(with_pixels(image, (self.columns.count(), self.rows.count()), pixels))
     }
 
+    /// Resizes `image` with explicit weights, for a filter that has no [`convolution`].
     fn apply_taps(&self, image: &DynamicImage) -> DynamicImage {
         let [columns, rows] = [self.columns, self.rows].map(|axis| axis.taps(&self.stage));
         let apply = |image: &DynamicImage, columns: &[Vec<Tap>], rows: &[Vec<Tap>]| {
@@ -179,16 +195,15 @@ impl Resampling {
             return apply(image, &columns, &rows);
         }
         // Pillow rounds after its horizontal pass too, which shows in nearly transparent pixels.
-        let keep = |count| Vec::from_iter((0..count).map(|index| vec![Tap { index, weight: 1.0 }]));
+        let identity =
+            |count| Vec::from_iter((0..count).map(|index| vec![Tap { index, weight: 1.0 }]));
         let (is_transposed, ..) = decompose_orientation(self.orientation);
         if is_transposed {
-            apply(&apply(image, &keep(image.width() as usize), &rows), &columns, &keep(rows.len()))
+            let first_pass = apply(image, &identity(image.width() as usize), &rows);
+            apply(&first_pass, &columns, &identity(rows.len()))
         } else {
-            apply(
-                &apply(image, &columns, &keep(image.height() as usize)),
-                &keep(columns.len()),
-                &rows,
-            )
+            let first_pass = apply(image, &columns, &identity(image.height() as usize));
+            apply(&first_pass, &identity(columns.len()), &rows)
         }
     }
 }
@@ -207,7 +222,7 @@ fn borrow(image: &DynamicImage) -> dlc_resize::Image<'_> {
     }
 }
 
-/// Copies these columns and rows.
+/// Returns a copy of the given columns and rows of `image`.
 pub(crate) fn cut_out(image: &DynamicImage, [columns, rows]: [Range<u32>; 2]) -> DynamicImage {
     let channels = image.color().channel_count();
     let bytes = |pixels: u32| pixels as usize * usize::from(channels);

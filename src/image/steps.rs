@@ -1,8 +1,9 @@
 //! The steps that bring an image to the size of a model's input, as a manifest describes them.
 //!
-//! Libraries agree on what a resize or a crop is, but not on how its sizes are rounded. A difference
-//! of one pixel shifts the whole image, so each rounding is a setting. `dlc_export.preprocessing`
-//! measures these settings, and has the same arithmetic. All sizes are `[height, width]` in pixels.
+//! Libraries agree on what a resize or a crop is, but not on how its sizes are rounded. A
+//! difference of one pixel shifts the whole image, so each rounding is a setting.
+//! `dlc_export.preprocessing` measures these settings, and has the same arithmetic. All sizes are
+//! `[height, width]` in pixels.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,13 +13,14 @@ use crate::is_default;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
-    /// The first part.
+    /// The resize, which is applied first.
     pub resize: Option<Scaling>,
-    /// The second part.
+    /// The crop or padding, which is applied after the resize.
     pub window: Option<Window>,
 }
 
-/// How the size of an image changes. It needs either `to`, or `closest`, or at least one of `cover` and `within`.
+/// How the size of an image changes. A resize needs either `to`, or `closest`, or at least one of
+/// `cover` and `within`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Scaling {
@@ -26,35 +28,38 @@ pub struct Scaling {
     pub to: Option<[u32; 2]>,
     /// Keeps the aspect ratio, and makes the image just cover this size.
     pub cover: Option<[u32; 2]>,
-    /// Keeps the aspect ratio, and makes the image just fit this size. It limits `cover`.
+    /// Keeps the aspect ratio, and makes the image just fit this size. If `cover` is set too, the
+    /// smaller scale wins.
     pub within: Option<[u32; 2]>,
-    /// Keeps the aspect ratio, and gives this size to the side that must change by less, as DPT does.
+    /// Keeps the aspect ratio, and gives this size to the side that must change by less, as DPT
+    /// does.
     #[serde(skip_serializing_if = "is_default")]
     pub closest: Option<[u32; 2]>,
     /// Whether an image keeps its size instead of being enlarged.
     #[serde(skip_serializing_if = "is_default")]
     pub only_shrinks: bool,
-    /// How a new side is computed.
+    /// The floating-point expression that computes each resized side.
     #[serde(skip_serializing_if = "is_default")]
     pub formula: Formula,
-    /// If this is given, the side that determines the scale gets its target without the formula. In a
-    /// square, that is this side.
+    /// If set, the side that determines the scale gets exactly its target length, without
+    /// `formula`. The value says which side that is in a square image.
     pub exact_side: Option<Side>,
-    /// How it becomes a whole number.
+    /// How a resized side is rounded to whole pixels.
     pub rounding: Rounding,
-    /// Both sides are then rounded to a multiple of this.
+    /// A number of pixels to a multiple of which both resized sides are rounded.
     pub multiple_of: Option<u32>,
-    /// How they are rounded to it.
+    /// How the sides are rounded to a multiple of `multiple_of`.
     #[serde(skip_serializing_if = "is_default")]
     pub multiple_rounding: Rounding,
     /// The resampling filter.
     pub filter: Filter,
-    /// Replaces `filter` if a side grows.
+    /// The filter that replaces `filter` if either side grows.
     pub enlarging_filter: Option<Filter>,
 }
 
-/// The floating-point expression for a new `side`, if a side of `reference` pixels becomes `target`.
-/// They differ where the exact result is on the edge of a rounding, as it often is for 4:3.
+/// The floating-point expression for a new `side`, if a side of `reference` pixels becomes
+/// `target`. The expressions differ where the exact result is on a rounding boundary, as it often
+/// is for 4:3.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Formula {
@@ -100,19 +105,20 @@ pub enum Rounding {
     Up,
     /// The fraction stays, as in Pillow's `ImageOps.fit`.
     None,
-    /// The next smaller whole number, which makes `(side - 1) // 2` of half a side.
+    /// The next smaller whole number, which turns `side / 2` into `(side - 1) // 2`.
     Below,
 }
 
-/// A resampling filter. The first six are those of Pillow, which antialias, except for the first.
+/// A resampling filter. The variants from `Nearest` to `Lanczos` are Pillow's filters, of which all
+/// but `Nearest` antialias.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Filter {
-    /// The pixel under the center of the new one.
+    /// Takes the source pixel under the center of the output pixel.
     Nearest,
-    /// The mean of the pixels whose centers the new one covers.
+    /// Averages the source pixels whose centers the output pixel covers.
     Box,
-    /// A triangle.
+    /// A triangle kernel, with antialiasing.
     #[default]
     Bilinear,
     /// A Hamming-windowed sinc.
@@ -121,7 +127,8 @@ pub enum Filter {
     Bicubic,
     /// Lanczos with three lobes.
     Lanczos,
-    /// Interpolates between 2 x 2 pixels, like OpenCV, TensorFlow, and PyTorch without antialiasing.
+    /// Interpolates between 2 x 2 pixels, like OpenCV, TensorFlow, and PyTorch without
+    /// antialiasing.
     Linear,
     /// Interpolates between 4 x 4 pixels, like OpenCV, and PyTorch without antialiasing.
     Cubic,
@@ -129,15 +136,16 @@ pub enum Filter {
     Lanczos4,
     /// OpenCV's `INTER_AREA`.
     Area,
-    /// The pixel under the top left corner of the new one.
+    /// Takes the source pixel under the top left corner of the output pixel.
     OpencvNearest,
-    /// The same in single precision, which decides some ties differently.
+    /// [`Filter::OpencvNearest`] in single precision, which decides some ties differently.
     TorchNearest,
     /// [`Filter::Nearest`] in single precision.
     TorchNearestExact,
 }
 
-/// A rectangle on an image. What lies outside of it is cropped, and what it lacks is padded.
+/// A rectangle to which an image is cropped or padded. Parts of the image outside the rectangle are
+/// cropped, and parts of the rectangle outside the image are padded.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Window {
@@ -146,17 +154,18 @@ pub struct Window {
     /// Rounds the size. With [`Rounding::None`], both edges of a crop are rounded instead.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rounding: Rounding,
-    /// The share of the margins that lies above the image, and to its left.
+    /// The fractions of the cropped or padded margin that lie at the top and at the left. 0.5
+    /// centers the window.
     #[serde(default = "center")]
     pub position: [f64; 2],
-    /// Rounds that margin if it is cropped.
+    /// How the top and left margins are rounded when the image is cropped.
     #[serde(default)]
     pub crop: Rounding,
-    /// Rounds that margin if it is padded.
+    /// How the top and left margins are rounded when the image is padded.
     #[serde(default)]
     pub pad: Rounding,
-    /// The red, green and blue of the padding, from 0 to 255. Padding after the normalization has
-    /// fractions.
+    /// The red, green and blue of the padding, from 0 to 255. The values may be fractional, for a
+    /// model that pads after it normalizes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fill: [f32; 3],
     /// Rounds the image's center instead of the margin, as in `side // 2 - length // 2`. Then
@@ -195,7 +204,7 @@ pub enum Extent {
     Pixels([u32; 2]),
     /// A square of this fraction of the image's shorter side.
     Shorter(f64),
-    /// A square of this fraction of its longer side.
+    /// A square of this fraction of the image's longer side.
     Longer(f64),
     /// This fraction of each side.
     Each(f64),
@@ -216,7 +225,7 @@ impl Rounding {
     }
 }
 
-/// A side of `reference` pixels, on the axis `axis`, becomes `target` pixels.
+/// A scale factor, kept as a fraction: the side on `axis` goes from `reference` to `target` pixels.
 #[derive(Clone, Copy)]
 struct Factor {
     axis: usize,
@@ -225,14 +234,16 @@ struct Factor {
 }
 
 impl Factor {
-    /// Returns the smaller and the larger one of the factors that bring each side to `target`.
-    fn both(size: [f64; 2], target: [u32; 2]) -> [Factor; 2] {
+    /// Returns the two factors that bring the height and the width to `target`, smaller factor
+    /// first.
+    fn ascending(size: [f64; 2], target: [u32; 2]) -> [Factor; 2] {
         let mut factors = Factor::of_each_side(size, target);
         factors.sort_by(|a, b| a.value().total_cmp(&b.value()));
         factors
     }
 
-    /// Returns the one that is closer to 1. In a tie, that is the height's.
+    /// Returns the factor of the side that must change less to reach `target`. The height wins a
+    /// tie.
     fn closest(size: [f64; 2], target: [u32; 2]) -> Factor {
         let [height, width] = Factor::of_each_side(size, target);
         if (1.0 - width.value()).abs() < (1.0 - height.value()).abs() { width } else { height }
@@ -248,7 +259,8 @@ impl Factor {
 }
 
 impl Scaling {
-    /// Returns the new size of an image. It is whole, except for [`Rounding::None`].
+    /// Returns the new size of an image. The sides are whole numbers, except for
+    /// [`Rounding::None`].
     pub(crate) fn apply(&self, size: [f64; 2]) -> [f64; 2] {
         let scaled = match (self.to, self.formula, self.cover, self.within) {
             (Some(to), ..) => to.map(f64::from),
@@ -269,9 +281,11 @@ impl Scaling {
         }
     }
 
+    /// Scales both sides of `size` by the one factor that `cover`, `within` or `closest`
+    /// determines.
     fn keep_aspect_ratio(&self, size: [f64; 2]) -> [f64; 2] {
-        let cover = self.cover.map(|target| Factor::both(size, target)[1]);
-        let within = self.within.map(|target| Factor::both(size, target)[0]);
+        let cover = self.cover.map(|target| Factor::ascending(size, target)[1]);
+        let within = self.within.map(|target| Factor::ascending(size, target)[0]);
         let factor = cover.into_iter().chain(within).min_by(|a, b| a.value().total_cmp(&b.value()));
         let factor = factor.or(self.closest.map(|target| Factor::closest(size, target)));
         let Some(factor) = factor.filter(|factor| !self.only_shrinks || factor.value() < 1.0)
@@ -294,6 +308,8 @@ impl Scaling {
     }
 }
 
+/// Returns the size that `get_size_with_aspect_ratio` of transformers computes: the shorter side
+/// becomes `shorter_target`, unless the longer side would exceed `limit`.
 fn detr_size([height, width]: [f64; 2], shorter_target: f64, limit: f64) -> [f64; 2] {
     let shorter = width.min(height);
     let longer = width.max(height);
@@ -323,8 +339,8 @@ impl Window {
         }
     }
 
-    /// Returns where it begins on one `axis` of an image of `size`, and its length. It begins below 0
-    /// if it pads.
+    /// Returns the start and the length of the window along one `axis` of an image of `size`. A
+    /// negative start means padding before the image.
     pub(crate) fn apply(&self, size: [f64; 2], axis: usize) -> (f64, f64) {
         let side = size[axis];
         let length = self.rounding.apply(match self.size {
@@ -349,7 +365,8 @@ impl Window {
         (start, length)
     }
 
-    /// Like [`Window::apply`], for a window whose `center` is `rounding`.
+    /// Returns the start and the length of a window that is placed relative to the image's center,
+    /// which is rounded with `rounding`.
     fn around_center(&self, rounding: Rounding, side: f64, length: f64, axis: usize) -> (f64, f64) {
         let center = rounding.apply(side * self.position[axis]);
         let half = self.crop.apply(length * self.position[axis]);

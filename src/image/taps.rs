@@ -13,8 +13,8 @@ use crate::steps::Filter;
 /// The slope of the cubic kernel at 1, in OpenCV and PyTorch (Keys, 1981).
 const CUBIC_SLOPE: f64 = -0.75;
 
-/// Returns the source pixels of each pixel of the content. `enlarges` says whether any side of the
-/// image grows.
+/// Returns the source pixels and their weights for each output pixel along one axis, without the
+/// padding. `enlarges` says whether any side of the image grows.
 pub(crate) fn taps(placement: &Placement, filter: Filter, enlarges: bool) -> Vec<Vec<Tap>> {
     let scale = placement.scale();
     let last = f64::from(placement.source - 1);
@@ -28,7 +28,7 @@ pub(crate) fn taps(placement: &Placement, filter: Filter, enlarges: bool) -> Vec
     };
     let count = placement.content().len();
     if filter == Filter::Nearest {
-        // Pillow adds up the steps, and with them their rounding errors.
+        // Pillow finds the centers by repeated addition, so accumulate the same rounding errors.
         let first = (placement.cropped().fract() + 0.5) * scale;
         let centers = std::iter::successors(Some(first), |center| Some(center + scale));
         let centers = centers.skip(placement.cropped() as usize).take(count);

@@ -1,7 +1,7 @@
-//! Takes the view of a decoded image that a model sees.
+//! Resizes, crops and pads a decoded image, or a region of it, to a model's input.
 //!
-//! The EXIF orientation is applied first, and then the treatment of the image's mode, and the stages
-//! of its [`Plan`].
+//! The EXIF orientation is applied first, then the treatment of transparency and palettes, and then
+//! the stages of the image's [`Plan`].
 
 use std::borrow::Cow;
 
@@ -19,14 +19,14 @@ use crate::plan::{Plan, Stage};
 use crate::resample::{Resampling, cut_out};
 use crate::steps::Filter;
 
-/// A region of an image, as a model sees it.
+/// A region of an image, after it has been resized, cropped and padded to a model's input.
 #[derive(Clone, Debug, PartialEq)]
 pub struct View {
     /// The pixels, at the size of the model's input.
     pub image: InputImage<'static>,
     /// The region, before it was resized and cropped or padded.
     pub geometry: Geometry,
-    /// What the decoder has noticed about the file.
+    /// The decoder's warning about the file, if any.
     pub warning: Option<Warning>,
 }
 
@@ -38,7 +38,8 @@ impl DecodedImage {
         Geometry::new(width, height)
     }
 
-    /// Fits a `region` to `input`, as if it were an image of its own.
+    /// Resizes, crops and pads `region` for the model input `input`, as if the region were an image
+    /// of its own.
     ///
     /// # Errors
     ///
@@ -56,14 +57,15 @@ impl DecodedImage {
         self.fit(Cow::Owned(cut_out(&self.image, stored)), region, input)
     }
 
-    /// Fits the whole image to `input`, without copying it. It may have been decoded for `input`
-    /// alone.
+    /// Fits the whole image to `input`, without copying it. The image may have been decoded for
+    /// `input` alone.
     pub(crate) fn into_view(mut self, input: &InputSpec) -> Result<View, ImageError> {
         let image = std::mem::take(&mut self.image);
         self.fit(Cow::Owned(image), self.geometry(), input)
     }
 
-    /// `image` has the stored pixels of the region `geometry`.
+    /// Applies the steps of `input` to `image`, which holds the pixels of the region `geometry` in
+    /// their stored orientation.
     fn fit(
         &self,
         mut image: Cow<DynamicImage>,
@@ -92,6 +94,7 @@ impl DecodedImage {
             permits.push(check_size(stage.size(), bytes, pixels_max)?);
             let content = resample(image, resized_mode, *stage, orientation, reduction)?;
             image = Cow::Owned(pad(content, stage));
+            // The first stage has made the image upright, and has accounted for DCT scaling.
             orientation = Orientation::NoTransforms;
             reduction = 1;
         }
@@ -106,7 +109,8 @@ impl DecodedImage {
     }
 }
 
-/// Returns the upright content of a stage, as Pillow resizes an image of this `mode`.
+/// Resizes and crops `image` for one stage, as Pillow does for an image of this `mode`. The result
+/// is upright and has no padding yet.
 fn resample(
     mut image: Cow<DynamicImage>,
     mode: Mode,
@@ -134,6 +138,7 @@ fn pad(mut content: DynamicImage, stage: &Stage) -> DynamicImage {
         return content;
     }
     let [red, green, blue] = stage.fill.map(|level| level.round() as u8);
+    // A grayscale image cannot hold colored padding.
     if !content.color().has_color() && [green, blue] != [red; 2] {
         content = content.into_rgb8().into();
     }

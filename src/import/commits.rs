@@ -8,10 +8,10 @@ use dlc_util::terminal::notice;
 use crate::export;
 use crate::hub::{DownloadError, HubError, Repository};
 
-/// How long the hub may take to resolve a revision, if an earlier commit can stand in.
+/// How long the hub may take to resolve a revision, if there is an earlier commit to fall back on.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The hub has not said in time which commit is the newest.
+/// The check for a repository's newest commit has failed or timed out.
 #[derive(Debug, thiserror::Error)]
 #[error("{repository}: cannot check for a newer commit ({cause})")]
 pub struct RefreshError {
@@ -19,16 +19,17 @@ pub struct RefreshError {
     cause: HubError,
 }
 
-/// A repository, and the commit that it stands for.
+/// A Hugging Face repository whose revision has been resolved to a commit.
 pub struct Snapshot<'a> {
-    /// Its name in messages, and in the model's origin.
+    /// The repository as it is named in messages and in the model's origin.
     pub repository: Repository<'a>,
-    /// A mirror may name no commit.
+    /// The commit hash, or `None` if the server does not report it, as some mirrors do not.
     pub(crate) commit: Option<String>,
 }
 
 impl<'a> Snapshot<'a> {
-    /// Finds the newest commit. If the hub does not answer, the cached export stands in.
+    /// Resolves the repository's newest commit. If the hub does not answer, falls back on the
+    /// commit of the cached model.
     ///
     /// # Errors
     /// The hub is unreachable or lacks the repository, and no export is cached.
@@ -43,7 +44,8 @@ impl<'a> Snapshot<'a> {
         })
     }
 
-    /// Finds the newest commit, for a caller that has an earlier one to fall back on.
+    /// Resolves the repository's newest commit with a short timeout, for a caller that has an
+    /// earlier commit to fall back on.
     ///
     /// # Errors
     /// The hub does not answer within a few seconds, or lacks the repository.
@@ -54,11 +56,12 @@ impl<'a> Snapshot<'a> {
         }
     }
 
-    /// Keeps the commit that a table has `recorded`, with a notice if the hub has a newer one.
-    /// Returns `None` if that text is not a commit.
+    /// Returns the snapshot at the commit that a result table has `recorded`, and prints a notice
+    /// if the hub has a newer commit. Returns `None` if `recorded` is not a commit hash.
     pub fn recorded(repository: Repository<'a>, recorded: &'a str) -> Option<Snapshot<'a>> {
         let pinned = repository.at(recorded);
-        // Whoever can write the table could otherwise choose a part of URLs and paths.
+        // Accept only a commit hash, so that whoever can write the table cannot inject text into
+        // URLs and paths.
         let commit = Some(pinned.pinned_commit()?.commit);
         if let Ok(Some(newest)) = repository.commit(Some(REFRESH_TIMEOUT)) {
             if newest == recorded {

@@ -6,9 +6,9 @@
 //! | [`lists`] | a list each of boxes, confidences and classes | torchvision, D-FINE |
 //! | [`yolo`] | one matrix with everything, and perhaps mask prototypes | YOLO |
 //!
-//! What the user or the exporter has declared comes first. Shapes and labels come next, and then the
-//! values for a test image. Names only break a tie. Whatever remains ambiguous is refused, with the
-//! [`DetectorSettings`] that would settle it.
+//! What the user or the exporter has declared comes first. Shapes and labels come next, and then
+//! the values for a test image. Names only break a tie. Whatever remains ambiguous is refused, with
+//! the [`DetectorSettings`] that would settle it.
 
 mod error;
 mod evidence;
@@ -47,7 +47,7 @@ pub(crate) fn assume(evidence: &Evidence) -> Result<Found, DetectorError> {
         iou: settings.iou.or(detector.iou),
         boxes_max: settings.boxes_max.or(detector.boxes_max),
         suppresses_across_classes: settings.across_classes,
-        // A model that is told about its padding places its boxes on the rest of the input.
+        // A model that takes a padding mask predicts its boxes relative to the unpadded image.
         ignores_padding: settings.ignores_padding || evidence.graph.form.masks_padding,
         head: settings.head.or(detector.head),
         ..detector

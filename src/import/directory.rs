@@ -19,7 +19,8 @@ use serde_json::Value;
 pub(crate) const CONFIG_BYTES_MAX: u64 = 32 << 20;
 /// The extensions that exporters give to external data, beside `onnx_data` and `onnx_data_N`.
 const WEIGHTS_EXTENSIONS: [&str; 4] = ["data", "bin", "pb", "weights"];
-/// Such a file is refused unless it describes a model. Labels and external data can be any bytes.
+/// The extensions of files that are parsed, and refused unless they describe a model. Links to such
+/// files are less risky than links to labels or external data, which can be any bytes.
 const PARSED_EXTENSIONS: [&str; 4] = ["json", "toml", "onnx", "safetensors"];
 /// The permission bits that let other users read a file.
 const SHARED_READ: u32 = 0o044;
@@ -36,9 +37,11 @@ pub fn read_onnx_file(path: &Path) -> Result<Vec<u8>, ReadError> {
 
 /// The directory of a checkpoint or of an ONNX file. All paths are canonical.
 pub(crate) struct ModelDirectory {
-    /// The directory itself. If it is named `onnx`, as on Hugging Face, its parent follows.
+    /// The directories to search: the model's directory, and then its parent if the directory is
+    /// named `onnx`, as on Hugging Face.
     directories: Vec<PathBuf>,
-    /// Where the ONNX file really is, if the user has named a link to it.
+    /// The directory that really contains the ONNX file, which differs if the user has named a
+    /// symbolic link.
     link_target: Option<PathBuf>,
     /// The number of hard links of the main file. `cp -al` gives the other files as many.
     hard_links: u64,
@@ -71,14 +74,19 @@ impl ModelDirectory {
         let mut total = 0;
         let mut add_to_total = |length: u64| {
             total = length.saturating_add(total);
-            (total <= FILE_BYTES_MAX).then(Vec::new).ok_or(ReadError::TooLarge { bytes: total })
+            if total > FILE_BYTES_MAX {
+                return Err(ReadError::TooLarge { bytes: total });
+            }
+            Ok(())
         };
         let (file, length) = open(model_path)?;
         add_to_total(length)?;
         let file = read(file, length)?;
         // Sum the sizes before reading anything: a model can reference the same data many times.
         onnx::inline_external_data::<ReadError>(&file, &mut |external| {
-            add_to_total(self.open_external_data(&external)?.1)
+            let (_, length) = self.open_external_data(&external)?;
+            add_to_total(length)?;
+            Ok(Vec::new())
         })?;
         let packed = onnx::inline_external_data::<ReadError>(&file, &mut |external| {
             let (file, length) = self.open_external_data(&external)?;
@@ -135,7 +143,7 @@ impl ModelDirectory {
         if is_blob && metadata.mode() & PUBLIC_READ != 0 {
             return Ok(target);
         }
-        // An archive can link to a file that was there before it was unpacked.
+        // An unpacked archive can contain a hard link to one of the user's existing files.
         let links_max = if metadata.mode() & SHARED_READ == 0 { 1 } else { self.hard_links };
         if metadata.nlink() > links_max && !is_parsed(name) {
             return Err(ModelFileError::HardLink);
@@ -184,7 +192,8 @@ impl ModelDirectory {
     }
 }
 
-/// Returns whether the file `name` may be, or be a link to, the file `target` in the same directory.
+/// Returns whether the file `name` may be, or be a link to, the file `target` in the same
+/// directory.
 fn may_lead_to(name: &Path, target: &Path) -> bool {
     let is_hidden = target.iter().any(|part| part.as_encoded_bytes().starts_with(b"."));
     target == name
@@ -196,8 +205,8 @@ fn is_parsed(path: &Path) -> bool {
     PARSED_EXTENSIONS.iter().any(|extension| path.extension() == Some(extension.as_ref()))
 }
 
-/// Accepts paths such as `model.onnx.data` and `weights/0.bin`. Only its name shows that a file
-/// holds weights.
+/// Returns whether `path` looks like external weights, such as `model.onnx.data` or
+/// `weights/0.bin`. Raw weights have no format to check, so the name is the only evidence.
 pub(crate) fn is_named_like_weights(path: &Path) -> bool {
     path.iter().filter(|part| *part != ".").all(|part| {
         let part = part.to_string_lossy();
@@ -207,8 +216,9 @@ pub(crate) fn is_named_like_weights(path: &Path) -> bool {
     })
 }
 
-/// The Hugging Face cache links the files in `CACHE/REPOSITORY/snapshots/COMMIT` into the directory
-/// `blobs` of the repository, or of the whole cache.
+/// Returns whether `target` is a blob of the Hugging Face cache that contains `directory`. That
+/// cache links the files in `CACHE/REPOSITORY/snapshots/COMMIT` into the directory `blobs` of the
+/// repository, or of the whole cache.
 fn is_blob_of_snapshot(target: &Path, directory: &Path) -> bool {
     let from_snapshots =
         directory.ancestors().skip_while(|ancestor| !ancestor.ends_with("snapshots"));
@@ -225,8 +235,8 @@ fn open(path: &Path) -> Result<(File, u64), ModelFileError> {
     Ok((File::open(path)?, metadata.len()))
 }
 
-/// Like [`open`], for a canonical path that has been checked. In a shared directory, another user
-/// can put a link there right after the check.
+/// Opens a canonical path that has been checked, and fails if it now leads to another file. In a
+/// shared directory, another user can swap in a link between the check and the use.
 fn open_resolved(path: &Path) -> Result<(File, u64), ModelFileError> {
     let (file, length) = open(path)?;
     let opened = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
@@ -239,7 +249,8 @@ fn open_resolved(path: &Path) -> Result<(File, u64), ModelFileError> {
 
 fn read(file: File, length: u64) -> Result<Vec<u8>, ModelFileError> {
     let mut bytes = Vec::new();
-    // Growing would need up to twice the memory. The reservation of a false length fails harmlessly.
+    // Reserve the exact size, because growing would need up to twice the memory. If the model
+    // claims an absurd length, the reservation fails harmlessly.
     let _ = bytes.try_reserve_exact(length as usize);
     file.take(length).read_to_end(&mut bytes)?;
     if bytes.len() as u64 != length {
@@ -311,19 +322,19 @@ pub enum ModelFileError {
     /// An I/O error.
     #[error("the file cannot be read ({0})")]
     Io(#[from] io::Error),
-    /// It is a directory, a pipe or a device.
+    /// The path names a directory, a pipe or a device.
     #[error("the file is not a regular file")]
     NotRegular,
-    /// It is a symbolic link to one of the user's other files.
+    /// The file is a symbolic link that points outside the model's own files.
     #[error(
         "the file is a link that points outside the model's own files: if you trust it, replace \
          it with a copy"
     )]
     LinkOutside,
-    /// It has a second name, under which it may be one of the user's other files.
+    /// The file has another hard link, so it may be one of the user's other files.
     #[error("the file is a hard link to another file: if you trust it, replace it with a copy")]
     HardLink,
-    /// It is shorter than the model says.
+    /// The file is shorter than the model declares.
     #[error("the file has truncated weights: copy it again")]
     Truncated,
     /// A text file has another encoding.
@@ -335,7 +346,7 @@ pub enum ModelFileError {
     /// The file exceeds its size limit.
     #[error("the file is too large (the limit is {} MiB)", .bytes_max >> 20)]
     TooLarge {
-        /// The limit.
+        /// The size limit in bytes.
         bytes_max: u64,
     },
 }

@@ -2,7 +2,8 @@
 //!
 //! The exporter itself is the Python package in `src/python/dlc_export`. It runs in a sandbox on a
 //! local directory, measures the preprocessing, and describes the model. `dlc.Model` runs the same
-//! package in the user's interpreter. The result is `NAME.onnx` with its verified manifest `NAME.toml`.
+//! package in the user's interpreter. The result is `NAME.onnx` with its verified manifest
+//! `NAME.toml`.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -15,7 +16,7 @@
 //! | [`verify`], [`compare`] | compares dlc with the original pipeline from file to row, within fixed limits |
 //! | [`labels`] | embeds zero-shot labels with the model's text tower |
 //! | [`onnx_download`] | downloads the ONNX file of a repository that has nothing to export |
-//! | [`cache`] | keeps all of these results, whatever is interrupted |
+//! | [`cache`] | caches all of these results, and survives interruptions |
 
 mod cache;
 mod checkpoint;
@@ -53,7 +54,8 @@ use crate::hub::Repository;
 use crate::identity;
 use crate::prepare::{PrepareError, PreparedModel, prepare};
 
-/// Python loads the model and then reports three steps. The verification is the last step.
+/// The number of steps in an export's progress display: loading the model, three steps that Python
+/// reports, and the verification.
 const EXPORT_STEPS: usize = 5;
 
 /// Returns the commit that `repository` stood for at its last use, if that model is in the cache.
@@ -64,9 +66,12 @@ pub(crate) fn last_commit(repository: Repository) -> Option<String> {
     (is_exported || onnx_download::is_cached(repository.at(&commit))).then_some(commit)
 }
 
-/// Records the answer of [`last_commit`]. If that fails, the next use only needs the hub again.
+/// Records the commit that `repository` has resolved to, for [`last_commit`]. Errors are ignored,
+/// because the next use can ask the hub again.
 pub(crate) fn record_commit(repository: Repository, commit: &str) {
-    let _ = last_commit_file(repository).map(|path| atomic_file::write(path, commit.as_bytes()));
+    if let Ok(path) = last_commit_file(repository) {
+        let _ = atomic_file::write(path, commit.as_bytes());
+    }
 }
 
 fn last_commit_file(repository: Repository) -> Result<PathBuf, ExportError> {
@@ -75,14 +80,15 @@ fn last_commit_file(repository: Repository) -> Result<PathBuf, ExportError> {
 
 /// The model that a directory stands for.
 pub(crate) enum DirectoryModel {
-    /// The verified export of its checkpoint, or of a module.
+    /// The verified export of the directory's checkpoint, or of a module that `dlc.Model.save` has
+    /// written.
     Exported(Box<PreparedModel>),
-    /// Its own `model.onnx`, since it has no checkpoint to export.
+    /// The path of the directory's ONNX file, which is used if there is no checkpoint to export.
     Onnx(PathBuf),
 }
 
-/// Returns the verified export of a commit, or `None` if it has no checkpoint to export. It may
-/// still have an ONNX file of its own.
+/// Returns the verified export of a commit, or `None` if the commit has no checkpoint to export.
+/// The repository may then still have an ONNX file.
 ///
 /// # Errors
 /// The download fails, or the model cannot be exported or differs from the original.
@@ -94,7 +100,8 @@ pub(crate) fn of_repository(
     if repository.file().is_some() || onnx_download::is_cached(pinned) {
         return Ok(None);
     }
-    // A repository with an ONNX file needs no cache.
+    // Defer the error of a missing cache directory, because a repository with an ONNX file needs no
+    // cache.
     let export = Export::of_commit(repository, commit);
     let is_cached = export.as_ref().is_ok_and(|export| export.entry.is_complete());
     if !is_cached && !checkpoint::is_exportable(pinned)? {
@@ -103,7 +110,7 @@ pub(crate) fn of_repository(
     let export = export?;
     export.entry.ensure(|out| {
         let source = checkpoint::download(pinned)?;
-        // Only zero-shot labels need the checkpoint again.
+        // Keep the checkpoint only if it has a text encoder, which zero-shot labels will need.
         if export.create(&Checkpoint::open_downloaded(source.path())?, out)?.is_none() {
             source.remove();
         }
@@ -115,7 +122,8 @@ pub(crate) fn of_repository(
 /// Returns the model in `directory`, whose path is absolute, and exports it if necessary.
 ///
 /// # Errors
-/// The directory has no model, or one that cannot be exported or differs from the original.
+/// The directory has no model, or its model cannot be exported, or the export differs from the
+/// original.
 pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryModel, ExportError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let directory = checkpoint::open_directory(path)?;
@@ -162,19 +170,22 @@ pub fn check_description(path: &Path) -> Result<(), ExportError> {
     let directory = checkpoint::open_directory(path)?;
     let (description, _) = Description::read(&directory)?;
     let graph = path.join("model.onnx");
-    let file = graph.exists().then(|| directory.read_model(&graph)).transpose();
-    let file = file.map_err(PrepareError::from)?;
+    let file = if graph.exists() {
+        Some(directory.read_model(&graph).map_err(PrepareError::from)?)
+    } else {
+        None
+    };
     Ok(description.check(file.as_deref(), &description.read_outputs(&directory)?)?)
 }
 
 /// One revision of a model, as this version of the exporter converts it.
 struct Export {
     display_name: String,
-    /// The stem of its files, from which the published model gets its name.
+    /// The stem of the export's file names, from which the published model gets its name.
     name: String,
     /// A commit, or the digest of a directory.
     revision: String,
-    /// Set if the checkpoint comes from the hub.
+    /// The checkpoint's commit, if it comes from the hub.
     commit: Option<HubCommit>,
     entry: Entry,
 }
@@ -214,7 +225,8 @@ impl Export {
         Ok(prepared)
     }
 
-    /// Saves the checkpoint as an ONNX file with a manifest. Returns the model's text encoder, if any.
+    /// Saves the checkpoint as an ONNX file with a manifest. Returns the model's text encoder, if
+    /// any.
     fn create(
         &self,
         checkpoint: &Checkpoint,
@@ -276,7 +288,7 @@ impl Export {
     }
 }
 
-/// A model that gives the rows of its original.
+/// An exported model that has been verified to give the same results as its Python original.
 struct VerifiedModel {
     model: PreparedModel,
     /// Says how the model was verified. The text can follow the model's name.
@@ -285,12 +297,12 @@ struct VerifiedModel {
     preprocessing: String,
     /// Whether `preprocessing` names a difference from Python, and so is a warning for every use.
     differs_from_python: bool,
-    /// Whether no earlier command has come to this verdict.
+    /// Whether this command has reached the verdict, as opposed to reading it from the cache.
     is_new: bool,
 }
 
 impl VerifiedModel {
-    /// Prints the lines that only a model's first use has.
+    /// Prints the verdict and the preprocessing, at a model's first use.
     fn announce(&self, subject: &str) {
         progress::notice(&format!("{subject} {}", self.verdict));
         if !self.differs_from_python {
@@ -311,7 +323,8 @@ fn prepare_verified(revision: &str, path: &Path) -> Result<VerifiedModel, Export
     let preprocessing = description.brief().into();
     let differs_from_python = description.differs_from_python();
 
-    // The verdict is in the user's cache, because one in the model's directory could be forged.
+    // The verdict is kept in the user's cache, because a verdict in the model's directory could be
+    // forged.
     let version = format!("{} {DECODER_VERSION}", python::exporter_version());
     let subject = Digest::of(&[text, manifest.to_bytes(), version.into()].concat());
     let cached = cache::file("verdicts", &subject.to_string()).ok();
@@ -326,6 +339,8 @@ fn prepare_verified(revision: &str, path: &Path) -> Result<VerifiedModel, Export
     }
     let verdict = verify::verify(manifest, file, &description.samples, &directory)?.to_string();
     // Without this file, the next use only verifies the model again.
-    let _ = cached.map(|path| atomic_file::write(path, verdict.as_bytes()));
+    if let Some(path) = cached {
+        let _ = atomic_file::write(path, verdict.as_bytes());
+    }
     Ok(VerifiedModel { model, verdict, preprocessing, differs_from_python, is_new: true })
 }

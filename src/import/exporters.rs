@@ -25,8 +25,8 @@
 //! - **torchvision and all others**: no metadata. The default is a shorter side of 256, a center
 //!   crop of 224, and ImageNet normalization.
 //!
-//! A detector without any settings gets those of its family. [`tasks`](super::tasks) interprets the
-//! outputs.
+//! A detector without any settings gets its family's defaults. [`tasks`](super::tasks) interprets
+//! the outputs.
 
 use dlc_model::manifest::{LABELS_MAX, Layout, Output};
 use dlc_model::onnx::{GraphInfo, PixelRange};
@@ -89,7 +89,8 @@ impl ExportMetadata {
         })
     }
 
-    /// Has only the `labels` that a user has given, and those in the file.
+    /// Creates metadata from the `labels` that a user has given and from the ONNX file itself,
+    /// without reading other files.
     pub(crate) fn of_labels(labels: &[String], model: &GraphInfo) -> ExportMetadata {
         let lists = vec![Sourced::new(Some(labels.to_vec()), "Python")];
         let label_lists = with_embedded_labels(lists, model);
@@ -117,12 +118,12 @@ impl ExportMetadata {
         output.length().is_some_and(|length| self.has_labels(length))
     }
 
-    /// Makes a model without settings see the whole image. The usual guess is a crop.
+    /// Adds a fallback that resizes the whole image, in place of the usual guess of a center crop.
     pub(crate) fn guess_stretch(&mut self) {
         self.preprocessing.push(Sourced { value: json!({ "size": 512 }), source: "a guess" });
     }
 
-    /// Adds the usual settings of a detector's family, below all others.
+    /// Adds the usual preprocessing of a detector's family, with the lowest precedence.
     ///
     /// # Errors
     /// The model is a YOLO of an unknown size.
@@ -161,17 +162,19 @@ impl ExportMetadata {
                 (letterbox_settings(self.yolo_size(model)?), "as in YOLO")
             }
         };
-        // The guess for Keras applies to any graph whose channels come last.
+        // Drop the guess for Keras, which matches any channels-last graph and would take
+        // precedence.
         self.preprocessing.retain(|settings| settings.source != KERAS_GUESS);
         self.preprocessing.push(Sourced { value, source });
         Ok(())
     }
 
-    /// A dynamic export of YOLOv5 records its stride, but not whether it was trained at 640 or 1,280.
+    /// Returns the input size of a YOLO model. Fails for a dynamic export of YOLOv5 without a
+    /// configured size, because it does not record whether it was trained at 640 or 1,280 pixels.
     fn yolo_size(&self, model: &GraphInfo) -> Result<Value, MetadataError> {
-        let is_file = |settings: &&Sourced<Value>| settings.source.ends_with(".json");
-        let mut files = self.preprocessing.iter().filter(is_file);
-        let is_configured = files.any(|settings| !settings.value["size"].is_null());
+        let is_configured = self.preprocessing.iter().any(|settings| {
+            settings.source.ends_with(".json") && !settings.value["size"].is_null()
+        });
         match image_size(model) {
             None if dynamic_stride(model).is_some() && !is_configured => {
                 Err(MetadataError::YoloSize)
@@ -181,7 +184,7 @@ impl ExportMetadata {
     }
 }
 
-/// Appends the labels in the file itself to `lists`, and drops those that are empty.
+/// Appends the labels in the ONNX file itself to `lists`, and drops the empty lists.
 fn with_embedded_labels(
     mut lists: Vec<Option<Sourced<Vec<String>>>>,
     model: &GraphInfo,
@@ -198,7 +201,8 @@ pub(crate) fn dynamic_stride(model: &GraphInfo) -> Option<u32> {
     model.metadata.get("stride")?.parse().ok().filter(|stride| *stride > 0)
 }
 
-/// Settings with a `longest_edge` have a meaning only for a processor class.
+/// Sets the processor `class` in settings that have a `longest_edge` but name no class. That
+/// setting cannot be interpreted without a class.
 fn name_class(settings: &mut Value, class: &str) {
     let keys = ["image_processor_type", "feature_extractor_type"];
     if settings["size"]["longest_edge"].is_u64() && keys.iter().all(|key| settings[key].is_null()) {
@@ -267,7 +271,8 @@ fn rf_detr_settings(record: &Value) -> Option<Value> {
     )
 }
 
-/// Returns one label per class number. COCO's numbers have gaps, each of which is named by its number.
+/// Returns one label per class number. COCO's numbers have gaps, each of which is named by its
+/// number.
 fn rf_detr_labels(record: &Value) -> Option<Vec<String>> {
     let names = record["class_id_to_name"].as_object()?;
     let last = names.keys().filter_map(|key| key.parse::<u32>().ok()).max()?;

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-/// Where a repository may have an ONNX file, in order of precedence. Beside the image tower of a
-/// model such as CLIP, `onnx/model.onnx` has both towers and needs a text.
+/// The paths at which a repository may have an ONNX file, in order of precedence. The image tower
+/// comes first, because `onnx/model.onnx` of a model such as CLIP has both towers and needs a text
+/// input.
 pub(crate) const HUB_ONNX_FILES: [&str; 3] =
     ["onnx/vision_model.onnx", "onnx/model.onnx", "model.onnx"];
 /// Optional configuration files in the root of the repository.
@@ -32,7 +33,7 @@ pub fn is_onnx_path(name: &str) -> bool {
     extension.is_some_and(|extension| extension.eq_ignore_ascii_case("onnx"))
 }
 
-/// Returns whether `directory` holds a model of any kind, even one that cannot be imported.
+/// Returns whether `directory` holds a model of any kind, even if it cannot be imported.
 pub fn has_model(directory: &Path) -> bool {
     let names = [&WEIGHTS[..], &OPEN_CLIP_WEIGHTS, &ADAPTER_WEIGHTS, &ONNX_FILES, &[MODULE_FILE]];
     names.concat().into_iter().any(|name| directory.join(name).exists())

@@ -55,7 +55,8 @@ impl fmt::Display for Repository<'_> {
 }
 
 impl<'a> Repository<'a> {
-    /// Returns `None` if `text` is not a valid repository name.
+    /// Parses `OWNER/NAME[@REVISION][:PATH.onnx]`. Returns `None` if `text` is not a valid
+    /// repository name.
     pub(crate) fn parse(text: &'a str) -> Option<Repository<'a>> {
         let (text, file) = match text.split_once(':') {
             Some((text, file)) if is_onnx_path(file) && is_plain_path(file) => (text, Some(file)),
@@ -77,7 +78,7 @@ impl<'a> Repository<'a> {
         format!("{}/{}", self.owner, self.name)
     }
 
-    /// Returns `NAME`.
+    /// Returns the repository's name without its owner.
     pub(crate) fn name(&self) -> &'a str {
         self.name
     }
@@ -114,10 +115,15 @@ impl<'a> Repository<'a> {
         Err(HubError::NoModel)
     }
 
-    /// Returns the commit of the revision in the libraries' cache, if that has its weights.
+    /// Returns the revision's commit according to the cache of the Hugging Face libraries, if that
+    /// cache has the model's weights.
     fn cached_commit(&self) -> Option<String> {
         let snapshot = CachedSnapshot::find(&self.id(), self.revision)?;
-        self.file.map_or(snapshot.has_model(), |name| snapshot.has(name)).then_some(snapshot.commit)
+        let has_weights = match self.file {
+            Some(name) => snapshot.has(name),
+            None => snapshot.has_model(),
+        };
+        if has_weights { Some(snapshot.commit) } else { None }
     }
 
     /// Returns whether the file `name` exists.
@@ -150,7 +156,8 @@ impl<'a> Repository<'a> {
         DownloadError { repository: self.to_string(), cause }
     }
 
-    /// Returns the ONNX file that the user has named, or else the usual file that the repository has.
+    /// Returns the ONNX file that the user has named, or else the usual file that the repository
+    /// has.
     pub(crate) fn find_onnx_file(&self) -> Result<Option<&'a str>, DownloadError> {
         if self.file.is_some() {
             return Ok(self.file);
@@ -224,7 +231,7 @@ impl<'a> Repository<'a> {
         let Transfer::Saved(digest) = result? else {
             return Ok(false);
         };
-        // On the download's thread, hashing a large file would count as a stall.
+        // Hash here: on the download's thread, hashing a large file would count as a stall.
         if let Some(digest) = digest
             && !digest.matches(path).map_err(HubError::Write)?
         {
@@ -243,14 +250,14 @@ struct Download {
     bytes_max: u64,
     /// Counts the bytes received.
     bar: ProgressBar,
-    /// Set once nobody waits for the result.
+    /// Whether the caller has stopped waiting, which tells the download's thread to stop.
     is_cancelled: AtomicBool,
 }
 
 /// How a download has ended.
 enum Transfer {
     Missing,
-    /// With the digest that the hub has announced.
+    /// The file was saved. Holds the digest that the hub has announced, if any.
     Saved(Option<FileDigest>),
 }
 
@@ -300,7 +307,8 @@ fn parse_commit(text: &str) -> Option<String> {
     (text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| text.into())
 }
 
-/// A response, with what the hub has announced on the way to it.
+/// The body of a response, with the commit and the digest from its headers or from the redirects
+/// before it.
 struct RemoteFile {
     body: ureq::Body,
     commit: Option<String>,
@@ -323,7 +331,8 @@ fn request(
     let mut commit = None;
     let mut digest = None;
     for _ in 0..=REDIRECTS_MAX {
-        // The hub redirects to itself, also for private repositories.
+        // Send the token only to the hub. That includes its redirects to itself, which a private
+        // repository needs.
         let is_hub =
             url.origin() == hub.origin() || (url.host() == hub.host() && url.scheme() == "https");
         let token = if is_hub { settings::token() } else { None };

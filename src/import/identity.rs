@@ -1,4 +1,5 @@
-//! Identifies a model by what determines its rows, so that a table can be continued anywhere.
+//! Identifies a model by what determines its rows, so that a result table can be continued on any
+//! machine. An identity consists of named *aspects*, each of which is a digest or a version.
 //!
 //! | aspects | computed from |
 //! |---|---|
@@ -9,7 +10,8 @@
 //! | `weights for --each-box`, and so on | the identity of the second model of a chain |
 //! | `weights for --also NAME`, and so on | the identity of an extra model of a bundle |
 //!
-//! Tables store the aspects, so a change to their definition makes every table refuse its model.
+//! Result tables store the aspects. If their definition changes, every existing table rejects the
+//! model that wrote it.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +26,7 @@ use serde_json::{Value, json};
 /// Returns the identity of a model whose file has the digest `weights`.
 pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     let input = manifest.input.with_steps(manifest.input.steps().into());
-    // The declared shapes depend on the exporter's version.
+    // Leave out the declared shapes, which depend on the exporter's version.
     let outputs = manifest.outputs.iter();
     let outputs = outputs.map(|output| (&output.name, (output.role, output.activation)));
     let outputs = BTreeMap::from_iter(outputs);
@@ -39,7 +41,7 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     if let Some(head) = &manifest.head {
         aspects.insert("head".into(), digest_of(&(head, Value::Null, Value::Null)));
     }
-    // The source's digest of the weights replaces that of the whole file.
+    // If the source has a digest of the weights, it replaces the digest of the whole file.
     aspects.extend(manifest.source.aspects.clone());
     ModelIdentity { aspects, ..manifest.source.clone() }
 }
@@ -61,7 +63,8 @@ fn add_aspects(identity: &mut ModelIdentity, aspects: BTreeMap<String, String>, 
     for (name, value) in aspects {
         identity.aspects.insert(format!("{name} for {option}"), value);
     }
-    // A published model outlives its release.
+    // Drop the decoder's version, because a later release may run the published model. `of_model`
+    // adds the current version.
     identity.aspects.retain(|name, _| !name.starts_with("decoder"));
 }
 

@@ -23,16 +23,17 @@ const IMAGENET_CLASSES: u64 = 1_000;
 
 /// A model that has been adapted for the runners.
 pub(crate) struct PreparedModel {
-    /// The published name is derived from this path.
+    /// The path from which the model's published name is derived.
     pub(crate) path: PathBuf,
     pub(crate) file: Vec<u8>,
-    /// With placeholders for the name and the weights.
+    /// The model's manifest, whose fields `name` and `weights` may be placeholders.
     pub(crate) manifest: Manifest,
     /// Tells the user which preprocessing, outputs and labels were assumed.
     pub(crate) note: String,
     /// Whether a part of the preprocessing is a guess.
     pub(crate) is_guess: bool,
-    /// Whether the request has decided the task or the output.
+    /// Whether the job's options, rather than the model's files, have decided the task or the
+    /// output.
     pub(crate) is_chosen: bool,
 }
 
@@ -75,7 +76,8 @@ struct PartialManifest {
     detector: DetectorSettings,
 }
 
-/// Returns `None` if `text` has more than the table `detector`, and so must be a complete manifest.
+/// Parses a manifest that has at most the table `detector`. Returns `None` for any other `text`,
+/// which the caller then parses as a complete manifest.
 fn parse_partial_manifest(
     text: &str,
     name: &str,
@@ -162,7 +164,8 @@ fn padded_to_stride(letterbox: &InputSpec, stride: u32) -> InputSpec {
     letterbox.with_steps(steps)
 }
 
-/// Normalized values would wrap around in an 8-bit input, or be rounded to a few levels.
+/// Checks that the preprocessed pixel values suit an 8-bit input with this `range`. Normalized
+/// values would wrap around, or be rounded to a few levels.
 fn check_pixel_range(manifest: &Manifest, range: &RangeInclusive<i32>) -> Result<(), PrepareError> {
     for (mean, std) in manifest.mean.iter().zip(&manifest.std) {
         let [black, white] = [0.0, 1.0].map(|value| ((value - mean) / std).round() as i32);
@@ -177,14 +180,18 @@ fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced
     let classes = count_classes(meaning.task, meaning.detector, &meaning.outputs);
     let found = match meaning.task {
         OutputKind::Embedding | OutputKind::Matting | OutputKind::Depth => return None,
-        // A job may choose another task than raw.
+        // Keep the labels of a raw model too, because a job may choose another task.
         _ => metadata.labels(classes),
     };
     let is_classifier = meaning.task == OutputKind::Classification;
     match found {
         Some(Sourced { value, source }) => {
             let mut value = value.clone();
-            if let ([only], Some(2), true) = (&value[..], classes, is_classifier) {
+            // A binary classifier may name only its positive class.
+            if is_classifier
+                && classes == Some(2)
+                && let [only] = &value[..]
+            {
                 value.insert(0, format!("not {only}"));
             }
             Some(Sourced { value, source })
@@ -246,10 +253,10 @@ pub enum PrepareError {
     /// The graph is malformed or unsupported.
     #[error(transparent)]
     Onnx(#[from] OnnxError),
-    /// The files beside it are invalid.
+    /// The metadata in or beside the ONNX file is invalid.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// Its input or its preprocessing is unsupported.
+    /// The model's input or preprocessing is unsupported.
     #[error(transparent)]
     Input(#[from] InputError),
     /// The files do not show what the outputs mean.

@@ -22,15 +22,18 @@ use crate::prepare::{PrepareError, PreparedModel, prepare};
 pub struct ImportedModel {
     /// One ONNX file, without external data.
     pub weights: Vec<u8>,
-    /// It is valid, and has the digest of the weights. Its names may be placeholders.
+    /// The validated manifest, with the digest of the weights. Its fields `name` and `weights` may
+    /// be placeholders.
     pub manifest: Manifest,
     /// Where the model has come from.
     pub origin: ModelOrigin,
     /// A path from which a name for the model can be derived. It need not exist.
     pub path: PathBuf,
-    /// What dlc has assumed about an ONNX file, if the user should read that once the model runs.
+    /// A message about what dlc has assumed for an unverified ONNX file, to be shown once the model
+    /// runs.
     pub notice: Option<String>,
-    /// Whether the request has decided the task or the output.
+    /// Whether the job's options, rather than the model's files, have decided the task or the
+    /// output.
     pub is_chosen: bool,
 }
 
@@ -43,8 +46,8 @@ impl ImportedModel {
         Ok(ImportedModel { weights: file, manifest, origin, path, notice: None, is_chosen })
     }
 
-    /// Like [`ImportedModel::new`], for an ONNX file that nothing has verified. Such a model gets a
-    /// notice at its first use, and at every use if its preprocessing is a guess.
+    /// Creates the model for an ONNX file that dlc has not verified. Such a model gets a notice at
+    /// its first use, and at every use if its preprocessing is a guess.
     fn unverified(
         prepared: PreparedModel,
         name: &str,
@@ -100,7 +103,8 @@ pub fn hub_repository(name: &str) -> Option<Repository<'_>> {
     (!is_local).then_some(repository)
 }
 
-/// Like [`resolve`], for a caller that has chosen the commit of a repository.
+/// Imports the model in a Hugging Face repository, at a commit that the caller has chosen. See
+/// [`resolve`].
 ///
 /// # Errors
 /// As for [`resolve`].
@@ -123,7 +127,8 @@ pub fn resolve_snapshot(
         export::record_commit(snapshot.repository, commit);
     }
     prepared.manifest.source.commit = snapshot.commit();
-    // Every job that names the repository gets the model of its origin, but a choice is one job's.
+    // A model with the origin `Hub` is reused by every job that names the repository. A task or an
+    // output that this job has chosen must not carry over to those jobs.
     let origin = if prepared.is_chosen { ModelOrigin::OnnxFile } else { ModelOrigin::Hub };
     import(prepared, &name, origin(name.clone()))
 }
@@ -197,7 +202,7 @@ pub fn zero_shot_head(
 /// Why a model cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// The name is that of a local file of another format.
+    /// The user has named a local file that is not an ONNX file.
     #[error(
         "{0} is not an ONNX file: name the directory that `save_pretrained` has written, load the \
          model in Python and use `dlc.Model.from_torch`, or export it with `torch.onnx.export`"

@@ -8,8 +8,8 @@ use dlc_protocol::model::OutputKind;
 
 use crate::exporters::ExportMetadata;
 
-/// The embeddings of transformers, in order of preference: CLIP has both `image_embeds`, which is in
-/// the space of its texts, and `pooler_output`.
+/// The embeddings of transformers, in order of preference: CLIP has both `image_embeds`, which is
+/// in the space of its texts, and `pooler_output`.
 const KNOWN_EMBEDDINGS: [&str; 2] = ["image_embeds", "pooler_output"];
 /// Parts of the names that other exporters give to an embedding.
 const EMBEDDING_NAMES: [&str; 4] = ["feature", "embed", "pooler", "pooled"];
@@ -17,7 +17,8 @@ const EMBEDDING_NAMES: [&str; 4] = ["feature", "embed", "pooler", "pooled"];
 const SCORE_NAMES: [&str; 4] = ["logit", "prob", "score", "class"];
 /// The output of transformers with all tokens.
 const TOKENS: &str = "last_hidden_state";
-/// The beginnings of each `model_type` whose first token is an ordinary patch.
+/// The prefixes of each `model_type` whose first token is an ordinary patch instead of a class
+/// token.
 const WITHOUT_CLASS_TOKEN: [&str; 9] =
     ["siglip", "swin", "donut", "focalnet", "levit", "hiera", "ijepa", "aimv2", "dinat"];
 /// The maps of transformers and torchvision, in order of preference.
@@ -102,7 +103,8 @@ pub(crate) fn assign_for_task(
     Ok(())
 }
 
-/// Gives its role to the output that is clearly an embedding, so that any job can ask for it.
+/// Assigns [`Role::Embedding`] if exactly one output is clearly the embedding, so that any job can
+/// ask for it.
 pub(crate) fn assign_named_embedding(outputs: &mut [Output], metadata: &ExportMetadata) {
     let named = outputs.iter().filter(|output| is_embedding(output) || output.name == TOKENS);
     let mut candidates = Vec::from_iter(named);
@@ -162,7 +164,8 @@ fn name_contains(output: &Output, parts: &[&str]) -> bool {
     parts.iter().any(|part| name.contains(part))
 }
 
-/// Hugging Face often declares no sizes for tokens, so their shape could be that of a vector.
+/// Returns whether `output` is named like a sequence of tokens. Its shape cannot tell, because
+/// Hugging Face often declares no sizes for tokens.
 fn is_tokens(output: &Output) -> bool {
     name_contains(output, &["hidden_state", "attentions"])
 }

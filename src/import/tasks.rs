@@ -7,8 +7,8 @@
 //! | exactly one vector that is not named like an embedding | classification, or multi-label if `problem_type` says so |
 //! | no such vector, but an embedding or tokens | embedding |
 //!
-//! Where that gives no answer, or one that the model's warm-up could refute, the options of the command
-//! that imports the file decide.
+//! If the evidence gives no task, or a task that could fail the model's warm-up, the options of the
+//! command that imports the file decide.
 
 use dlc_model::manifest::{Activation, Detector, Output, Role};
 use dlc_model::onnx::{Ending, GraphInfo, GraphOutput};
@@ -24,7 +24,8 @@ pub(crate) struct Meaning {
     pub(crate) task: OutputKind,
     pub(crate) outputs: Vec<Output>,
     pub(crate) detector: Option<Detector>,
-    /// Whether the files have left a choice, which the request has made.
+    /// Whether the job's options, rather than the model's files, have decided the task or the
+    /// output.
     pub(crate) is_chosen: bool,
 }
 
@@ -80,8 +81,9 @@ impl Meaning {
         self.task = OutputKind::Detection;
     }
 
-    /// Returns whether the model must be published with `task` in place of the one that its files
-    /// suggest. Otherwise each job can choose, but only a model whose own task works is published.
+    /// Returns whether the requested `task` must replace the inferred task in the manifest. Usually
+    /// each job can choose its task later. But a model is published only if its default task works,
+    /// and detection and per-pixel tasks need their own manifest settings.
     fn yields_to(&self, task: OutputKind, metadata: &ExportMetadata) -> bool {
         let is_certain = match (self.task, self.output(Role::Scores)) {
             (OutputKind::Detection, _) => false,
@@ -109,7 +111,8 @@ impl Meaning {
         let vectors = self.outputs.iter().filter(|output| output.activation.is_some()).cloned();
         let (embeddings, mut candidates): (Vec<_>, Vec<_>) = vectors.partition(is_embedding);
         if candidates.is_empty() {
-            // Labels must fit to count: a backbone often keeps those of its classifier.
+            // A vector that is named like an embedding counts as scores only if the labels fit its
+            // length, because a backbone often keeps the labels of its classifier.
             candidates
                 .extend(embeddings.into_iter().filter(|vector| metadata.has_labels_for(vector)));
         }
@@ -142,13 +145,9 @@ impl Meaning {
             ([], [only]) => Some(only.clone()),
             _ => None,
         };
-        let is_classifier = |output: &Output| {
-            output.activation.is_some()
-                && output.length() > Some(1)
-                && metadata.has_labels_for(output)
-        };
+
         let task = request.task.unwrap_or(match &chosen {
-            Some(output) if is_classifier(output) => classifier_task(metadata),
+            Some(output) if may_be_labeled_scores(output, metadata) => classifier_task(metadata),
             _ if request.has_embedding => OutputKind::Embedding,
             _ => OutputKind::Raw,
         });
@@ -161,6 +160,10 @@ impl Meaning {
         self.task = task;
         if task.is_classifier() { check_unsorted(graph, &self.outputs) } else { Ok(()) }
     }
+}
+
+fn may_be_labeled_scores(output: &Output, metadata: &ExportMetadata) -> bool {
+    output.activation.is_some() && output.length() > Some(1) && metadata.has_labels_for(output)
 }
 
 fn classifier_task(metadata: &ExportMetadata) -> OutputKind {
@@ -218,7 +221,7 @@ impl UnclearTask {
     }
 }
 
-/// What is unclear. The message follows a list of the outputs.
+/// Why the task of a model cannot be determined. The message follows a list of the outputs.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TaskError {
     /// No output suits the task, or several do.

@@ -8,7 +8,8 @@ use dlc_protocol::model::OutputKind;
 
 use crate::runner::Runner;
 
-/// The largest relative error of an output. Half precision stays below it, and a wrong kernel does not.
+/// The largest relative error of an output. Half precision stays below it, and a wrong kernel does
+/// not.
 const ERROR_MAX: f64 = 0.02;
 
 /// Returns all outputs of the model for the test image.
@@ -35,7 +36,7 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Has gradients and edges, and another pattern in each color.
+/// Returns a synthetic image with gradients and edges, and a different pattern in each channel.
 pub(crate) fn test_image(input: &InputSpec) -> InputImage<'static> {
     let (width, height) = Plan::new(input, (input.width, input.height)).tensor_size();
     let pixel = |index: u32| {
@@ -47,7 +48,8 @@ pub(crate) fn test_image(input: &InputSpec) -> InputImage<'static> {
     InputImage { layout, bytes: (0..width * height).flat_map(pixel).collect() }
 }
 
-/// Returns the Euclidean distance, relative to the length of `expected`. It is never NaN.
+/// Returns the L2 distance between two tensors, relative to the norm of `expected`. The result is
+/// never NaN. Unless `is_ordered`, the values are sorted first.
 fn relative_error(actual: Tensor, expected: Tensor, is_ordered: bool) -> f64 {
     if actual.shape != expected.shape {
         return f64::INFINITY;

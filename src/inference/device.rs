@@ -8,9 +8,9 @@ use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 use crate::gpu::{Gpu, Provider};
 use crate::open_gpu::PROBE_WORKLOAD;
 
-/// One of these exists on a machine with an NVIDIA GPU. The last is that of WSL.
+/// Files that indicate an NVIDIA GPU. `/dev/dxg` is the GPU device of WSL.
 const NVIDIA_FILES: [&str; 3] = ["/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg"];
-/// The first GPU of any vendor that can compute.
+/// The render node of the first GPU, of any vendor.
 const RENDER_FILE: &str = "/dev/dri/renderD128";
 
 /// The GPUs that `--device` names cannot be used.
@@ -24,14 +24,14 @@ pub struct DeviceError {
 /// The GPUs of a node. There is at least one.
 pub(crate) struct Gpus {
     pub(crate) list: Vec<Gpu>,
-    /// Such as `CUDA, 2 x NVIDIA L4`.
+    /// A description of the GPUs for messages, such as `CUDA, 2 x NVIDIA L4`.
     pub(crate) description: String,
-    /// Whether a model that cannot run on them may run on the CPU.
+    /// Whether a model that cannot run on the GPUs may fall back to the CPU.
     pub(crate) is_optional: bool,
 }
 
 impl Gpus {
-    /// Returns `None` for the CPU.
+    /// Finds the GPUs that `device` selects. Returns `None` if models run on the CPU.
     pub(crate) fn select(device: Device) -> Result<Option<Gpus>, DeviceError> {
         match device {
             Device::Auto => Ok(Gpus::find_any()),
@@ -56,7 +56,8 @@ impl Gpus {
         None
     }
 
-    /// Selects the GPU with this `index`, or all, if the first of them computes.
+    /// Selects the GPU with this `index`, or all GPUs. Fails unless a test model runs on the first
+    /// selected GPU.
     fn probe(provider: Provider, index: Option<u8>) -> Result<Gpus, DeviceError> {
         let names = list_names(Gpu { provider, index: index.unwrap_or(0) });
         let names = names.map_err(|cause| DeviceError { provider, cause })?;
@@ -82,6 +83,8 @@ fn list_names(gpu: Gpu) -> Result<Vec<String>, BackendError> {
     let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, libraries.as_deref())?;
     let names: Option<Vec<String>> =
         dlc_protocol::decode(&sandbox.request::<BackendError>(&[])??).ok();
-    let has_gpu = |names: &Vec<String>| names.len() > gpu.index.into();
-    Ok(names.filter(has_gpu).ok_or(SandboxError::MalformedMessage)?)
+    match names {
+        Some(names) if usize::from(gpu.index) < names.len() => Ok(names),
+        _ => Err(SandboxError::MalformedMessage.into()),
+    }
 }

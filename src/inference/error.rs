@@ -2,8 +2,8 @@
 
 use dlc_model::backend::BackendError;
 
-/// ONNX Runtime has no status code for a failed allocation. These are the messages of its allocators,
-/// of CUDA's libraries and of WebGPU.
+/// The phrases by which ONNX Runtime, CUDA's libraries and WebGPU report a failed allocation. ONNX
+/// Runtime has no status code for that.
 const OUT_OF_MEMORY: [&str; 7] = [
     "Failed to allocate",
     "bad_alloc",
@@ -14,11 +14,12 @@ const OUT_OF_MEMORY: [&str; 7] = [
     "exceeds the max buffer size",
 ];
 
-/// A longer message loses its middle. With its context, it must fit into an error row.
+/// The number of characters that are kept of a message, so that it fits an error row with its
+/// context. A longer message loses its middle.
 const LINE_CHARS_MAX: usize = 800;
 
-/// Returns a message as one line, without libtorch's C++ backtrace. The end is always kept, because a
-/// provider names the cause only after several paths and C++ signatures.
+/// Returns a message as one line, without libtorch's C++ backtrace. The end is always kept, because
+/// a provider names the cause only after several paths and C++ signatures.
 pub fn one_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
     let line = Vec::from_iter(text.split_whitespace()).join(" ");

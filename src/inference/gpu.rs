@@ -17,24 +17,25 @@ use ort::environment::Environment;
 use ort::session::builder::SessionBuilder;
 use serde::{Deserialize, Serialize};
 
-/// Names the directory that `make gpu-libraries` has filled, unless it is in the user's cache.
+/// The environment variable with the directory that `make gpu-libraries` has filled. The default
+/// directory is in the user's cache.
 const LIBRARIES_VARIABLE: &str = "DLC_GPU_LIBRARIES";
 
-/// An execution provider.
+/// An execution provider: a backend through which ONNX Runtime uses a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Provider {
-    /// NVIDIA's.
+    /// The provider for NVIDIA GPUs.
     Cuda,
-    /// Any GPU with a Vulkan driver.
+    /// The provider for any GPU with a Vulkan driver.
     WebGpu,
 }
 
 /// One GPU of this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gpu {
-    /// How it is used.
+    /// The execution provider through which the GPU is used.
     pub provider: Provider,
-    /// Its position among the visible ones.
+    /// The GPU's index among the provider's visible GPUs.
     pub index: u8,
 }
 
@@ -48,7 +49,7 @@ impl fmt::Display for Provider {
 }
 
 impl Provider {
-    /// Returns the directory that its sandbox processes search for libraries first.
+    /// Returns the directory of the provider's libraries, which sandbox processes search first.
     pub(crate) fn libraries(self) -> Option<PathBuf> {
         let chosen = std::env::var_os(LIBRARIES_VARIABLE).filter(|path| !path.is_empty());
         let root = chosen.map(PathBuf::from).or_else(|| cache_dir("gpu"))?;
@@ -57,7 +58,7 @@ impl Provider {
 }
 
 impl Gpu {
-    /// Makes a session run on it, or fail.
+    /// Configures a session to run on this GPU. Fails if the provider cannot be used.
     pub(crate) fn attach(
         self,
         environment: &Environment,

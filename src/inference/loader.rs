@@ -1,4 +1,4 @@
-//! Starts the runners of a node, on the device that it was given.
+//! Starts the runners (sandboxed model processes) of a node, on the device that `--device` selects.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -22,7 +22,8 @@ use crate::warm_up::warm_up;
 
 /// The program that links libtorch.
 const TORCH_RUNNER: &str = "torch-runner";
-/// A smaller task leaves a GPU partly idle.
+/// The number of images that each GPU adds to a node's parallelism. A smaller task leaves a GPU
+/// partly idle.
 const IMAGES_PER_GPU: usize = 32;
 /// How many runners may be killed while they load a model, before the load fails.
 const START_ATTEMPTS: usize = 3;
@@ -30,11 +31,12 @@ const START_ATTEMPTS: usize = 3;
 /// What two models must have in common to share their runners: the weights, and the options.
 type RunnerKey = (Digest, String);
 
-/// Loads each model into runners. Models that differ only in their heads or labels share them.
+/// Loads each model into runners, which are sandboxed processes. Models that differ only in their
+/// linear heads or labels share their runners.
 pub struct ModelLoader {
     torch_runner: PathBuf,
     gpus: Option<Gpus>,
-    /// Whether libtorch can use CUDA, once a model has needed to know.
+    /// Whether libtorch can use CUDA. Determined when the first libtorch model is loaded.
     has_torch_gpus: OnceCell<bool>,
     pools: HashMap<RunnerKey, Weak<RunnerPool>>,
 }
@@ -55,7 +57,8 @@ impl ModelLoader {
         })
     }
 
-    /// Returns runners that have passed the model's warm-up: running ones, or else new ones.
+    /// Returns a pool of runners that has passed the model's warm-up. Reuses a running pool with
+    /// the same weights and options.
     fn warm_pool(
         &mut self,
         manifest: &mut Manifest,
@@ -73,7 +76,8 @@ impl ModelLoader {
         Ok(pool)
     }
 
-    /// A model is always loaded on the CPU first, whose result the GPUs must reproduce.
+    /// Starts the runners of a model. The model is always loaded on the CPU first, because each GPU
+    /// must reproduce the CPU's result for a test image.
     fn start_pool(&self, manifest: &Manifest, weights: &[u8]) -> Result<RunnerPool, BackendError> {
         let on_cpu = start_runner(&self.torch_runner, &options(manifest, None), weights)?;
         let Some(gpus) = &self.gpus else { return Ok(RunnerPool::on_cpu(on_cpu, None)) };
@@ -103,14 +107,16 @@ impl ModelLoader {
     }
 
     fn can_torch_use(&self, gpus: &Gpus) -> bool {
-        let has_gpus = || {
+        if gpus.list[0].provider != Provider::Cuda {
+            return false;
+        }
+        *self.has_torch_gpus.get_or_init(|| {
             let libraries = fetched_libtorch().unwrap_or_default();
             let arguments = [GPU_COUNT_WORKLOAD];
             let sandbox = Sandbox::start(&self.torch_runner, &arguments, 0, libraries.as_deref());
             let count = sandbox.and_then(|sandbox| sandbox.request::<SandboxError>(&[])?);
             count.is_ok_and(|count| count != [0])
-        };
-        gpus.list[0].provider == Provider::Cuda && *self.has_torch_gpus.get_or_init(has_gpus)
+        })
     }
 }
 
@@ -146,10 +152,10 @@ fn start_runner(
 
 /// Returns the directory of libtorch's libraries, unless `torch-runner` finds them by itself.
 fn fetched_libtorch() -> Result<Option<PathBuf>, BackendError> {
-    let fetched = fetch::wheel_python().map(|python| fetch::wait(&python, Component::Libtorch));
-    let prefix =
-        fetched.transpose().map_err(|error| BackendError::NotFetched(error.to_string()))?;
-    Ok(prefix.map(|prefix| prefix.join("lib")))
+    let Some(python) = fetch::wheel_python() else { return Ok(None) };
+    let prefix = fetch::wait(&python, Component::Libtorch)
+        .map_err(|error| BackendError::NotFetched(error.to_string()))?;
+    Ok(Some(prefix.join("lib")))
 }
 
 impl BackendLoader for ModelLoader {
@@ -183,8 +189,8 @@ impl BackendLoader for ModelLoader {
         Err(BackendError::KilledInWarmUp)
     }
 
-    /// The estimate is five times the file size, plus 256 MiB for the process and its images. Returns
-    /// `true` if the available memory is unknown.
+    /// Estimates that a model needs five times its file size, plus 256 MiB for the process and its
+    /// images. Returns `true` if the available memory is unknown.
     fn has_room_for(&self, weights_bytes: u64) -> bool {
         let required = (256 << 20) + 5 * weights_bytes;
         available_memory().is_none_or(|free| free >= required)

@@ -23,11 +23,12 @@ pub(crate) use self::session::{
 const WARM_UP_TIME: Duration = Duration::from_secs(8);
 const FILE_BYTES_PER_SECOND: u64 = 5 << 20;
 const INPUT_VALUES_PER_SECOND: u64 = 200_000;
-/// A model may use the available memory divided by this.
+/// The divisor that gives a model's memory budget from the available memory.
 const MEMORY_DIVISOR: u64 = 2;
-/// Even if that is less, the first session may use this multiple of the file size.
+/// The minimum memory budget for creating a model's first session, as a multiple of the file size.
 const SESSION_FILE_COPIES: u64 = 4;
-/// The stack of each thread of a session counts toward its memory, although little of it is used.
+/// The stack size of each thread of a session. All of it counts toward the memory limit, although
+/// little of it is used.
 const STACK_BYTES: u64 = 8 << 20;
 /// An ONNX file that computes `y = Conv(x, x)` for an `x` of 1 x 1 x 2 x 2 floats.
 pub(crate) const TEST_MODEL: &[u8] = b"\x08\x09\x3a\x4e\x0a\x0f\x0a\x01x\x0a\x01x\x12\x01y\x22\x04Conv\x12\x01g\
@@ -49,7 +50,7 @@ fn memory_budget() -> Option<u64> {
     available_memory().map(|bytes| bytes / MEMORY_DIVISOR)
 }
 
-/// Like [`memory_budget`], for loading `file`.
+/// Returns the memory budget for loading `file`, if the available memory is known.
 fn first_session_bytes(file: &[u8]) -> Option<u64> {
     memory_budget().map(|budget| budget.max(SESSION_FILE_COPIES * file.len() as u64))
 }

@@ -1,4 +1,4 @@
-//! Opens a GPU in a sandbox process, and checks that it computes.
+//! Opens a GPU in a sandbox process, and checks that it can run a test model.
 
 use std::io;
 
@@ -12,16 +12,16 @@ use crate::onnx::{self, SessionOptions, TEST_MODEL};
 /// The workload that opens the [`Gpu`] in its argument, and responds with the names of all GPUs.
 pub(crate) const PROBE_WORKLOAD: &str = "gpu-probe";
 
-/// A GPU that has computed something in this process.
+/// A GPU that has run a test model in this process, and stays open while this value lives.
 pub(crate) struct OpenGpu {
-    /// Those of all GPUs of the provider.
+    /// The names of all GPUs that the provider sees.
     names: Vec<String>,
-    /// The provider closes the device with its last session.
+    /// A session that keeps the device open. The provider closes the device with its last session.
     _session: Session,
 }
 
-/// Confines the files of this process, and opens `gpu`. A driver then starts threads, and makes system
-/// calls that are forbidden once the server serves.
+/// Restricts this process's file access, and opens `gpu`. This must precede serving, because a
+/// driver starts threads and makes system calls that the sandbox forbids from then on.
 pub(crate) fn enter(gpu: Gpu) -> io::Result<(Server, Result<OpenGpu, BackendError>)> {
     onnx::preload();
     let loaded = match gpu.provider {

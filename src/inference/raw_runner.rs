@@ -33,8 +33,8 @@ impl RawRunner {
         Ok((runner, signature))
     }
 
-    /// Runs the model once. The `inputs` and the result are in the order of that JSON object, and
-    /// in the encoding of `runner/tensors.rs`.
+    /// Runs the model once. The tensors in `inputs` and in the result are in the order of the
+    /// signature that [`RawRunner::start`] returns, and in the encoding of `runner/tensors.rs`.
     ///
     /// # Errors
     ///
@@ -60,7 +60,8 @@ impl RawRunner {
     }
 }
 
-/// Serves the file in the first request.
+/// Runs the request loop of a [`RawRunner`]'s process. The first request is the ONNX file, and each
+/// later request has input tensors.
 pub(crate) fn serve() -> io::Result<()> {
     onnx::preload();
     let threads = compute_threads::count();

@@ -1,8 +1,9 @@
-//! The node's handle to a runner, and the messages between the two.
+//! The node's handle to a *runner*, the sandboxed process that runs a model, and the messages
+//! between the two.
 //!
-//! The first request is the weights file. Each later one is a *round*: the node copies 8-bit images
-//! into the shared memory, and sends their layouts and the names of the outputs. The tensors return
-//! over the socket, so that the runner cannot change them while the node reads them.
+//! The first request is the weights file. Each later request is a *round*: the node copies 8-bit
+//! images into the shared memory, and sends their layouts and the names of the outputs. The tensors
+//! return over the socket, so that the runner cannot change them while the node reads them.
 
 mod server;
 pub(crate) mod tensors;
@@ -25,32 +26,33 @@ pub const MODEL_WORKLOAD: &str = "model";
 /// The workload of `torch-runner` that responds with one byte, the number of usable GPUs.
 pub const GPU_COUNT_WORKLOAD: &str = "gpu-count";
 
-/// The images of a round have at most this many bytes. Only what is written takes memory.
+/// The maximum size of the images in one request to a runner, in bytes. Only the written part of
+/// the shared memory takes physical memory.
 const ROUND_BYTES_MAX: usize = 128 << 20;
-/// A round has at most this many images.
+/// The maximum number of images in one request to a runner.
 pub(crate) const ROUND_IMAGES_MAX: usize = 1_024;
 
-/// What a runner is told at its start.
+/// The settings with which a runner process starts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RunnerOptions {
     /// The format of the weights.
     pub architecture: Architecture,
-    /// The shape of one image, or the largest one.
+    /// The shape of one input image, or the largest shape if the size varies.
     pub input: InputSpec,
-    /// How pixels become its values.
+    /// The conversion from pixel values to the model's input values.
     pub normalization: Normalization,
     /// The number of compute threads.
     pub threads: usize,
-    /// `None` for the CPU.
+    /// The GPU to run on, or `None` for the CPU.
     pub gpu: Option<Gpu>,
 }
 
-/// What a runner has found out about its model.
+/// What a runner reports to the node once its model is loaded.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Readiness {
-    /// The number of images with which a round is efficient.
+    /// The number of images per request at which the runner is efficient.
     pub round_images: usize,
-    /// Known for an ONNX model on a GPU.
+    /// How many operators run on the GPU. Present only for an ONNX model on a GPU.
     pub operators: Option<Operators>,
 }
 
@@ -61,10 +63,10 @@ pub struct Operators {
     pub(crate) total: usize,
 }
 
-/// A request to run the model on the images in the shared memory, which follow each other.
+/// A request to run the model on the images that lie back to back in the shared memory.
 #[derive(Serialize, Deserialize)]
 struct Round {
-    /// Each with its size in bytes.
+    /// The layout of each image, and its size in bytes.
     images: Vec<(Layout, usize)>,
     outputs: Vec<String>,
 }
@@ -99,8 +101,9 @@ impl Runner {
         Ok(Runner { sandbox, readiness })
     }
 
-    /// Returns the tensors named in `outputs` for each image. Keeps the failures of the process apart
-    /// from the errors that it reports, which it could forge.
+    /// Runs the model, and returns the tensors named in `outputs` for each image. The outer error
+    /// is a failure of the process. The inner error is normally what the runner reports, which it
+    /// could forge.
     pub(crate) fn request(
         &self,
         mut images: &[InputImage],
@@ -129,7 +132,7 @@ impl Runner {
         Ok(Ok(tensors))
     }
 
-    /// Returns for how long the process has owed a response.
+    /// Returns the total time during which the runner has had a request in flight.
     pub(crate) fn busy_time(&self) -> Duration {
         self.sandbox.busy_time()
     }
@@ -139,13 +142,17 @@ impl Runner {
     }
 }
 
-/// Removes as many of the first `images` as fit into a round. Each single one does.
+/// Removes and returns the longest prefix of `images` that fits in one request, and at least one
+/// image. Returns `None` if `images` is empty.
 fn take_round<'a, 'b>(images: &mut &'a [InputImage<'b>]) -> Option<&'a [InputImage<'b>]> {
     let mut bytes = 0;
-    let fits = |image: &&InputImage| {
+    let mut count: usize = 0;
+    for image in images.iter().take(ROUND_IMAGES_MAX) {
         bytes += image.bytes.len();
-        bytes <= ROUND_BYTES_MAX
-    };
-    let count = images.iter().take(ROUND_IMAGES_MAX).take_while(fits).count();
+        if bytes > ROUND_BYTES_MAX {
+            break;
+        }
+        count += 1;
+    }
     images.split_off(..count.max(1))
 }

@@ -11,15 +11,17 @@ use parking_lot::Mutex;
 use crate::runner::{Operators, Runner};
 
 pub(crate) struct RunnerPool {
-    /// Not empty.
+    /// The processes that run the model. Never empty.
     runners: Vec<Runner>,
     placement: Placement,
-    /// For each runner, the number of batches that are under way, and the number of all so far.
+    /// For each runner, the number of batches in flight, and the total number of batches that it
+    /// has been given.
     loads: Mutex<Vec<(usize, u64)>>,
 }
 
 impl RunnerPool {
-    /// `reason` says why the model does not use the GPUs of its node.
+    /// Creates a pool with one runner on the CPU. If the node has GPUs, `reason` says why the model
+    /// does not use them.
     pub(crate) fn on_cpu(runner: Runner, reason: Option<&str>) -> RunnerPool {
         let description = reason.map_or("the CPU".into(), |reason| format!("the CPU ({reason})"));
         RunnerPool::new(vec![runner], false, description)
@@ -47,7 +49,7 @@ impl RunnerPool {
         &self.runners[0]
     }
 
-    /// Counts a batch for the runner with the least work, and returns its index.
+    /// Assigns a batch to the least loaded runner, and returns that runner's index.
     fn acquire(&self) -> usize {
         let mut loads = self.loads.lock();
         let index = (0..loads.len()).min_by_key(|index| loads[*index]).unwrap_or_default();

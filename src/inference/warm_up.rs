@@ -37,8 +37,9 @@ pub(crate) fn warm_up(runner: &Runner, manifest: &mut Manifest) -> Result<(), Ba
     }
 }
 
-/// A graph can compute a softmax in many ways, so the evidence is that the scores of the `blank` image
-/// and of noise are all distributions.
+/// Replaces [`Activation::Auto`] by [`Activation::None`] for each output that already holds
+/// probabilities. A graph can compute a softmax in many ways, so this tests whether the scores for
+/// the `blank` image and for noise are all distributions.
 fn decide_activations(
     runner: &Runner,
     manifest: &mut Manifest,
@@ -57,8 +58,8 @@ fn decide_activations(
     Ok(())
 }
 
-/// Finds out whether each output with one value per pixel has logits. Noise would be no evidence here,
-/// because its values are no pixels.
+/// Sets the activation of each single-plane output, depending on whether it holds logits or
+/// opacities. This uses the test image, because noise does not consist of valid pixel values.
 fn decide_opacities(
     runner: &Runner,
     manifest: &mut Manifest,

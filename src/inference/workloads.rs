@@ -26,13 +26,15 @@ use crate::onnx::{self, CpuModel, GpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
 use crate::{gpu, open_gpu, raw_runner};
 
-/// The limit of one request, for the decoders.
+/// The time limit of one request to an image decoder.
 const FIXED_TIME: Duration = Duration::from_secs(60);
-/// Enough for 64 megapixels.
+/// The memory limit of the HEIF decoder, enough for 64 megapixels.
 const HEIF_BYTES: u64 = 2 << 30;
-/// Enough for the file of 400 megapixels, and for two copies of them at 16 bits.
+/// The memory limit of the sandboxed image decoder, enough for a 400-megapixel file and for two
+/// decoded copies at 16 bits.
 const DECODER_BYTES: u64 = 8 << 30;
-/// Allows for the threads that native libraries spawn, each of which has an 8 MiB stack.
+/// The extra memory per core for the threads that native libraries spawn, each of which has an 8
+/// MiB stack.
 const STACK_BYTES_PER_CORE: u64 = 64 << 20;
 
 /// If this process was started as a sandbox, runs its workload and exits. Otherwise returns
@@ -70,7 +72,8 @@ fn serve_onnx(options: &str) -> io::Result<()> {
 }
 
 fn serve_heif() -> io::Result<()> {
-    // If it is missing, every request says so.
+    // Load the HEIF library before entering the sandbox. If it is missing, every request reports
+    // that.
     let _ = heif::check_installed();
     serve_with_fixed_limits(HEIF_BYTES, heif::serve_request)
 }

@@ -41,13 +41,15 @@ pub trait BackendLoader: Send {
 /// Where a loaded model runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The number of its runners: one on the CPU, or one per GPU.
+    /// The number of runners (sandboxed processes that run the model): one on the CPU, or one per
+    /// GPU.
     pub runners: usize,
     /// The number of images with which a call of [`Backend::run`] is efficient. At least 1.
     pub batch_size: usize,
     /// Whether the runners use GPUs.
     pub is_on_gpu: bool,
-    /// For people, such as `CUDA, 2 x NVIDIA L4`. It follows the words "runs on".
+    /// A description of the devices, such as `CUDA, 2 x NVIDIA L4`. In messages, it follows the
+    /// words "runs on".
     pub description: String,
 }
 
@@ -68,10 +70,10 @@ pub trait Backend: Send + Sync {
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError>;
 
-    /// Returns where it runs.
+    /// Returns the devices that run the model, and its preferred batch size.
     fn placement(&self) -> &Placement;
 
-    /// Returns for how long a runner has worked so far, on average.
+    /// Returns the time spent on inference so far, averaged over the model's runners.
     fn busy_time(&self) -> Duration {
         Duration::ZERO
     }

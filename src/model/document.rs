@@ -1,7 +1,9 @@
-//! Bounds the memory for parsing a model's JSON and TOML files. Their size does not: the tree of a
-//! document that consists of tiny tables is a hundred times as large as its text.
+//! Limits the memory that parsing a model's JSON and TOML files can take. A limit on the file size
+//! is not enough: a document of tiny tables parses to a tree that is a hundred times as large as
+//! its text.
 
-/// Enough for a manifest with the most labels and a linear head.
+/// The maximum weighted count of a document's punctuation marks. It admits a manifest with the
+/// maximum number of labels and a linear head.
 const COST_MAX: usize = 4 << 20;
 
 /// A document has more values than any model needs.
@@ -17,7 +19,7 @@ pub struct TooManyValues;
 pub fn check_complexity(document: &[u8]) -> Result<(), TooManyValues> {
     let cost = |byte: &u8| match byte {
         b'{' => 16,
-        // In a key of TOML, both begin a table.
+        // In a TOML key, each of these characters begins a table.
         b'[' | b'.' => 8,
         b',' | b'=' | b'\n' => 1,
         _ => 0,

@@ -31,7 +31,7 @@ pub enum MatrixError {
     RaggedRows {
         /// Index of the row.
         row: usize,
-        /// Its number of values.
+        /// The number of values in the row.
         length: usize,
         /// The number of values in the first row.
         expected: usize,
@@ -52,7 +52,7 @@ pub enum MatrixError {
     PartialValue {
         /// Index of the row.
         row: usize,
-        /// Its length in bytes.
+        /// The row's decoded length in bytes.
         bytes: usize,
     },
 }
@@ -116,7 +116,7 @@ mod base64_rows {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LinearHead {
-    /// Shape `[classes, dimensions]`.
+    /// The weight matrix, of shape `[classes, dimensions]`.
     #[serde(with = "base64_rows")]
     pub weights: Array2<f32>,
     /// One bias per class.
@@ -147,9 +147,12 @@ impl LinearHead {
     /// Fits a head to samples whose columns have mean 0 and variance 1.
     fn fit(samples: &Array2<f32>, labels: &[usize], classes: usize) -> LinearHead {
         let mut counts = vec![0.0; classes];
-        labels.iter().for_each(|label| counts[*label] += 1.0);
-        let weight = |label: &usize| 1.0 / (classes as f32 * counts[*label]);
-        let sample_weights: Array1<f32> = labels.iter().map(weight).collect();
+        for label in labels {
+            counts[*label] += 1.0;
+        }
+        // Each class gets the same total weight, however many samples it has.
+        let sample_weights: Array1<f32> =
+            labels.iter().map(|label| 1.0 / (classes as f32 * counts[*label])).collect();
         let decay = 1.0 / (LOSS_WEIGHT * labels.len() as f32);
         let step = 1.0 / (0.5 * largest_eigenvalue(samples, &sample_weights) + decay);
         let mut weights = Parameter::new(Array2::zeros((classes, samples.ncols())));
@@ -276,7 +279,7 @@ mod tests {
     fn training_finds_the_discriminative_dimensions() {
         let mut rng = Rng::new(3);
         let labels: Vec<usize> = (0..300).map(|sample| sample % 3).collect();
-        // Feature 0 is constant, embeddings 1 to 3 each indicate one class, and 4 is large noise.
+        // Feature 0 is constant, features 1 to 3 each indicate one class, and 4 is large noise.
         let values = labels.iter().flat_map(|label| {
             let mut indicator = |class| f32::from(u8::from(*label == class)) + 0.5 * rng.next_f32();
             let mut embeddings = vec![7.0, indicator(0), indicator(1), indicator(2)];

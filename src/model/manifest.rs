@@ -31,7 +31,7 @@ pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of labels of a model.
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
-/// Limits on the outputs, whose names a job may carry in each task.
+/// Maximum number of outputs. Outputs are limited because each task may carry their names.
 const OUTPUTS_MAX: usize = 256;
 const OUTPUT_NAME_BYTES_MAX: usize = 400;
 const OUTPUT_RANK_MAX: usize = 8;
@@ -89,7 +89,7 @@ impl Architecture {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// The version of this format. A handwritten manifest without one has version 1.
+    /// The version of the manifest format. Defaults to 1, so a handwritten manifest can omit it.
     #[serde(default = "first_version")]
     pub version: u32,
     /// The model's name, which must match the manifest's file name.
@@ -101,7 +101,7 @@ pub struct Manifest {
     /// BLAKE3 digest of the weights file, 64 hexadecimal digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-    /// What a job computes, unless it asks for something else.
+    /// The model's default task, which a job can override with `--task`.
     #[serde(default)]
     pub task: OutputKind,
     /// Input shape and resizing.
@@ -109,7 +109,7 @@ pub struct Manifest {
     /// Per-channel mean, subtracted from pixel values in the range 0 to 1. The channels are in the
     /// model's order.
     pub mean: Vec<f32>,
-    /// Per-channel standard deviation, by which the centered values are divided. A negative one
+    /// Per-channel standard deviation, by which the centered values are divided. A negative value
     /// inverts the image.
     pub std: Vec<f32>,
     /// One label per class, in order. If empty, predictions are class indices.
@@ -118,9 +118,9 @@ pub struct Manifest {
     /// All outputs of the graph that are tensors of numbers. An ONNX model must list them.
     #[serde(default = "Output::of_libtorch")]
     pub outputs: Vec<Output>,
-    /// Present if the model is a detector.
+    /// How to decode the outputs into boxes, if the model is a detector.
     pub detector: Option<Detector>,
-    /// Present if the model's source can embed zero-shot labels.
+    /// The text tower that embeds zero-shot labels, if the model's checkpoint has a text tower.
     pub text_encoder: Option<TextEncoder>,
     /// For a linear probe: the model whose embeddings it classifies, as `--model` names it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -129,25 +129,26 @@ pub struct Manifest {
     /// key is `layer`.
     #[serde(rename = "layer", default, skip_serializing_if = "Option::is_none")]
     pub head: Option<LinearHead>,
-    /// The part of the model's identity that the other fields do not show: that of its checkpoint
-    /// or ONNX file. Publishing computes it, and ignores what a user's manifest claims.
+    /// The identity of the checkpoint or ONNX file that the model came from, which the other fields
+    /// do not capture. Publishing computes it, and ignores the value in a user's manifest.
     #[serde(default, skip_serializing_if = "is_default")]
     pub source: ModelIdentity,
-    /// Present if the model is a *chain*: the other fields describe a detector, and a second model
-    /// runs on each of its boxes.
+    /// The second model of a *chain* (`--each-box`), which runs on each box that a detector finds.
+    /// The other fields describe the detector.
     pub each_box: Option<Box<SecondModel>>,
-    /// Present if the model is a *bundle*: the other fields describe its first model, and extra models
-    /// run on the same images.
+    /// The extra models of a *bundle* (`--also`), which run on the same images as the first model.
+    /// The other fields describe the first model.
     pub bundle: Option<Box<Bundle>>,
 }
 
-/// What `--also` adds to the manifest of the first model.
+/// The extra models that `--also` runs on the same images as a job's first model.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bundle {
     /// The name of the first model, for messages. The manifest has the name of the whole bundle.
     pub first_name: ModelName,
-    /// Where zero-shot labels find the text encoder of the first model.
+    /// Where the first model came from, so that a client can find its text encoder for zero-shot
+    /// labels.
     pub first_origin: ModelOrigin,
     /// The extra models, in the order of their columns and of their weights.
     pub extras: Vec<ExtraModel>,
@@ -165,19 +166,21 @@ pub struct ExtraModel {
     pub manifest: Manifest,
 }
 
-/// The second model of a chain.
+/// The second model of a chain (`--each-box`), which runs on each box that the detector finds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecondModel {
-    /// Where its weights begin in the chain's file, in bytes. They follow those of the detector.
+    /// The byte offset of the second model's weights in the chain's weights file, where they follow
+    /// the detector's weights.
     pub offset: usize,
-    /// Zero-shot labels need its text encoder, which is there.
+    /// Where the second model came from, so that a client can find its text encoder for zero-shot
+    /// labels.
     pub origin: ModelOrigin,
-    /// It is not a chain itself.
+    /// The second model's own manifest, which is neither a chain nor a bundle.
     pub manifest: Manifest,
 }
 
-/// What all versions of the format have in common.
+/// The only field that all versions of the manifest format have in common.
 #[derive(Deserialize)]
 struct Versioned {
     version: u32,
@@ -192,7 +195,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Manifest {
-    /// Describes an ONNX model whose outputs are yet to be listed. Its names are placeholders.
+    /// Creates the manifest of an ONNX model, with no outputs yet. The names of the model and of
+    /// its weights file are placeholders.
     pub fn of_onnx(input: InputSpec, mean: Vec<f32>, std: Vec<f32>) -> Manifest {
         let name = ModelName::new("model").expect("a valid name");
         Manifest {
@@ -228,7 +232,8 @@ impl Manifest {
         crate::document::check_complexity(bytes)
             .map_err(|cause| ManifestError::TooComplex { path: path.into(), cause })?;
         let parsed = toml::from_str::<Manifest>(text);
-        // Another version may have fields that this one does not know.
+        // A manifest of another version may fail to parse because of unknown fields. Its version is
+        // then the more useful error.
         let version = match &parsed {
             Ok(manifest) => manifest.version,
             Err(_) => toml::from_str(text).map_or(first_version(), |Versioned { version }| version),
@@ -313,7 +318,7 @@ impl Manifest {
         self.each_box.as_ref().map_or(Ok(()), |second| second.manifest.validate(path))
     }
 
-    /// Returns how the model's input values follow from pixels.
+    /// Returns the conversion from pixel values to the model's input values.
     pub fn normalization(&self) -> Normalization {
         Normalization::new(&self.input, &self.mean, &self.std)
     }
@@ -383,20 +388,19 @@ impl Manifest {
     }
 
     fn check_outputs(&self) -> Result<(), FieldError> {
-        let is_bounded = |output: &Output| {
+        let are_bounded = self.outputs.iter().all(|output| {
             output.name.len() <= OUTPUT_NAME_BYTES_MAX
                 && output.shape.as_ref().is_none_or(|shape| shape.len() <= OUTPUT_RANK_MAX)
-        };
-        if !(1..=OUTPUTS_MAX).contains(&self.outputs.len()) || !self.outputs.iter().all(is_bounded)
-        {
+        });
+        if !(1..=OUTPUTS_MAX).contains(&self.outputs.len()) || !are_bounded {
             return Err(FieldError::OutputCount { max: OUTPUTS_MAX });
         }
         for (index, output) in self.outputs.iter().enumerate() {
-            let is_repeated = |earlier: &Output| {
-                earlier.name == output.name || output.role.is_some() && earlier.role == output.role
-            };
-            if self.outputs[..index].iter().any(is_repeated) {
-                return Err(FieldError::RepeatedOutput(output.name.clone()));
+            for earlier in &self.outputs[..index] {
+                let has_same_role = output.role.is_some() && earlier.role == output.role;
+                if earlier.name == output.name || has_same_role {
+                    return Err(FieldError::RepeatedOutput(output.name.clone()));
+                }
             }
         }
         Ok(())
@@ -405,11 +409,19 @@ impl Manifest {
     fn check_detector(&self) -> Result<(), FieldError> {
         let Some(detector) = self.detector else { return Ok(()) };
         let Detector { layout, iou, suppresses_across_classes, head, .. } = detector;
-        let has_invalid_keypoints = matches!(head, Some(YoloHead::Pose([0, _] | [_, ..2 | 4..])));
+        let has_invalid_keypoints = match head {
+            Some(YoloHead::Pose([count, values])) => count == 0 || !(2..=3).contains(&values),
+            _ => false,
+        };
         if has_invalid_keypoints || head.is_some() && !layout.is_yolo() {
             return Err(FieldError::YoloHead);
         }
-        if iou.map_or(suppresses_across_classes, |iou| !(0.0..=1.0).contains(&iou)) {
+        let is_iou_valid = match iou {
+            Some(iou) => (0.0..=1.0).contains(&iou),
+            // Without a threshold there is no suppression, so `across_classes` would do nothing.
+            None => !suppresses_across_classes,
+        };
+        if !is_iou_valid {
             return Err(FieldError::Iou);
         }
         if detector.roles().iter().any(|role| self.output(*role).is_none()) {
@@ -467,7 +479,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// Returns the extra models, of which only a bundle has any.
+    /// Returns the models that `--also` has added. The slice is empty unless the model is a bundle.
     pub fn extras(&self) -> &[ExtraModel] {
         self.bundle.as_ref().map_or(&[], |bundle| &bundle.extras)
     }
@@ -477,13 +489,14 @@ impl Manifest {
         self.bundle.as_ref().map_or(&self.name, |bundle| &bundle.first_name)
     }
 
-    /// Returns whether the model is a chain or a bundle.
+    /// Returns whether the manifest combines several models, as a chain (`--each-box`) or a bundle
+    /// (`--also`).
     pub fn is_composite(&self) -> bool {
         self.each_box.is_some() || self.bundle.is_some()
     }
 
-    /// Returns the classes as rows name them, in the model's order. A model without labels names its
-    /// classes by their numbers. The list is empty if the number of classes is unknown too.
+    /// Returns the classes as rows name them, in the model's order. A model without labels names
+    /// its classes by their numbers. The list is empty if the number of classes is unknown too.
     pub fn class_names(&self) -> Vec<String> {
         if !self.labels.is_empty() {
             return self.labels.clone();
@@ -498,8 +511,8 @@ impl Manifest {
         self.outputs.iter().find(|output| output.role == Some(role))
     }
 
-    /// Returns the output that serves as the embedding. A classifier that has none offers its
-    /// scores.
+    /// Returns the output that serves as the embedding. For a classifier without an embedding
+    /// output, this is the class scores.
     pub fn embedding_output(&self) -> Option<&Output> {
         let scores = if self.detector.is_none() { self.output(Role::Scores) } else { None };
         self.output(Role::Embedding).or(scores)

@@ -4,8 +4,8 @@
 //! publishing a model. Nodes reject such references, because a malicious model could use them to
 //! read local files.
 //!
-//! The result can exceed the 2 GB of a protobuf message. Only this crate's parser reads such a file:
-//! ONNX Runtime gets its graph [without the weights](detach_weights).
+//! A file with inlined weights can exceed protobuf's limit of 2 GB. Only this crate's parser reads
+//! such a file: ONNX Runtime gets its graph [without the weights](detach_weights).
 
 mod adapt;
 mod bind;
@@ -94,8 +94,8 @@ type ReadExternal<'r, E> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, E>
 ///
 /// # Errors
 ///
-/// [`OnnxError::ExternalData`] if it has one. Also fails if the file is malformed or nested too
-/// deeply.
+/// [`OnnxError::ExternalData`] if a tensor refers to another file. Also fails if the file is
+/// malformed or nested too deeply.
 pub fn check_self_contained(file: &[u8]) -> Result<(), OnnxError> {
     inline_external_data(file, &mut |external| Err(OnnxError::ExternalData(external.file)))
         .map(drop)

@@ -1,7 +1,7 @@
 //! Postprocessors turn the tensors of a model into result rows.
 //!
-//! A job's [`OutputSpec`] selects one. Each [`OutputKind`] has a module here. To add one, follow
-//! "Add a task" in `src/README.md`.
+//! A job's [`OutputSpec`] selects the postprocessor. Each [`OutputKind`] has a module here. To add
+//! a kind, follow "Add a task" in `src/README.md`.
 
 mod budget;
 pub mod classification;
@@ -47,7 +47,7 @@ pub trait Postprocessor {
     ) -> Vec<Outcome>;
 }
 
-/// Why the outputs of a model for one image make no row.
+/// Why a model's outputs for one image cannot be converted to a row.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OutputError {
     /// The manifest gives no output the role that the job needs.
@@ -61,7 +61,7 @@ pub enum OutputError {
     Shape {
         /// The output's name.
         name: String,
-        /// Its shape.
+        /// The output's actual shape.
         shape: Vec<usize>,
         /// What the postprocessor needs.
         expected: String,
@@ -79,7 +79,7 @@ pub enum OutputError {
          `detector = {{ head = \"obb\" }}` in NAME.toml beside NAME.onnx, or use --task raw"
     )]
     NotProbabilities(String),
-    /// All boxes of an image lie within the first pixels.
+    /// All box coordinates are below 2, so they are probably fractions of the image and not pixels.
     #[error(
         "the model's boxes seem to be fractions of the image, but its layout needs pixels: export it \
          from PyTorch instead of TensorFlow, or use --task raw"
@@ -98,7 +98,7 @@ pub enum OutputError {
     /// A detector has returned a class that has no label.
     #[error("the model predicted class {0}, which has no label: correct the labels")]
     Unlabeled(String),
-    /// The softmax of one score is always 1.
+    /// The model returns a single score, whose softmax would always be 1.
     #[error(
         "the model has a single output, so every image would get the same label: use --task raw, \
          or the activation \"sigmoid\" in its manifest"
@@ -127,14 +127,14 @@ pub enum OutputError {
         /// The length that the linear head takes.
         expected: usize,
     },
-    /// The image has used up its steps.
+    /// Postprocessing the image would exceed its budget of computation steps.
     #[error(
         "the model's output for this image takes too long to turn into a row, because too many \
          classes or boxes compete for the same pixels: check the model, or use a higher --threshold \
          for a detector"
     )]
     TimeLimit,
-    /// The image has used up its memory.
+    /// Postprocessing the image would exceed its memory budget.
     #[error(
         "the model's output for this image needs more than {} MiB of memory to become a row: use a \
          model with a smaller output, or a higher --threshold",
@@ -176,17 +176,22 @@ pub fn schema(spec: &OutputSpec) -> Schema {
     own.keeping(&spec.kept)
 }
 
-/// Returns the schemas of the usual tables, to recognize earlier output.
+/// Returns the schemas of the common result tables, by which dlc recognizes a file as its own
+/// earlier output.
 pub fn known_schemas() -> Vec<Schema> {
-    let tops = (0..=USUAL_TOP).map(|top| Some(top).filter(|top| *top > 0));
-    let options = tops.flat_map(|top| [(top, false), (top, true)]);
-    let spec = |(top, has_embedding)| OutputSpec { top, has_embedding, ..OutputSpec::default() };
-    let classifiers = options.map(|options| schema(&spec(options)));
-    let maps = [OutputKind::Segmentation, OutputKind::Matting, OutputKind::Depth].map(maps::schema);
-    classifiers
-        .chain([schema(&OutputSpec::embedding()), detection::schema(None, None)])
-        .chain(maps)
-        .collect()
+    let mut schemas = Vec::new();
+    for ranks in 0..=USUAL_TOP {
+        let top = if ranks == 0 { None } else { Some(ranks) };
+        for has_embedding in [false, true] {
+            schemas.push(schema(&OutputSpec { top, has_embedding, ..OutputSpec::default() }));
+        }
+    }
+    schemas.push(schema(&OutputSpec::embedding()));
+    schemas.push(detection::schema(None, None));
+    for kind in [OutputKind::Segmentation, OutputKind::Matting, OutputKind::Depth] {
+        schemas.push(maps::schema(kind));
+    }
+    schemas
 }
 
 /// Returns the postprocessor of a job. `labels` is the content of [`OutputSpec::parameters`].
@@ -208,7 +213,7 @@ pub fn postprocessor<'a>(
     }
 }
 
-/// Returns the output that the job has selected, or else the one with this `role`.
+/// Returns the output that the job has selected, or else the output with this `role`.
 fn selected_output<'a>(
     spec: &OutputSpec,
     manifest: &'a Manifest,
@@ -225,7 +230,8 @@ fn tensor<'a>(tensors: &'a NamedTensors, name: &str) -> Result<&'a Tensor, Outpu
     tensors.get(name).ok_or(OutputError::Missing)
 }
 
-/// Returns the values of `tensor`, which belongs to the output `name`, unless one is not finite.
+/// Returns the values of `tensor` as floats. Fails if any value is NaN or infinite, with an error
+/// about the output `name`.
 fn finite_values(name: &str, tensor: Tensor) -> Result<Vec<f32>, OutputError> {
     let values = tensor.into_floats();
     // Without an early exit, the loop is vectorized.

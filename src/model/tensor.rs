@@ -6,7 +6,8 @@ pub use dlc_image::InputTensor;
 
 /// The output of LeNet and ResNet-50 with one probability per class, `[classes]`.
 pub const PROBABILITIES: &str = "probabilities";
-/// Their output with the input of the last layer, `[dimensions]`. It is not normalized.
+/// The output of LeNet and ResNet-50 that holds the input of their last layer, `[dimensions]`. It
+/// is not normalized.
 pub const EMBEDDING: &str = "embedding";
 
 /// One output of a model for one image, without the batch dimension.
@@ -14,7 +15,7 @@ pub const EMBEDDING: &str = "embedding";
 pub struct Tensor {
     /// The size of each dimension. Their product is the number of `elements`.
     pub shape: Vec<usize>,
-    /// In row-major order.
+    /// The tensor's values, in row-major order.
     pub elements: Elements,
 }
 

@@ -12,8 +12,8 @@ use fast_image_resize::pixels::{U8, U8x3, U8x4};
 pub use fast_image_resize::{FilterType, ResizeError};
 use fast_image_resize::{PixelTrait, ResizeAlg, ResizeOptions, Resizer};
 
-/// Each thread keeps its buffer between the passes, up to this size. Clearing a new one would take a
-/// tenth of the time.
+/// Maximum size of the intermediate buffer that a thread keeps for its next resize. Zeroing a new
+/// buffer would take a tenth of the time of a resize.
 const SCRATCH_BYTES_MAX: usize = 4 << 20;
 
 /// The dimensions of an image in pixels.
@@ -30,9 +30,9 @@ pub struct Size {
 pub struct Axis {
     /// Where the result begins, in fractional pixels of the image.
     pub start: f64,
-    /// How many of those it covers.
+    /// How many pixels of the source image the result covers.
     pub length: f64,
-    /// Its own number of pixels.
+    /// The number of pixels in the result.
     pub count: u32,
     /// The pixels of the image that the filter may read.
     pub support: Range<u32>,
@@ -41,9 +41,9 @@ pub struct Axis {
 /// Which axis is resized first. Each pass rounds to 8 bits, so this affects the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstPass {
-    /// As in Pillow.
+    /// The width is resized first, as in Pillow.
     Horizontal,
-    /// For an image that is transposed afterwards.
+    /// The height is resized first, for an image that is transposed afterwards.
     Vertical,
 }
 
@@ -102,13 +102,14 @@ pub fn resize(
 }
 
 impl Axis {
+    /// Returns an axis that copies the pixels in `support` without resizing them.
     fn unchanged(support: Range<u32>) -> Axis {
         let count = support.end - support.start;
         Axis { start: support.start.into(), length: count.into(), count, support }
     }
 }
 
-/// Writes the result to the start of `target`.
+/// Runs one resampling pass over `image`, and writes the result to the start of `target`.
 fn run_pass(
     image: &Image<'_>,
     [columns, rows]: [Axis; 2],
@@ -144,12 +145,12 @@ fn resize_pixels<P: PixelTrait>(
     Resizer::new().resize_typed(&source, &mut target, options)
 }
 
-/// The share of one row or column of an image in a resampled one.
+/// A filter tap: the contribution of one source row or column to a resampled row or column.
 #[derive(Clone, Copy, Debug)]
 pub struct Tap {
     /// The row or column of the image.
     pub index: usize,
-    /// The weights of one resampled row or column sum to 1.
+    /// The weight of the source row or column. The weights of one resampled row or column sum to 1.
     pub weight: f32,
 }
 
@@ -183,7 +184,8 @@ fn apply_taps_to<const N: usize>(
         }
         let (blended, _) = blended.as_chunks::<N>();
         for column_taps in columns {
-            // The conversion truncates, and saturates.
+            // Start at 0.5 so that the cast to `u8`, which truncates and saturates, rounds to
+            // nearest.
             let mut pixel = [0.5_f32; N];
             for Tap { index, weight } in column_taps {
                 pixel

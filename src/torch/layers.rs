@@ -2,8 +2,8 @@
 //!
 //! Each batch norm is folded into the preceding convolution, which gives the same logits with half
 //! the memory traffic (Jacob et al., "Quantization and Training of Neural Networks for Efficient
-//! Integer-Arithmetic-Only Inference", 2017, section 3.2). ResNet's tensors use the channels-last memory
-//! format, in which libtorch's convolution and pooling are fastest.
+//! Integer-Arithmetic-Only Inference", 2017, section 3.2). ResNet's tensors use the channels-last
+//! memory format, in which libtorch's convolution and pooling are fastest.
 //!
 //! The forward pass uses only the fallible (`f_`) operators, so that running out of memory is an
 //! error rather than a panic.
@@ -19,9 +19,10 @@ const EPSILON: f64 = 1e-5;
 
 /// The parameters of a convolutional or linear layer.
 pub(super) struct Layer {
-    /// `[outputs, inputs]`, or `[outputs, inputs, kernel, kernel]` for a convolution.
+    /// The weights, with the shape `[outputs, inputs]`, or `[outputs, inputs, kernel, kernel]` for
+    /// a convolution.
     pub(super) weight: Tensor,
-    /// `[outputs]`.
+    /// The biases, with the shape `[outputs]`.
     pub(super) bias: Tensor,
 }
 

@@ -57,8 +57,8 @@ impl Module for LeNet {
     }
 }
 
-/// Returns the maximum of each two neighbours along `dimension`. For so few channels, two such steps
-/// are faster than `max_pool2d`.
+/// Returns the maximum of each two neighbours along `dimension`. For so few channels, two such
+/// steps are faster than `max_pool2d`.
 fn pool_pairs(activations: &Tensor, dimension: i64) -> Result<Tensor, TchError> {
     let every_other = |first| activations.f_slice(dimension, first, None, 2);
     every_other(0)?.f_maximum(&every_other(1)?)

@@ -16,7 +16,8 @@ use crate::resnet50::ResNet50;
 use crate::torch_error;
 use crate::weights::Weights;
 
-/// The threads wait for each other at the end of a round.
+/// Minimum number of images per thread in a round, which is the batch that all threads compute
+/// together. The threads wait for each other at the end of a round, so short rounds waste time.
 const ROUND_IMAGES_PER_THREAD_MIN: usize = 8;
 const GPU_BATCH_SIZE: usize = 32;
 const OUTPUTS: [&str; 2] = [PROBABILITIES, EMBEDDING];
@@ -155,8 +156,8 @@ pub(super) fn set_intra_op_threads(threads: usize) {
     }
 }
 
-/// Does what `torch.backends.mkldnn.enabled` does, which `tch` lacks. oneDNN takes longer to plan one
-/// of LeNet's convolutions than libtorch's own code takes to compute it.
+/// Enables or disables oneDNN like `torch.backends.mkldnn.enabled`, which `tch` lacks. oneDNN takes
+/// longer to plan one of LeNet's convolutions than libtorch's own code takes to compute it.
 fn set_onednn_enabled(is_enabled: bool) {
     unsafe extern "C" {
         #[link_name = "_ZN2at13globalContextEv"]

@@ -1,4 +1,4 @@
-//! What LeNet and ResNet-50 have in common.
+//! The interface that LeNet and ResNet-50 implement.
 
 use tch::{TchError, Tensor};
 

@@ -44,9 +44,11 @@ impl Bottleneck {
             reduce: fold("conv1", "bn1", [width, inputs, 1, 1])?,
             spatial: fold("conv2", "bn2", [width, width, 3, 3])?,
             expand: fold("conv3", "bn3", [outputs, width, 1, 1])?,
-            shortcut: (inputs != outputs)
-                .then(|| fold("downsample.0", "downsample.1", [outputs, inputs, 1, 1]))
-                .transpose()?,
+            shortcut: if inputs == outputs {
+                None
+            } else {
+                Some(fold("downsample.0", "downsample.1", [outputs, inputs, 1, 1])?)
+            },
             stride,
         })
     }

@@ -12,7 +12,8 @@ use tch::{Device, Kind, Tensor};
 
 use crate::torch_error;
 
-/// torchvision saves these batch norm counters, which inference does not need.
+/// The name suffix of the batch norm counters that torchvision saves, and that inference does not
+/// need.
 const IGNORED_SUFFIX: &str = ".num_batches_tracked";
 
 /// The tensors of a weights file that have not been taken yet.

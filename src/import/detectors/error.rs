@@ -1,4 +1,4 @@
-//! Why a detector is refused, and how its user can settle the question.
+//! Why a detector is refused, with the settings by which a user can resolve the ambiguity.
 
 /// Why the outputs of a detector cannot be decoded. The message follows a list of the outputs.
 #[derive(Debug, thiserror::Error)]
@@ -12,7 +12,8 @@ pub enum DetectorError {
         how_to_declare(&[("layout", "end-to-end")])
     )]
     UnknownLayout,
-    /// Several outputs could have the same role. The pairs of a role and a name are one possibility.
+    /// Several outputs could have the same role. Holds one possible assignment, as pairs of a role
+    /// and an output name.
     #[error("Several of them could have the same role in a detector, so name each role: {}", how_to_declare(.0))]
     Roles(Vec<(&'static str, String)>),
     /// Nothing shows how the logits become confidences.

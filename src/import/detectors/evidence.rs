@@ -1,4 +1,4 @@
-//! What is known about a model that may be a detector, and what follows from that.
+//! The inputs and the result of recognizing a detector's layout.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,11 @@ use serde::Deserialize;
 
 use crate::exporters::ExportMetadata;
 
-/// Boxes that are fractions of the image may reach beyond its edges, but not this far.
+/// The bound on the magnitude of a normalized box coordinate. It exceeds 1, because boxes may reach
+/// beyond the image's edges.
 const FRACTION_MAX: f32 = 4.0;
-/// The candidates for all roles are combined, and an untrusted file can have thousands of outputs.
+/// The maximum number of outputs that are considered for one role. All combinations are tried, and
+/// an untrusted file can have thousands of outputs.
 const CANDIDATES_MAX: usize = 32;
 
 /// What a user or a library has declared about a detector, in `NAME.toml` or in Python.
@@ -31,7 +33,8 @@ pub(crate) struct DetectorSettings {
     pub(super) ignores_padding: bool,
 }
 
-/// The files of a model, and its outputs for a test image.
+/// Everything from which a model's task is inferred: its graph, its metadata, the user's settings,
+/// and its outputs for a test image.
 pub(crate) struct Evidence<'a> {
     pub(crate) graph: &'a GraphInfo<'a>,
     pub(crate) metadata: &'a ExportMetadata,
@@ -42,15 +45,15 @@ pub(crate) struct Evidence<'a> {
 /// One output of the model, for one image.
 pub(super) struct ObservedOutput {
     pub(super) name: String,
-    /// A size of -1 is unknown. The shape is empty if nothing is known about it.
+    /// The output's shape, in which -1 is an unknown size. Empty if even the rank is unknown.
     pub(super) shape: Vec<i64>,
     pub(super) is_integer: bool,
-    /// In row-major order. There are no values unless the model has run.
+    /// The output's values for the test image, in row-major order. Empty unless the model has run.
     pub(super) values: Vec<f32>,
 }
 
 impl<'a> Evidence<'a> {
-    /// Begins with the shapes that `graph` declares.
+    /// Creates the evidence with the output shapes that `graph` declares, and no values yet.
     pub(crate) fn new(
         graph: &'a GraphInfo,
         metadata: &'a ExportMetadata,
@@ -72,8 +75,8 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Returns the outputs that may have a role: the output that the user has `named` for that role,
-    /// or else all outputs that are `suitable`.
+    /// Returns the outputs that may have a role: the output that the user has `named` for that
+    /// role, or else all outputs that are `suitable`.
     pub(super) fn candidates(
         &self,
         named: &Option<String>,
@@ -127,7 +130,8 @@ impl Found {
         Found { detector, roles: roles.collect() }
     }
 
-    /// Gives `outputs` their roles, and clears their activations, because the layout has its own.
+    /// Gives `outputs` their roles, and clears their activations, because the detector's layout
+    /// determines the activation.
     pub(crate) fn assign_roles(&self, outputs: &mut [Output]) {
         for output in outputs {
             let own = self.roles.iter().find(|(name, _)| *name == output.name);

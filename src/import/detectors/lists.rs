@@ -15,12 +15,13 @@ struct Lists<'a> {
     classes: &'a ObservedOutput,
 }
 
-/// Returns whether the model is probably such a detector, although nobody has said so.
+/// Returns whether the outputs look like lists of boxes, confidences and classes, for a model that
+/// is not declared to be a detector.
 pub(super) fn is_likely(evidence: &Evidence) -> bool {
-    // A single box looks like the scores of four classes, so it needs a telling name.
-    let is_clear =
-        |boxes: &ObservedOutput| matches!(boxes.shape[..], [_, 4]) || boxes.is_named_like("box");
-    find_lists(evidence).iter().any(|lists| is_clear(lists.boxes))
+    // A single box looks like the scores of four classes, so its name must contain "box".
+    find_lists(evidence)
+        .iter()
+        .any(|lists| matches!(lists.boxes.shape[..], [_, 4]) || lists.boxes.is_named_like("box"))
 }
 
 /// Returns the detector, or `None` if no three outputs have its shapes and values.

@@ -1,8 +1,9 @@
 //! Recognizes the detectors that give each *query* a box and a vector of logits, as DETR does.
 //!
-//! These detectors have the same shapes, but two meanings. Most queries find nothing in a test image,
-//! and the logits show how the model says so. DETR has a last class "no object", which then wins the
-//! softmax. Its successors judge each class with a sigmoid, so all their logits are then negative.
+//! These detectors have the same shapes, but two meanings. Most queries find nothing in a test
+//! image, and the logits show how the model says so. DETR has a last class "no object", which then
+//! wins the softmax. Its successors judge each class with a sigmoid, so all their logits are then
+//! negative.
 
 use dlc_model::manifest::{Detector, Layout, Role};
 
@@ -14,11 +15,13 @@ use crate::roles::prefer;
 /// Each `model_type` that is decoded like RT-DETR, but keeps fewer pairs of query and class.
 const FEWER_PAIRS: [&str; 3] = ["conditional_detr", "deformable_detr", "dab-detr"];
 const FEWER_PAIRS_MAX: u32 = 100;
-/// The values of fewer queries are no evidence.
+/// The minimum number of queries whose values count as evidence.
 const QUERIES_MIN: usize = 5;
-/// A logit counts as evidence if it is at least this far above the other logits, or below zero.
+/// The margin by which a logit must exceed the other logits, or lie below zero, to count as
+/// evidence.
 const LOGIT_MARGIN: f32 = 1.0;
-/// Beyond this fraction of the image, the size of a box within the image is less than its center.
+/// The normalized position beyond which a box that fits in the image has a size smaller than its
+/// center coordinate. Boxes there distinguish the center-and-size format from corners.
 const FAR_POSITION: f32 = 2.0 / 3.0;
 
 /// Two outputs that may be the boxes and the logits of the same queries.
@@ -36,7 +39,8 @@ enum Behavior {
     Unclear,
 }
 
-/// Returns whether the model is probably such a detector, although nobody has said so.
+/// Returns whether the model looks like a DETR-like detector, judging by its outputs and its
+/// metadata.
 pub(super) fn is_likely(evidence: &Evidence) -> bool {
     find_pairs(evidence).iter().any(|pair| pair.boxes.shape.last() == Some(&4))
         || declared_layout(evidence.metadata).is_some()
@@ -79,11 +83,14 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
 
 /// Returns the layout that transformers or RF-DETR has recorded.
 pub(super) fn declared_layout(metadata: &ExportMetadata) -> Option<Layout> {
+    if metadata.rf_detr.is_object() {
+        return Some(Layout::RfDetr);
+    }
     match metadata.model_type() {
-        _ if metadata.rf_detr.is_object() => Some(Layout::RfDetr),
         "detr" | "yolos" | "table-transformer" => Some(Layout::Detr),
         "rt_detr" | "rt_detr_v2" | "d_fine" => Some(Layout::RtDetr),
-        model_type => FEWER_PAIRS.contains(&model_type).then_some(Layout::RtDetr),
+        model_type if FEWER_PAIRS.contains(&model_type) => Some(Layout::RtDetr),
+        _ => None,
     }
 }
 
@@ -115,8 +122,8 @@ fn may_be_boxes(output: &ObservedOutput) -> bool {
     if negative > output.values.len() / 10 {
         return false;
     }
-    // A box that is centered far to the right cannot be wider than its x. So if the third value still
-    // exceeds the first value there, the values are corners.
+    // A box that is centered far to the right cannot be wider than its x. So if the third value
+    // still exceeds the first value there, the values are corners.
     let boxes = output.values.as_chunks().0.iter();
     let far_boxes = boxes.filter(|[x, y, _, _]| x.max(*y) > FAR_POSITION).count();
     far_boxes < QUERIES_MIN || !output.may_be_corners()
@@ -137,7 +144,8 @@ impl Pair<'_> {
         usize::try_from(*self.logits.shape.last()?).ok().filter(|columns| *columns > 0)
     }
 
-    /// Returns whether the model has a label for each logit, apart from this many `unlabeled` logits.
+    /// Returns whether the model has a label for each logit, apart from this many `unlabeled`
+    /// logits.
     fn has_labels(&self, metadata: &ExportMetadata, unlabeled: usize) -> bool {
         self.columns().is_some_and(|columns| metadata.has_labels((columns - unlabeled) as u64))
     }
@@ -197,7 +205,8 @@ impl Pair<'_> {
             Behavior::AllNegative if labels_all_but_one && self.has_unused_last_class() => {
                 Some(Layout::RfDetr)
             }
-            // In transformers, only a softmax has an unlabeled logit. Elsewhere, RF-DETR has one too.
+            // In transformers, only a softmax has an unlabeled logit. In other exports, the
+            // unlabeled logit could be RF-DETR's.
             Behavior::Unclear if labels_all_but_one && self.has_names_of_transformers() => {
                 Some(Layout::Detr)
             }

@@ -15,7 +15,8 @@ use crate::preprocessor::Preprocessing;
 
 /// The side of the test image, in pixels, if neither the graph nor its files give a size.
 const DEFAULT_SIDE: u64 = 640;
-/// An untrusted file chooses the shape of its input, which this process must hold.
+/// The maximum number of values in the test input. An untrusted file chooses the input's shape, and
+/// this process must hold it in memory.
 const INPUT_VALUES_MAX: u64 = 100_000_000;
 
 /// The part of a [`RawRunner`]'s signature that is needed here.
@@ -24,8 +25,8 @@ struct Signature {
     outputs: Vec<String>,
 }
 
-/// Adds the shapes and the values of the outputs for a test image to `evidence`, if they can matter.
-/// The calling program must start with [`dlc_inference::run_if_sandboxed`].
+/// Adds the shapes and the values of the outputs for a test image to `evidence`, if they can
+/// matter. The calling program must start with [`dlc_inference::run_if_sandboxed`].
 pub(crate) fn observe(evidence: &mut Evidence, file: &[u8]) {
     if !is_needed(evidence) {
         return;
@@ -46,7 +47,8 @@ pub(crate) fn observe(evidence: &mut Evidence, file: &[u8]) {
     }
 }
 
-/// Loading a model takes seconds, so only a model that may be an undeclared detector runs.
+/// Returns whether a test run could help to recognize a detector. Other models skip the run,
+/// because loading a model takes seconds.
 fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
     if yolo::is_ultralytics(graph) {
         return is_ultralytics_detr(graph);
@@ -62,7 +64,7 @@ fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
     outputs.iter().any(may_be_boxes) && (outputs.len() >= 3 || matrices.count() == 2)
 }
 
-/// Returns `[images, channels, height, width]`.
+/// Returns the shape of the test input, `[images, channels, height, width]`.
 fn input_shape(Evidence { graph, metadata, .. }: &Evidence) -> [u64; 4] {
     let mut shape = [1, 3, DEFAULT_SIDE, DEFAULT_SIDE];
     if let Ok(configured) = Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape)

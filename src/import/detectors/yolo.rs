@@ -9,11 +9,13 @@ use crate::exporters::is_ultralytics_detr;
 
 /// The number of boxes that end-to-end exports return by default.
 const END_TO_END_BOXES: i64 = 300;
-/// The number of mask prototypes in the models of Ultralytics, and their stride in input pixels.
+/// The number of mask prototypes in the models of Ultralytics.
 const USUAL_PROTOTYPES: i64 = 32;
+/// The stride of the mask prototypes, in input pixels.
 const PROTOTYPE_STRIDE: u64 = 4;
 
-/// Returns whether the model is probably such a detector, although its user has not said so.
+/// Returns whether the model looks like a YOLO detector, judging by its metadata and its output
+/// shapes.
 pub(super) fn is_likely(evidence: &Evidence) -> bool {
     let graph = evidence.graph;
     if is_ultralytics(graph) {
@@ -27,9 +29,8 @@ pub(super) fn is_likely(evidence: &Evidence) -> bool {
     // Tokens are a matrix too, but they do not fit the labels or the number of anchors by chance.
     let has_anchors = cell_counts(graph).iter().any(|cells| columns == *cells || rows == 3 * cells);
     let has_labels = evidence.metadata.labels(None).is_some();
-    let fits =
-        matches!(find(evidence), Ok(Some(found)) if found.detector.layout != Layout::EndToEnd);
-    fits && (has_labels || has_anchors)
+    let Ok(Some(found)) = find(evidence) else { return false };
+    found.detector.layout != Layout::EndToEnd && (has_labels || has_anchors)
 }
 
 /// Returns the detector, or `None` if the outputs fit no layout of YOLO.
@@ -90,7 +91,8 @@ fn find_head(evidence: &Evidence, shape: [i64; 2]) -> Result<Option<YoloHead>, D
     }
 }
 
-/// Returns whether the model has prototypes, and a matrix of `shape` has room for their coefficients.
+/// Returns whether the model has prototypes, and a matrix of `shape` has room for their
+/// coefficients.
 fn has_masks(evidence: &Evidence, shape: [i64; 2]) -> bool {
     let Some(prototypes) = find_prototypes(evidence) else { return false };
     let input_height = evidence.graph.input_shape.get(2).copied().flatten();
@@ -101,16 +103,16 @@ fn has_masks(evidence: &Evidence, shape: [i64; 2]) -> bool {
     has_stride && count > 0 && infer_layout(evidence, shape, count).is_some()
 }
 
-/// Returns the number of grid cells of a YOLO model with three scales, and with four scales. The list
-/// is empty if the input has no fixed size.
+/// Returns the number of grid cells of a YOLO model with three scales, and with four scales. The
+/// list is empty if the input has no fixed size.
 fn cell_counts(graph: &GraphInfo) -> Vec<i64> {
     let [_, _, Some(height), Some(width)] = graph.input_shape[..] else { return Vec::new() };
     let cells = [8, 16, 32, 64].map(|stride| ((height / stride) * (width / stride)) as i64);
     vec![cells[..3].iter().sum(), cells.iter().sum()]
 }
 
-/// Returns the only layout that fits a matrix whose boxes end with this many `appended` values. A size
-/// of -1 is not declared.
+/// Returns the only layout that fits a matrix whose boxes end with this many `appended` values. A
+/// size of -1 is not declared.
 fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -> Option<Layout> {
     let Evidence { graph, metadata, .. } = evidence;
     let has_final_boxes = columns == 6 + appended;
@@ -154,8 +156,9 @@ fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -
     }
 }
 
-/// Older releases of Ultralytics export a probability for each class instead of a confidence and a
-/// class. With two classes both forms have six columns, so the values must show the class numbers.
+/// Returns the layout of an RT-DETR from Ultralytics, if each box has a confidence and a class.
+/// Older releases export a probability per class instead. With two classes both forms have six
+/// columns, so the values of the test run decide.
 fn infer_ultralytics_detr(evidence: &Evidence, columns: i64) -> Option<Layout> {
     let (matrix, _) = find_matrix(evidence)?;
     let boxes = matrix.values.as_chunks::<6>().0;

@@ -19,13 +19,13 @@ use super::error::ExportError;
 /// The directory in dlc's cache that has one subdirectory per kind of entry.
 const ROOT: &str = "export";
 const INVENTORY: &str = ".complete";
-/// Has the digest of the files in the inventory.
+/// The name of the file that holds one digest over all files in an entry's inventory.
 const DIGEST: &str = ".digest";
 const LOCK_POLL_PERIOD: Duration = Duration::from_millis(100);
 const KEY_DIGITS: usize = 12;
 const NAME_CHARS_MAX: usize = 40;
 
-/// Returns the path of a plain file in the cache, whose directory exists.
+/// Returns the path of a plain file in the cache, and creates its directory.
 pub(super) fn file(kind: &str, name: &str) -> Result<PathBuf, ExportError> {
     let root = dirs::cache_dir(ROOT).ok_or(ExportError::NoCache)?;
     dirs::create_private(&root).map_err(ExportError::io(&root))?;
@@ -60,15 +60,19 @@ impl Entry {
         let Ok(inventory) = fs::read(self.0.join(INVENTORY)) else {
             return false;
         };
-        let is_intact = |(name, length): &(String, u64)| {
-            self.0.join(name).metadata().is_ok_and(|metadata| metadata.len() == *length)
+        let Ok(files) = serde_json::from_slice::<Vec<(String, u64)>>(&inventory) else {
+            return false;
         };
-        serde_json::from_slice::<Vec<_>>(&inventory).is_ok_and(|files| files.iter().all(is_intact))
+        files.iter().all(|(name, length)| {
+            self.0.join(name).metadata().is_ok_and(|metadata| metadata.len() == *length)
+        })
     }
 
-    /// Reads all files of a complete entry, because damaged weights would still give rows.
+    /// Returns whether the entry's files still have their recorded digest. This reads all of them,
+    /// because corrupt weights would silently give wrong rows.
     fn is_unchanged(&self) -> bool {
-        // Release 0.2 has recorded no digest, and its Python environment is worth keeping.
+        // Accept an entry of release 0.2, which has no digest, to avoid rebuilding its Python
+        // environment.
         let Ok(recorded) = fs::read_to_string(self.0.join(DIGEST)) else { return true };
         let inventory = fs::read(self.0.join(INVENTORY)).unwrap_or_default();
         let files: Vec<_> = serde_json::from_slice(&inventory).unwrap_or_default();
@@ -83,8 +87,8 @@ impl Entry {
         Ok(hasher.finalize().to_string())
     }
 
-    /// Calls `build` with the empty directory, unless the entry is complete and unchanged. If another
-    /// process is building the entry, this waits for that process.
+    /// Calls `build` with the empty directory, unless the entry is complete and unchanged. If
+    /// another process is building the entry, this waits for that process.
     pub(super) fn ensure(
         &self,
         build: impl FnOnce(&Path) -> Result<(), ExportError>,
@@ -104,13 +108,15 @@ impl Entry {
         result.inspect_err(|_| self.remove())
     }
 
-    /// Removes as much as it can. What remains is incomplete.
+    /// Deletes the entry, ignoring errors. The inventory goes first, so that any remains count as
+    /// incomplete.
     pub(super) fn remove(&self) {
         let _ = fs::remove_file(self.0.join(INVENTORY));
         let _ = fs::remove_dir_all(&self.0);
     }
 
-    /// Lists only the files at the top, because a Python environment has tens of thousands.
+    /// Marks the entry as complete by writing its digest and its inventory. Both cover only
+    /// top-level files, because a Python environment has tens of thousands of files.
     fn write_inventory(&self) -> io::Result<()> {
         let mut files = Vec::new();
         for file in fs::read_dir(&self.0)? {
@@ -126,7 +132,7 @@ impl Entry {
             .map_err(io::Error::other)
     }
 
-    /// Returns `None` if another process holds the lock.
+    /// Locks the entry without waiting. Returns `None` if another process holds the lock.
     fn try_lock(&self) -> Result<Option<FileLock>, ExportError> {
         let path = self.0.with_added_extension("lock");
         FileLock::try_new_or_lease(&path).map_err(ExportError::io(&path))
@@ -154,7 +160,7 @@ impl Entry {
         let siblings = fs::read_dir(self.0.with_file_name("")).into_iter().flatten().flatten();
         for sibling in siblings.map(|sibling| Entry(sibling.path())) {
             let is_abandoned = || sibling.0.is_dir() && !sibling.is_complete();
-            // It may have been completed just before the lock was free.
+            // Check again under the lock: another process may have just completed the entry.
             if is_abandoned()
                 && let Ok(Some(_lock)) = sibling.try_lock()
                 && is_abandoned()

@@ -1,5 +1,5 @@
-//! The files that transformers, timm, open_clip and PEFT save. What can be refused without Python is refused here,
-//! before the weights are downloaded or an environment is created.
+//! Downloads and checks the checkpoints that transformers, timm, open_clip and PEFT save. Checks
+//! that need no Python run here, before the weights are downloaded or an environment is created.
 
 mod identity;
 mod library;
@@ -36,9 +36,11 @@ const TOKENIZER_FILES: [&str; 9] = [
     "vocab.txt",
     "merges.txt",
 ];
-/// No shipped graph has nearly as many tensors.
+/// The maximum number of tensors that are listed for matching against the shipped graphs, which all
+/// have far fewer.
 const LISTED_TENSORS_MAX: usize = 10_000;
-/// The exporter finds an adapter in this subdirectory, where transformers does not apply it by itself.
+/// The subdirectory in which the exporter gets a PEFT adapter, so that transformers does not apply
+/// the adapter automatically.
 const ADAPTER_DIRECTORY: &str = "adapter";
 
 /// The files of a checkpoint that determine its export. The exporter sees no others.
@@ -47,9 +49,11 @@ pub(super) struct Checkpoint {
     pub(super) directory: ModelDirectory,
     /// The canonical path for each name.
     files: BTreeMap<String, PathBuf>,
-    /// The other models whose configuration it needs.
+    /// The other models, such as a text tower or a backbone, whose configuration the checkpoint
+    /// needs.
     towers: Vec<Tower>,
-    /// A digest of the files as they were at the start. For a directory, it stands in for a commit.
+    /// A digest of the files when the checkpoint was opened. It serves as the revision of a local
+    /// directory.
     pub(super) digest: String,
 }
 
@@ -57,13 +61,15 @@ impl Checkpoint {
     /// Finds, checks and hashes the files in the untrusted directory `path`.
     pub(super) fn open(path: &Path) -> Result<Checkpoint, ExportError> {
         Checkpoint::with_base(path, |name| {
-            // PEFT starts at the working directory of the training, which is often the parent.
+            // PEFT records the base model's path relative to the working directory of the training,
+            // which is often the checkpoint's parent.
             let mut candidates = [PathBuf::from(name), path.with_file_name(name)].into_iter();
             candidates.find(|base| base.is_dir())
         })
     }
 
-    /// Like [`Checkpoint::open`], for a download. Its adapter must not choose among local files.
+    /// Finds, checks and hashes the files of a downloaded checkpoint. Unlike [`Checkpoint::open`],
+    /// it does not let the checkpoint name a local directory as its base model.
     pub(super) fn open_downloaded(path: &Path) -> Result<Checkpoint, ExportError> {
         Checkpoint::with_base(path, |_| None)
     }
@@ -92,8 +98,8 @@ impl Checkpoint {
         self.files.values().flat_map(fs::metadata).map(|metadata| metadata.len()).sum()
     }
 
-    /// Lists all weights. Returns `None` if only Python can tell them, because the checkpoint has an
-    /// adapter, a pickle, two tensors of one name, or very many tensors.
+    /// Lists the checkpoint's tensors. Returns `None` if the checkpoint must be left to Python,
+    /// because it has an adapter, a pickle, two tensors of one name, or very many tensors.
     pub(super) fn list_tensors(&self) -> Result<Option<Tensors>, ExportError> {
         if self.files.keys().any(|name| is_adapter(name) || name.ends_with(".bin")) {
             return Ok(None);
@@ -141,7 +147,8 @@ impl Checkpoint {
         files
     }
 
-    /// Fails if a training has saved again, since the cache would keep new weights as the old ones.
+    /// Fails if the files have changed since they were opened, as when a training run saves again.
+    /// The cache would otherwise store the new weights under the old digest.
     pub(super) fn check_unchanged(&self) -> Result<(), ExportError> {
         if digest(&self.files)? != self.digest {
             return Err(ExportError::ChangedMeanwhile);
@@ -191,14 +198,16 @@ fn add_files(
     Ok(())
 }
 
-/// Returns the library of the checkpoint in `directory`. Fails unless the exporter may understand it.
+/// Returns the library of the checkpoint in `directory`. Fails unless the exporter may understand
+/// it.
 pub(super) fn check_directory(directory: &ModelDirectory) -> Result<Library, ExportError> {
     let library = Library::detect(|name| Ok(directory.has(name)))?.ok_or(ExportError::NoModel)?;
     library.check_configuration(directory).map(|()| library)
 }
 
-/// Like [`check_directory`]. Returns `false` if the repository has no model at all, or if its ONNX
-/// file can be used instead.
+/// Returns whether a repository has a checkpoint that the exporter may support, without downloading
+/// its weights. An unsupported checkpoint is an error, unless the repository has an ONNX file to
+/// use instead.
 pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError> {
     let Some(library) = Library::detect(|name| Ok(repository.has(name)?))? else {
         return Ok(false);
@@ -211,8 +220,9 @@ pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError>
     }
 }
 
-/// Returns the file with the weights, or their index, and that of an adapter. As in the libraries,
-/// safetensors take precedence over a pickle, and a single file over the shards of an earlier save.
+/// Returns the names of the model's weights file (or shard index) and of any adapter's weights
+/// file. As in the libraries, safetensors take precedence over a pickle, and a single file over the
+/// shards of an earlier save.
 fn weights_files(
     library: Library,
     has: impl Fn(&str) -> Result<bool, ExportError>,
@@ -231,10 +241,11 @@ fn further_files(
         let extension = index.rsplit('.').nth(2).unwrap_or_default();
         let shards = read_json(directory, index)?["weight_map"].take();
         for shard in shards.as_object().into_iter().flat_map(|shards| shards.values()) {
-            let is_plain =
-                |name: &&str| name.ends_with(&format!(".{extension}")) && !name.contains('/');
-            let reason = || invalid(index, format!("{shard} is not a {extension} file"));
-            names.insert(shard.as_str().filter(is_plain).ok_or_else(reason)?.into());
+            let name = shard.as_str().unwrap_or_default();
+            if !name.ends_with(&format!(".{extension}")) || name.contains('/') {
+                return Err(invalid(index, format!("{shard} is not a {extension} file")));
+            }
+            names.insert(name.into());
         }
     }
     if library::has_text_tower(directory)? {
@@ -258,7 +269,8 @@ fn hash(reader: impl io::Read) -> io::Result<String> {
 
 /// Returns the checkpoint of a commit in the cache, and downloads it if necessary.
 pub(super) fn download(repository: Repository) -> Result<Entry, ExportError> {
-    // Release 0.1 has left entries without the second word, whose digests nobody has checked.
+    // The word "verified" in the key bypasses the entries of release 0.1, which did not check the
+    // digests of downloads.
     let entry =
         Entry::new("checkpoints", repository.name(), &[&repository.to_string(), "verified"])?;
     entry.ensure(|directory| {
@@ -274,7 +286,8 @@ pub(super) fn download(repository: Repository) -> Result<Entry, ExportError> {
     Ok(entry)
 }
 
-/// Downloads those of the files that exist.
+/// Downloads the files with these `names` into `directory`, and skips any that the repository
+/// lacks.
 fn fetch(
     repository: Repository,
     names: impl IntoIterator<Item = impl AsRef<str>>,

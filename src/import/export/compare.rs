@@ -1,30 +1,32 @@
-//! The comparisons of the verification. Each returns how close the two sides are, or a
-//! [`Mismatch`] beyond its tolerance. NaN is beyond every tolerance.
+//! Compares dlc's results with the results of the original Python model. Each comparison returns
+//! how close they are, or a [`Mismatch`] beyond its tolerance. NaN is beyond every tolerance.
 
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::detection::{DEFAULT_THRESHOLD, Detection};
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
-/// The mean difference of two input tensors, in 8-bit levels. Pillow and torchvision round
-/// differently, which stays below this. Another filter does not.
+/// The tolerance for the mean difference of two input tensors, in 8-bit levels. It admits the
+/// different rounding of Pillow and torchvision, but not a different filter.
 const LEVELS_MAX: f64 = 0.5;
-/// The relative error of an output, for the same input.
+/// The tolerance for the relative error of an output, given the same input.
 const OUTPUT_ERROR_MAX: f64 = 0.005;
-/// Vectors that are shorter than this are rounding noise. Untrained models produce them.
+/// The L2 norm below which a vector is only rounding noise, as in some untrained models.
 const NEGLIGIBLE_LENGTH: f64 = 1e-15;
 const CONFIDENCE_DIFFERENCE_MAX: f64 = 0.02;
 const COSINE_MIN: f64 = 0.999;
 const BOX_PIXELS_MAX: f64 = 4.0;
-/// At a threshold of 0, this share of the boxes may differ: rounding decides between equal scores.
+/// The fraction of the boxes that may differ at a threshold of 0, where rounding decides between
+/// equal scores.
 const UNMATCHED_SHARE_MAX: f64 = 0.05;
 /// The exporter stores at most this many values of an output, which are evenly spaced.
 const STORED_VALUES_MAX: usize = 1 << 20;
 /// Two opacities or depths are the same if they differ by no more than this share of their range.
 const MAP_DIFFERENCE_MAX: f32 = 0.02;
-/// This share of a map's pixels may differ for the same input, because near ties of two classes flip.
+/// The fraction of a map's pixels that may differ for the same input, because near ties of two
+/// classes flip.
 pub(super) const TIED_PIXELS_MAX: f64 = 0.002;
-/// The same if the inputs differ by rounding.
+/// The fraction of a map's pixels that may differ if the input tensors differ by rounding.
 pub(super) const ROUNDED_PIXELS_MAX: f64 = 0.02;
 
 /// A class of a classifier, or a box of a detector.
@@ -57,7 +59,7 @@ pub(super) fn levels(actual: &[f32], expected: &[f32], std: &[f32]) -> f64 {
     255.0 * differences.map(f64::from).sum::<f64>() / actual.len() as f64
 }
 
-/// Judges the result of [`levels`].
+/// Checks a mean pixel difference from [`levels`] against its tolerance.
 pub(super) fn pixels(levels: f64) -> Result<f64, Mismatch> {
     if levels <= LEVELS_MAX { Ok(levels) } else { Err(Mismatch::Pixels(levels)) }
 }
@@ -70,9 +72,9 @@ fn length(vector: &[f32]) -> f64 {
     dot(vector, vector).sqrt()
 }
 
-/// Returns the distance of two outputs, relative to the length of the expected one.
+/// Returns the L2 distance between two outputs, relative to the norm of `expected`.
 pub(super) fn output(name: &str, actual: &[f32], expected: &[f32]) -> Result<f64, Mismatch> {
-    // A model that release 0.1 has saved has all values.
+    // The exporter subsamples a large output, but release 0.1 stored all values.
     let step = if actual.len() == expected.len() {
         1
     } else {
@@ -80,20 +82,28 @@ pub(super) fn output(name: &str, actual: &[f32], expected: &[f32]) -> Result<f64
     };
     let actual = Vec::from_iter(actual.iter().step_by(step).copied());
     let difference: Vec<f32> = actual.iter().zip(expected).map(|(a, b)| a - b).collect();
-    let error = match actual.len() == expected.len() {
-        true => length(&difference) / length(expected).max(NEGLIGIBLE_LENGTH),
-        false => 1.0,
+    let error = if actual.len() == expected.len() {
+        length(&difference) / length(expected).max(NEGLIGIBLE_LENGTH)
+    } else {
+        1.0
     };
-    let mismatch = || Mismatch::Output { name: name.into(), error };
-    if error <= OUTPUT_ERROR_MAX { Ok(error) } else { Err(mismatch()) }
+    if error <= OUTPUT_ERROR_MAX {
+        Ok(error)
+    } else {
+        Err(Mismatch::Output { name: name.into(), error })
+    }
 }
 
 /// Returns the cosine similarity of two embeddings.
 pub(super) fn embedding(actual: &[f32], expected: &[f32]) -> Result<f64, Mismatch> {
-    let cosine = match [length(actual), length(expected)] {
-        _ if actual.len() != expected.len() => 0.0,
-        lengths if lengths.iter().all(|length| *length < NEGLIGIBLE_LENGTH) => 1.0,
-        [a, b] => dot(actual, expected) / (a * b),
+    let actual_length = length(actual);
+    let expected_length = length(expected);
+    let cosine = if actual.len() != expected.len() {
+        0.0
+    } else if actual_length < NEGLIGIBLE_LENGTH && expected_length < NEGLIGIBLE_LENGTH {
+        1.0
+    } else {
+        dot(actual, expected) / (actual_length * expected_length)
     };
     if cosine >= COSINE_MIN { Ok(cosine) } else { Err(Mismatch::Embedding(cosine)) }
 }
@@ -121,20 +131,17 @@ pub(super) fn map(
     if share <= share_max { Ok(share) } else { Err(Mismatch::Map(share)) }
 }
 
-/// Compares the best labels with all `expected` ones, and returns the largest difference of a
-/// confidence. Classes with similar confidences may change places, and may share a label.
+/// Compares our best labels with all `expected` predictions, and returns the largest difference of
+/// a confidence. Classes with similar confidences may change places, and may share a label.
 pub(super) fn ranking(actual: &[(String, f32)], expected: &[Prediction]) -> Result<f64, Mismatch> {
     let best = expected.iter().map(|class| class.confidence).fold(0.0, f64::max);
     let actual_best = actual.first().map_or(-1.0, |(_, confidence)| f64::from(*confidence));
-    let difference = |(label, confidence): &(String, f32)| {
+    let mut largest = (best - actual_best).abs();
+    for (label, confidence) in actual.iter().take(USUAL_TOP as usize) {
         let classes = expected.iter().filter(|class| class.label == *label);
-        classes.map(|class| (class.confidence - f64::from(*confidence)).abs()).fold(1.0, f64::min)
-    };
-    let largest = actual
-        .iter()
-        .take(USUAL_TOP as usize)
-        .map(difference)
-        .fold((best - actual_best).abs(), f64::max);
+        let differences = classes.map(|class| (class.confidence - f64::from(*confidence)).abs());
+        largest = largest.max(differences.fold(1.0, f64::min));
+    }
     let is_close = largest <= CONFIDENCE_DIFFERENCE_MAX;
     if is_close { Ok(largest) } else { Err(Mismatch::Confidence(largest)) }
 }
@@ -142,12 +149,12 @@ pub(super) fn ranking(actual: &[(String, f32)], expected: &[Prediction]) -> Resu
 /// How well two sets of boxes match.
 #[derive(Debug, Default)]
 pub(super) struct BoxMatch {
-    /// The expected boxes that have a counterpart.
+    /// The number of expected boxes that have a counterpart.
     pub(super) count: usize,
-    /// The largest differences between counterparts.
+    /// The largest difference of a coordinate between matched boxes, in pixels.
     pub(super) pixels: f64,
     pub(super) confidence: f64,
-    /// The boxes of both sides that were compared, and those without a counterpart.
+    /// The number of boxes that were compared, on both sides together.
     total: usize,
     unmatched: usize,
 }
@@ -161,7 +168,8 @@ impl BoxMatch {
         result
     }
 
-    /// Returns how many of `boxes` have a counterpart.
+    /// Matches each of `boxes` above `threshold` with the nearest of `others`, and records the
+    /// differences. Returns the number of matches.
     fn add(&mut self, boxes: &[Prediction], others: &[Prediction], threshold: f64) -> usize {
         let mut matched = 0;
         for one in boxes.iter().filter(|one| one.confidence > threshold) {
@@ -202,7 +210,7 @@ pub(super) fn all_boxes(
     expected: &[Prediction],
 ) -> Result<BoxMatch, Mismatch> {
     let mut result = BoxMatch::new(actual, expected, 0.0);
-    // A surplus box may resemble one that both sides have.
+    // Matching is not one-to-one, so a surplus box can match too. Compare the counts as well.
     result.unmatched = result.unmatched.max(actual.len().abs_diff(expected.len()));
     result.allow(UNMATCHED_SHARE_MAX)
 }
@@ -224,12 +232,12 @@ pub enum Mismatch {
     /// The input tensors have different shapes, `[channels, height, width]`.
     #[error("its preprocessing makes a tensor of {actual:?} instead of {expected:?}")]
     InputShape {
-        /// In dlc.
+        /// The shape of dlc's tensor.
         actual: [usize; 3],
-        /// In Python.
+        /// The shape of Python's tensor.
         expected: [usize; 3],
     },
-    /// The mean difference of the input tensors, in 8-bit levels.
+    /// The input tensors differ. Holds their mean difference in 8-bit levels.
     #[error("its preprocessing (resize, crop or normalization) differs by {0:.1} of 255 levels")]
     Pixels(f64),
     /// An output differs although the input is the same.
@@ -240,21 +248,21 @@ pub enum Mismatch {
         /// The relative error.
         error: f64,
     },
-    /// The largest difference of a confidence.
+    /// The confidences differ. Holds the largest difference.
     #[error("a confidence differs by {0:.3}")]
     Confidence(f64),
-    /// The cosine similarity of the embeddings.
+    /// The embeddings differ. Holds their cosine similarity.
     #[error("the embedding has a cosine similarity of only {0:.4}")]
     Embedding(f64),
     /// Some boxes have no counterpart.
     #[error("{unmatched} of {total} boxes differ")]
     Boxes {
-        /// The boxes of either side that the other side lacks.
+        /// The number of boxes, on either side, that the other side lacks.
         unmatched: usize,
-        /// The boxes of both sides.
+        /// The number of compared boxes on both sides together.
         total: usize,
     },
-    /// The share of a map's pixels that differ.
+    /// The per-pixel maps differ. Holds the fraction of the pixels that differ.
     #[error("{:.1} % of the pixels differ", 100.0 * .0)]
     Map(f64),
     /// dlc has an error instead of a result.

@@ -18,7 +18,8 @@ const INSTALLATION_FILE: &str = "installation.json";
 /// A Python that has been chosen for the exporter.
 pub(super) enum Interpreter {
     Confined(Installation),
-    /// With `DLC_SANDBOX=off`, it starts as the user has named it. It may then be in a container.
+    /// The command that starts Python without a sandbox, with `DLC_SANDBOX=off`. It runs as the
+    /// user has named it, so it may be a wrapper that starts a container.
     Unconfined(Command),
 }
 
@@ -28,7 +29,8 @@ pub(super) enum Interpreter {
 pub(super) struct Installation {
     /// The interpreter itself, and not a script that starts it, such as a shim of pyenv.
     program: PathBuf,
-    /// The few variables that it needs to find its modules and libraries again.
+    /// The environment variables that the interpreter needs to find its modules and libraries in
+    /// the sandbox.
     environment: BTreeMap<String, String>,
     readable: Vec<PathBuf>,
     library_directories: Vec<PathBuf>,
@@ -52,7 +54,7 @@ impl Installation {
             readable: [self.readable.clone(), checkpoint.readable_files()].concat(),
             library_directories: self.library_directories.clone(),
         };
-        // The libraries keep their caches and temporary files there.
+        // Give the libraries a private home for their caches and temporary files.
         let home = work.join("home");
         let hub_cache = home.join("hub");
         checkpoint.create_hub_cache(&hub_cache)?;

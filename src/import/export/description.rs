@@ -38,13 +38,14 @@ pub(super) struct Description {
     std: Vec<f32>,
     /// The preprocessing in words.
     summary: String,
-    /// The part of the summary that the user sees at the model's first use. Release 0.2 wrote none.
+    /// The part of the summary that the user sees at the model's first use. Absent in descriptions
+    /// of release 0.2.
     brief: Option<String>,
     #[serde(default)]
     form: InputForm,
-    /// The only batch size with which the graph may run, if there is one.
+    /// The graph's fixed batch size, or `None` if it accepts any size.
     batch_size: Option<u64>,
-    /// `None` if the user has named no task.
+    /// The declared task of the model, if any.
     pub(super) task: Option<OutputKind>,
     /// The output that the user or the library has named for the task.
     output: Option<String>,
@@ -59,24 +60,27 @@ pub(super) struct Description {
     detector: DetectorSettings,
     /// How zero-shot labels are scored, if the model has a text tower.
     text_activation: Option<Activation>,
-    /// All samples come from one pipeline, so they have the same kinds of results. Only a shipped
-    /// graph has none.
+    /// The results of the original pipeline for each test image. All samples have the same kinds of
+    /// results. The list is empty only for a graph that ships with dlc.
     pub(super) samples: Vec<Sample>,
 }
 
 /// One test image in the original pipeline. Its tensors are files of little-endian floats.
 #[derive(Deserialize)]
 pub(super) struct Sample {
-    /// The names of the image file, and of the file with its input tensor.
+    /// The name of the image file.
     pub(super) image: String,
+    /// The name of the file with the image's input tensor.
     pub(super) tensor: String,
-    /// `[channels, height, width]`.
+    /// The shape of the input tensor, `[channels, height, width]`.
     pub(super) shape: [usize; 3],
-    /// The file of each output of the model, by name. It has evenly spaced values of a large one.
+    /// The file with the values of each output, by output name. A large output is subsampled
+    /// evenly.
     pub(super) outputs: BTreeMap<String, String>,
     /// The best classes, or all boxes, if the model's library has a postprocessor of its own.
     pub(super) predictions: Option<Vec<Prediction>>,
-    /// The file with the class or the depth of each pixel, on the same condition.
+    /// The file with the class or the depth of each pixel, if the model's library has its own
+    /// postprocessor.
     pub(super) map: Option<String>,
 }
 
@@ -157,7 +161,8 @@ impl Description {
         let revision = revision.into();
         manifest.text_encoder =
             self.text_activation.map(|activation| TextEncoder { activation, revision });
-        // A shipped graph has a valid description, apart from what its checkpoint has added.
+        // A shipped graph's own description is valid, so an error must come from the checkpoint's
+        // `config.json`.
         let source = if self.samples.is_empty() { "config.json" } else { DESCRIPTION_FILE };
         manifest.validate(source).map_err(PrepareError::from)?;
         let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
@@ -222,7 +227,8 @@ impl Description {
         Ok(manifest)
     }
 
-    /// Labels ask for a detector or a classifier. Without labels or a task, the outputs stay raw.
+    /// Returns the declared task, or else infers it. A model with labels is a detector or a
+    /// classifier, and any other model gets the task `raw`.
     fn choose_task(&self, evidence: &Evidence) -> OutputKind {
         if let Some(task) = self.task {
             return task;
@@ -255,7 +261,8 @@ impl Description {
                 return check_unsorted(evidence.graph, outputs);
             }
             OutputKind::Detection => Some(detectors::assume(evidence)?),
-            // A model with raw outputs gets its layout too, if that is clear, for `--task detection`.
+            // A model with raw outputs gets its layout too, if that is clear, for
+            // `--task detection`.
             OutputKind::Raw => detectors::assume(evidence).ok(),
             _ => None,
         };
@@ -308,8 +315,9 @@ fn needs_activation(output: &Output) -> bool {
     may_be_scores && output.activation.is_none()
 }
 
-/// Values are probabilities if both the graph and the test images say so, or if they always sum
-/// to 1. Small logits alone can lie between 0 and 1 by chance.
+/// Returns whether an output holds probabilities: either both the graph and the test images say so,
+/// or its values always sum to 1. The range alone is not enough, because small logits can lie
+/// between 0 and 1 by chance.
 fn are_probabilities(output: &Output, graph: &GraphInfo, vectors: &[Vec<f32>]) -> bool {
     let declared = graph.outputs.iter().find(|declared| declared.name == output.name);
     let is_squashed = declared.is_some_and(|declared| {

@@ -21,11 +21,11 @@ const CONDA_PROGRAMS: [&str; 3] = ["micromamba", "mamba", "conda"];
 const CONDA_PACKAGES: [&str; 4] =
     ["python=3.11", "pip", "pytorch-cpu=2.12.1", "torchvision=0.27.1=cpu*"];
 const PIP_PACKAGES: [&str; 2] = ["torch==2.13.0", "torchvision==0.28.0"];
-/// Succeeds in a Python that can install the requirements.
+/// A script that succeeds only in a Python that can install the requirements.
 const VERSION_CHECK: &str = "import sys, ensurepip, venv; sys.exit(sys.version_info < (3, 11))";
-/// The environment, within its cache entry.
+/// The directory of the Python environment within its cache entry.
 const PREFIX: &str = "environment";
-/// Interval between measurements of the growing environment.
+/// The interval at which the progress bar measures the size of the growing environment.
 const MEASURE_PERIOD: Duration = Duration::from_secs(3);
 
 /// A program that creates an environment.
@@ -52,7 +52,8 @@ fn program(directory: &Path) -> PathBuf {
     directory.join(PREFIX).join("bin/python")
 }
 
-/// Ignores the user's own packages and `PYTHONPATH`.
+/// Returns a command for the environment's Python that ignores the user's own packages and
+/// `PYTHONPATH`.
 fn isolated_python(directory: &Path) -> Command {
     let mut command = Command::new(program(directory));
     command.args(["-E", "-s"]);
@@ -63,7 +64,7 @@ fn create(directory: &Path) -> Result<(), ExportError> {
     let log = python::log_path("environment")?;
     let output = File::create(&log).map_err(ExportError::io(&log))?;
     let mut error = ExportError::NoInstaller;
-    // A mirror may serve one registry and not the other.
+    // Try each installer, because a mirror may serve only conda-forge or only PyPI.
     for installer in installers(directory)? {
         if installer.install(directory, &output)? {
             let _ = fs::remove_file(log);
@@ -118,7 +119,7 @@ impl Installer {
         let mut install = isolated_python(directory);
         install.args(["-m", "pip", "install", "--no-input", "--no-cache-dir"]);
         install.args(REQUIREMENTS.lines().filter(|line| !line.starts_with('#')));
-        // pip does not take a conda environment for a virtual one.
+        // pip does not count a conda environment as a virtual environment.
         install.env("PIP_REQUIRE_VIRTUALENV", "0").env("PIP_USER", "0");
         match self {
             Installer::Conda(_) => {
@@ -134,7 +135,8 @@ impl Installer {
         [create, install]
     }
 
-    /// Returns whether the environment was created. The programs write to `log`.
+    /// Creates the environment in `directory`, and returns whether that succeeded. The installers'
+    /// output goes to `log`.
     fn install(self, directory: &Path, log: &File) -> Result<bool, ExportError> {
         self.announce(directory);
         let downloads = tempfile::tempdir_in(directory).map_err(ExportError::io(directory))?;
@@ -161,10 +163,15 @@ impl Installer {
 
 /// Returns the bytes below `directory`. A file with several hard links counts once in total.
 fn size_of_tree(directory: &Path) -> u64 {
-    let size = |child: fs::DirEntry| match child.metadata() {
-        Ok(metadata) if metadata.is_dir() => size_of_tree(&child.path()),
-        Ok(metadata) => metadata.len() / metadata.nlink().max(1),
-        Err(_) => 0,
-    };
-    fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
+    let Ok(children) = fs::read_dir(directory) else { return 0 };
+    let mut bytes = 0;
+    for child in children.flatten() {
+        let Ok(metadata) = child.metadata() else { continue };
+        if metadata.is_dir() {
+            bytes += size_of_tree(&child.path());
+        } else {
+            bytes += metadata.len() / metadata.nlink().max(1);
+        }
+    }
+    bytes
 }

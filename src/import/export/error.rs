@@ -40,13 +40,13 @@ pub enum ExportError {
          it in Python, and use `dlc.Model.from_torch`"
     )]
     RemoteCode(&'static str),
-    /// The model's class has another task.
+    /// The model's transformers class, which has this name, is for an unsupported task.
     #[error(
         "{0} is not supported: choose a model for image classification, embeddings, object \
          detection, semantic segmentation or depth"
     )]
     UnsupportedTask(String),
-    /// Nothing says how images are preprocessed.
+    /// The checkpoint has no configuration of an image processor.
     #[error(
         "it has no preprocessor_config.json: choose a model for images, or save its image \
          processor beside it with `save_pretrained`"
@@ -57,7 +57,7 @@ pub enum ExportError {
     InvalidFile {
         /// The file's name.
         name: String,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         reason: String,
     },
     /// The files for the verification are too large to hold in memory.
@@ -67,7 +67,7 @@ pub enum ExportError {
         .bytes_max >> 20
     )]
     LargeSamples {
-        /// The limit.
+        /// The size limit in bytes.
         bytes_max: u64,
     },
     /// A file of the model must not or cannot be read.
@@ -109,13 +109,13 @@ pub enum ExportError {
         /// The underlying error.
         cause: io::Error,
     },
-    /// There is nothing to create the environment with.
+    /// Neither a suitable Python nor a conda client is available to create the Python environment.
     #[error(
         "that needs Python 3.11 or later, micromamba or conda on the PATH: install one of them, or \
          set DLC_PYTHON"
     )]
     NoInstaller,
-    /// The environment cannot be created.
+    /// The Python environment cannot be created. Holds the path of the installer's log.
     #[error(
         "the Python environment cannot be created (see {0}): check the network and the free disk \
          space, or set DLC_PYTHON to a Python with torch, transformers, timm and onnxscript"
@@ -124,7 +124,7 @@ pub enum ExportError {
     /// The exporter cannot be confined, for this reason.
     #[error("cannot start the exporter in its sandbox: {0}")]
     Sandbox(String),
-    /// The exporter's own sentence.
+    /// The exporter has refused the model, with this message.
     #[error("{0}")]
     Refused(String),
     /// The exporter raised an exception, or was killed.
@@ -132,7 +132,7 @@ pub enum ExportError {
     Failed {
         /// The first line of the exception, or the exit status.
         reason: String,
-        /// The exporter's output.
+        /// The path of the exporter's log.
         log: PathBuf,
     },
     /// The exported files are not understood.

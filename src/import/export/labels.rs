@@ -17,7 +17,8 @@ use crate::hub::Repository;
 
 const INPUT_FILE: &str = "labels.json";
 const OUTPUT_FILE: &str = "embeddings.json";
-/// Enough for 1,000 labels with 8,192 dimensions.
+/// The size limit of the file with the label embeddings, enough for 1,000 labels with 8,192
+/// dimensions.
 const OUTPUT_BYTES_MAX: u64 = 256 << 20;
 
 /// The exporter's result. A logit is `scale * cosine + bias`.

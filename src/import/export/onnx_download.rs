@@ -18,7 +18,7 @@ use crate::hub::{Repository, is_offline, is_plain_path};
 
 /// The name of the ONNX file in its download.
 const GRAPH_FILE: &str = "model.onnx";
-/// Each file of external data costs a request.
+/// The maximum number of external data files to download. Each file costs a request.
 const WEIGHTS_FILES_MAX: usize = 64;
 
 /// An ONNX file on this machine, beside the files that belong to it.
@@ -28,7 +28,8 @@ pub(crate) struct Download {
     _temporary: Option<TempDir>,
 }
 
-/// Returns `None` if there is no cache, or if `repository` names no commit, and so may change.
+/// Returns the cache entry for a repository's ONNX file. Returns `None` if there is no cache, or if
+/// `repository` names no commit, and so may change.
 fn cache_entry(repository: Repository) -> Option<Entry> {
     repository.pinned_commit()?;
     Entry::new("onnx", repository.name(), &[&repository.to_string()]).ok()
@@ -40,8 +41,8 @@ pub(super) fn is_cached(repository: Repository) -> bool {
 
 /// Returns the ONNX file of `repository`, and downloads it unless it is in the cache.
 pub(crate) fn get(repository: Repository) -> Result<Download, ExportError> {
-    // Without the hub, a file that is not on this machine looks like a file that does not exist. Such
-    // an incomplete copy must not be kept.
+    // Without the hub, a file that is not on this machine looks like a file that does not exist.
+    // Such an incomplete copy must not be kept.
     if let Some(entry) = cache_entry(repository)
         && (entry.is_complete() || !is_offline())
     {
@@ -60,8 +61,8 @@ fn download(repository: Repository, directory: &Path) -> Result<(), ExportError>
         return Err(repository.missing_model().into());
     }
     let parent = &name[..name.rfind('/').map_or(0, |slash| slash + 1)];
-    // As in a local copy, the parent of a directory `onnx` belongs to the same model. The parent of any
-    // other directory may have the settings of another model.
+    // As in a local copy, the parent of a directory `onnx` belongs to the same model. The parent of
+    // any other directory may have the settings of another model.
     let outer =
         parent.strip_suffix("onnx/").filter(|outer| outer.is_empty() || outer.ends_with('/'));
     for companion in CONFIG_FILES.into_iter().chain(LABEL_FILES) {

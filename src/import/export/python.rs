@@ -20,7 +20,7 @@ use super::{cache, environment};
 
 const PACKAGE: &str = "dlc_export";
 const INSTALLATION_MODULE: &str = "dlc_export.installation";
-/// Has the links to the checkpoint's files, within the work directory.
+/// The subdirectory of the work directory that holds links to the checkpoint's files.
 const CHECKPOINT_DIRECTORY: &str = "checkpoint";
 /// How much is read of the exporter's messages, in bytes.
 const MESSAGES_BYTES_MAX: u64 = 64 << 10;
@@ -69,7 +69,7 @@ pub(super) fn exporter_version() -> String {
     format!("{} {}", env!("CARGO_PKG_VERSION"), Digest::of(sources.as_bytes()))
 }
 
-/// A command of the exporter. Its `__main__.py` describes them.
+/// A subcommand of the exporter. `dlc_export/__main__.py` describes each subcommand.
 #[derive(Clone, Copy)]
 pub(super) enum Task {
     Check,
@@ -114,12 +114,13 @@ struct Exporter<'a> {
 }
 
 impl Exporter<'_> {
-    /// Returns `DLC_PYTHON`, or else the wheel's Python or one on the `PATH` that has the packages,
-    /// or else the Python of the pinned environment.
+    /// Chooses the Python for the exporter: `DLC_PYTHON`, or else the first Python with the
+    /// required packages (the wheel's, then from the `PATH`), or else the Python of the pinned
+    /// environment.
     fn choose_interpreter(&mut self) -> Result<Interpreter, ExportError> {
         if let Some(program) = std::env::var_os("DLC_PYTHON").filter(|program| !program.is_empty())
         {
-            // The exporter runs in another directory.
+            // Make a path absolute, because the exporter runs in another directory.
             let is_path = program.as_encoded_bytes().contains(&b'/');
             let absolute = std::path::absolute(&program).ok().filter(|_| is_path);
             return self.inspect(Command::new(absolute.unwrap_or(program.into())));
@@ -141,7 +142,8 @@ impl Exporter<'_> {
         self.inspect(environment::python()?)
     }
 
-    /// Asks `python` where it is installed. It sees nothing of the checkpoint yet.
+    /// Asks `python` where it is installed, to build its sandbox. This run is not confined, so it
+    /// does not touch the checkpoint.
     fn inspect(&mut self, mut python: Command) -> Result<Interpreter, ExportError> {
         if dlc_sandbox::is_off() {
             return Ok(Interpreter::Unconfined(python));
@@ -150,7 +152,8 @@ impl Exporter<'_> {
         let search_path = std::env::var_os("PYTHONPATH").unwrap_or_default();
         python.env_remove("PYTHONPATH").env_remove("PYTHONSAFEPATH");
         python.args(["-m", INSTALLATION_MODULE]).arg(search_path);
-        // A confined run may have changed the package in the work directory.
+        // Unpack a fresh copy, because a confined run may have changed the package in the work
+        // directory.
         let parent = self.work.with_file_name("");
         let directory = tempfile::tempdir_in(&parent).map_err(ExportError::io(parent))?;
         let directory = directory.path();
@@ -168,7 +171,8 @@ impl Exporter<'_> {
         self.execute(python, self.work)
     }
 
-    /// Runs `command`, and shows its steps. Its log stays only if it fails without a refusal.
+    /// Runs `command`, and shows the steps that it reports. The log file is kept only after an
+    /// unexpected failure.
     fn execute(&mut self, mut command: Command, directory: &Path) -> Result<(), ExportError> {
         let log = &self.log;
         let path = directory.join("messages");
@@ -221,8 +225,8 @@ pub(super) fn log_path(subject: &str) -> Result<PathBuf, ExportError> {
 
 /// Runs `command`, and calls `poll` regularly until it ends. Ctrl-C kills it.
 ///
-/// It runs in `directory`, which must be our own. Python imports modules from its working directory,
-/// and relative entries of `PATH` and `PYTHONPATH` lead there too.
+/// The command runs in `directory`, which must not hold untrusted files. Python imports modules
+/// from its working directory, and relative entries of `PATH` and `PYTHONPATH` lead there too.
 pub(super) fn wait(
     command: &mut Command,
     directory: &Path,

@@ -1,12 +1,13 @@
 //! The graphs of popular models, which were exported and verified in advance, and need no Python.
 //!
 //! A shipped graph has no weights. It takes them as inputs, which have the names of the tensors in
-//! the author's `model.safetensors`. A checkpoint gets such a graph only if everything that determines
-//! the graph is the same: the [`settings`] of the model and of its processor, and the names, shapes
-//! and types of its tensors. The checkpoint may have its own [`classes`].
+//! the author's `model.safetensors`. A checkpoint gets such a graph only if everything that
+//! determines the graph is the same: the [`settings`] of the model and of its processor, and the
+//! names, shapes and types of its tensors. The checkpoint may have its own [`classes`].
 //!
-//! The result has the manifest and the identity that an export would have, so either route continues
-//! the other's table. `make graphs` writes the archive with `dlc_export.shipping`.
+//! The result has the manifest and the identity that an export would have, so a result table that
+//! was started with either can be continued with the other. `make graphs` writes the archive with
+//! `dlc_export.shipping`.
 
 mod classes;
 mod settings;
@@ -35,21 +36,25 @@ use crate::file_names::CONFIG_FILES;
 use crate::prepare::{PrepareError, PreparedModel};
 use crate::preprocessor::read_processor_file;
 
-/// For each model, `NAME.json` with a [`ShippedGraph`], and then `NAME.onnx`.
+/// The archive of the shipped graphs. For each model, it has `NAME.json` with a [`ShippedGraph`],
+/// and then `NAME.onnx`.
 const ARCHIVE: &[u8] = include_bytes!("../../../models/graphs.tar.gz");
-/// A stranger chooses the size of a head. The exporter decides about a head with more scores.
+/// The maximum size of a classification head that is bound to a shipped graph. An untrusted
+/// checkpoint chooses this size, and a larger head is left to the exporter.
 const SCORES_MAX: u64 = 100_000;
 
-/// A graph, and what a checkpoint must have to fit it.
+/// An ONNX graph without weights that ships with dlc, and the requirements for a checkpoint to use
+/// it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ShippedGraph {
-    /// The checkpoint with which the graph was verified.
+    /// The repository of the checkpoint with which the graph was verified.
     repository: String,
     commit: String,
     library: Library,
     configuration: Rules,
-    /// timm has no processor, and keeps its preprocessing in the configuration.
+    /// The rules for the image processor's settings. `None` for timm, which keeps its preprocessing
+    /// in the configuration.
     processor: Option<Rules>,
     tensors: BTreeMap<String, ExpectedTensor>,
     pub(super) description: Description,
@@ -60,7 +65,7 @@ pub(super) struct ShippedGraph {
 #[derive(Deserialize)]
 struct ExpectedTensor {
     dtype: String,
-    /// `None` stands for the number of scores, which the checkpoint chooses.
+    /// The tensor's shape. `None` stands for the number of scores, which the checkpoint chooses.
     shape: Vec<Option<u64>>,
     /// Whether only training uses the tensor, so that a checkpoint may lack it.
     is_optional: bool,
@@ -180,15 +185,24 @@ impl ShippedGraph {
 }
 
 impl ExpectedTensor {
-    /// The first tensor of a head sets `scores`, and the other tensors must agree with it.
+    /// Returns whether `tensor` has the expected type and shape. The first tensor of a
+    /// classification head stores the head's size in `scores`, and later tensors must agree with
+    /// it.
     fn accepts(&self, tensor: &StoredTensor, scores: &mut Option<u64>) -> bool {
         if tensor.dtype != self.dtype || tensor.shape.len() != self.shape.len() {
             return false;
         }
-        self.shape.iter().zip(&tensor.shape).all(|(expected, size)| match expected {
-            Some(expected) => expected == size,
-            None => (1..=SCORES_MAX).contains(size) && scores.get_or_insert(*size) == size,
-        })
+        for (expected, &size) in self.shape.iter().zip(&tensor.shape) {
+            let expected = match expected {
+                Some(fixed) => *fixed,
+                None if (1..=SCORES_MAX).contains(&size) => *scores.get_or_insert(size),
+                None => return false,
+            };
+            if size != expected {
+                return false;
+            }
+        }
+        true
     }
 }
 
@@ -202,7 +216,7 @@ fn read_weights(name: &str, tensor: &StoredTensor) -> Result<FloatTensor, Export
     let mut data = vec![0; tensor.bytes as usize];
     let read = tensor.open().and_then(|mut file| file.read_exact(&mut data));
     read.map_err(ExportError::io(&tensor.path))?;
-    // The exporter notices a training that has diverged, because it runs the model.
+    // Catch a diverged training run here, because the model is not run as it is in an export.
     if !data.as_chunks().0.iter().all(|value| f32::from_le_bytes(*value).is_finite()) {
         return Err(invalid(&subject, "it has NaN or infinity"));
     }

@@ -33,13 +33,15 @@ use super::description::{Sample, read, read_floats};
 use super::error::ExportError;
 use crate::directory::ModelDirectory;
 
-/// In the third check, one of this many test images may exceed a limit. Trained models do so on a
-/// dark image, whose rounding errors are large beside its contrast.
+/// The number of test images per tolerated outlier in the file-to-row check. Trained models can
+/// exceed a limit on a dark image, whose rounding errors are large relative to its contrast.
 const IMAGES_PER_OUTLIER: usize = 4;
-/// The maps of all test images could take gigabytes, so a request has only this many.
+/// The number of test images per request for a model with per-pixel outputs. The maps of all test
+/// images could take gigabytes.
 const MAPS_PER_REQUEST: usize = 2;
 
-/// A [`Sample`] with the contents of its files.
+/// The original Python pipeline's results for one test image: a [`Sample`] with the contents of its
+/// files.
 struct Original {
     name: String,
     file: Vec<u8>,
@@ -75,13 +77,14 @@ impl Original {
     }
 }
 
-/// The largest differences over all test images. It displays as a predicate of the model.
+/// The largest differences between dlc and the original model over all test images. Its display
+/// text follows the model's name: "agrees with the original on …".
 #[derive(Default)]
 pub(super) struct Agreement {
     images: usize,
     /// The mean difference of an input tensor, in 8-bit levels.
     pixels: f64,
-    /// The same without `--full-decode`.
+    /// The mean difference of an input tensor without `--full-decode`, in 8-bit levels.
     reduced_pixels: f64,
     /// The relative error of an output.
     outputs: Option<f64>,
@@ -149,20 +152,23 @@ impl Agreement {
     fn add_outputs(&mut self, original: &Original, tensors: &NamedTensors) -> Result<(), Mismatch> {
         for (name, expected) in &original.outputs {
             let actual = tensors.get(name).map(|tensor| tensor.clone().into_floats());
-            raise(&mut self.outputs, compare::output(name, &actual.unwrap_or_default(), expected)?);
+            record_max(
+                &mut self.outputs,
+                compare::output(name, &actual.unwrap_or_default(), expected)?,
+            );
         }
         Ok(())
     }
 
     fn add_ranking(&mut self, original: &Original, row: &Outcome) -> Result<(), Mismatch> {
         let ranking = classification::ranking(row).map_err(no_result)?;
-        raise(&mut self.confidence, compare::ranking(&ranking, original.predictions())?);
+        record_max(&mut self.confidence, compare::ranking(&ranking, original.predictions())?);
         Ok(())
     }
 
     fn add_embedding(&mut self, expected: &[f32], row: &Outcome) -> Result<(), Mismatch> {
         let actual = embedding::of_row(row).map_err(no_result)?;
-        raise(&mut self.cosine_distance, 1.0 - compare::embedding(&actual, expected)?);
+        record_max(&mut self.cosine_distance, 1.0 - compare::embedding(&actual, expected)?);
         Ok(())
     }
 
@@ -175,7 +181,7 @@ impl Agreement {
     ) -> Result<(), Mismatch> {
         let actual = maps::values_of_row(kind, row).map_err(no_result)?;
         let expected = original.map.as_deref().unwrap_or_default();
-        raise(&mut self.map, compare::map(kind, &actual, expected, share_max)?);
+        record_max(&mut self.map, compare::map(kind, &actual, expected, share_max)?);
         Ok(())
     }
 
@@ -184,7 +190,7 @@ impl Agreement {
         let (count, distance) = self.boxes.get_or_insert_default();
         *count += all.count;
         *distance = distance.max(all.pixels);
-        raise(&mut self.confidence, all.confidence);
+        record_max(&mut self.confidence, all.confidence);
         Ok(())
     }
 
@@ -192,7 +198,7 @@ impl Agreement {
         let confident = compare::confident_boxes(&boxes(row)?, original.predictions())?;
         let (_, distance) = self.boxes.get_or_insert_default();
         *distance = distance.max(confident.pixels);
-        raise(&mut self.confidence, confident.confidence);
+        record_max(&mut self.confidence, confident.confidence);
         Ok(())
     }
 }
@@ -206,7 +212,7 @@ fn no_result(error: impl ToString) -> Mismatch {
     Mismatch::NoResult(error.to_string())
 }
 
-fn raise(largest: &mut Option<f64>, value: f64) {
+fn record_max(largest: &mut Option<f64>, value: f64) {
     *largest = Some(largest.unwrap_or(0.0).max(value));
 }
 
@@ -218,8 +224,8 @@ pub(super) fn verify(
     samples: &[Sample],
     directory: &ModelDirectory,
 ) -> Result<Agreement, ExportError> {
-    // The author of the model has chosen the test images, and this process has the user's
-    // credentials.
+    // Decode in a sandbox. The author of the model has chosen the test images, and this process has
+    // the user's credentials.
     let _isolation = Isolation::begin();
     let originals = samples.iter().map(|sample| Original::read(sample, directory));
     let originals = originals.collect::<Result<Vec<_>, _>>()?;
@@ -240,21 +246,22 @@ pub(super) fn verify(
 struct Verifier<'a> {
     predictor: Predictor<'a>,
     manifest: &'a Manifest,
-    /// Not empty.
+    /// The original pipeline's results for each test image. Never empty.
     originals: Vec<Original>,
     agreement: Agreement,
 }
 
 impl Verifier<'_> {
-    /// Makes the second check. `views` are our own of the test images.
+    /// Runs the model on Python's input tensors, and compares the outputs (check 2 of this module).
+    /// `views` are dlc's preprocessed test images, which supply the padding and the geometry.
     fn check_outputs(&mut self, views: &[View]) -> Result<(), ExportError> {
-        let with_our_padding = |(original, view): (&Original, &View)| {
+        let mut tensors = Vec::new();
+        for (original, view) in self.originals.iter().zip(views) {
             let Layout { height, width, .. } = view.image.layout;
             let tensor = InputTensor { height, width, values: original.tensor.clone() };
             let layout = Layout { samples: Samples::Floats, ..view.image.layout };
-            InputImage { layout, ..tensor.into() }
-        };
-        let tensors = Vec::from_iter(self.originals.iter().zip(views).map(with_our_padding));
+            tensors.push(InputImage { layout, ..tensor.into() });
+        }
         let names = Vec::from_iter(self.manifest.outputs.iter().map(|output| output.name.as_str()));
         if self.manifest.task.has_map() {
             return self.check_maps(&tensors, &names, views);
@@ -275,7 +282,8 @@ impl Verifier<'_> {
         if has_predictions {
             return self.compare(&rankings, Agreement::add_ranking);
         }
-        // A module has no postprocessor of its own, so the third check expects the rows of its outputs.
+        // A plain PyTorch module has no postprocessor, so the file-to-row check expects the
+        // rankings that we derive from its verified outputs.
         for (original, row) in self.originals.iter_mut().zip(&rankings) {
             let ranking = classification::ranking(row).unwrap_or_default().into_iter();
             original.predictions = Some(ranking.map(Prediction::from).collect());
@@ -283,8 +291,9 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Lets the third check expect only the class token, if the model's embedding consists of tokens.
-    /// Python may have stored only some values, so the token comes from our verified `outputs`.
+    /// Makes the file-to-row check expect only the class token, if the model's embedding consists
+    /// of tokens. Python may have stored only some values, so the token comes from our verified
+    /// `outputs`.
     fn expect_class_tokens(&mut self, outputs: &[NamedTensors]) {
         let Some(embedding) = self.manifest.output(Role::Embedding) else { return };
         for (original, tensors) in self.originals.iter_mut().zip(outputs) {
@@ -297,7 +306,8 @@ impl Verifier<'_> {
         }
     }
 
-    /// Makes the second check for a model with maps.
+    /// Runs a model with per-pixel outputs on Python's input `tensors`, and compares the outputs
+    /// and the resulting maps.
     fn check_maps(
         &mut self,
         tensors: &[InputImage],
@@ -316,7 +326,8 @@ impl Verifier<'_> {
             }
             rows.extend(self.rows(OutputRequest::default(), outputs, views)?);
         }
-        // Without a postprocessor of its own, the third check expects the maps of its outputs.
+        // If the original has no postprocessor, the file-to-row check expects the maps that we
+        // derive from its verified outputs.
         for (original, row) in self.originals.iter_mut().zip(&rows) {
             original.map = original.map.take().or_else(|| maps::values_of_row(task, row).ok());
         }
@@ -339,12 +350,14 @@ impl Verifier<'_> {
         ))
     }
 
-    /// Makes the third check. A raw row is the outputs themselves, which have been checked.
+    /// Runs the predictor on the image files, and compares the rows (check 3 of this module). Raw
+    /// rows are skipped, because they are the outputs that have already been checked.
     fn check_rows(&mut self) -> Result<(), ExportError> {
         let Manifest { task, detector, .. } = self.manifest;
         if let (OutputKind::Detection, Some(detector)) = (task, detector) {
             let rows = self.predict(above_zero())?;
-            // Where boxes suppress each other, a single level of a pixel can decide which one stays.
+            // With non-maximum suppression, a single level of a pixel can decide which box stays.
+            // In that case, or without expected boxes, check only that the rows are valid.
             if !detector.layout.has_relative_boxes() || self.originals[0].predictions.is_none() {
                 return self.compare(&rows, |_, _, row| boxes(row).map(drop));
             }
@@ -396,7 +409,7 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Like [`Self::compare`], but records a few outliers instead of failing.
+    /// Compares each original with our row for it, and records a few outliers instead of failing.
     fn compare_most(
         &mut self,
         rows: &[Outcome],
@@ -415,7 +428,7 @@ impl Verifier<'_> {
     }
 }
 
-/// Asks for all labels or boxes.
+/// Returns a request with a threshold of 0, which selects all labels or boxes.
 fn above_zero() -> OutputRequest {
     OutputRequest { threshold: Some(0.0), ..OutputRequest::default() }
 }

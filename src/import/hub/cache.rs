@@ -35,12 +35,10 @@ impl CachedSnapshot {
             None => read_reference(&root.join("refs").join(revision))?,
         };
         let path = root.join("snapshots").join(&commit);
-        path.is_dir().then(|| CachedSnapshot {
-            repository,
-            revision: revision.into(),
-            commit,
-            path,
-        })
+        if !path.is_dir() {
+            return None;
+        }
+        Some(CachedSnapshot { repository, revision: revision.into(), commit, path })
     }
 
     /// Returns whether the file `name` exists.

@@ -12,12 +12,12 @@ use super::CHUNK_BYTES;
 pub(super) enum FileDigest {
     /// The SHA-256 digest of a file in Git LFS.
     Lfs(String),
-    /// The object id of any other file.
+    /// The Git object id (SHA-1) of a file that is not in Git LFS.
     GitBlob(String),
 }
 
 impl FileDigest {
-    /// Returns `None` if the ETag is not a digest, as on a plain web server.
+    /// Parses an ETag. Returns `None` if the ETag is not a digest, as on a plain web server.
     pub(super) fn parse(etag: &str) -> Option<FileDigest> {
         let digits = etag.trim_start_matches("W/").trim_matches('"').to_ascii_lowercase();
         match digits.len() {

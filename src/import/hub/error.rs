@@ -79,10 +79,10 @@ pub enum HubError {
     TooLarge {
         /// The file's URL.
         url: String,
-        /// The limit.
+        /// The size limit in bytes.
         bytes_max: u64,
     },
-    /// The file at this URL is not the one that the hub has announced.
+    /// The file at this URL does not have the digest that the hub has announced.
     #[error(
         "{0} does not have the digest that the hub announces, so it was damaged or replaced on the \
          way: run the command again, or check HF_ENDPOINT and your proxy"
@@ -99,7 +99,7 @@ pub enum HubError {
         /// The underlying error.
         cause: ModelFileError,
     },
-    /// The response belongs to this commit, and not to the requested one.
+    /// The hub has served this commit instead of the requested commit.
     #[error("the hub serves commit {0} instead: set HF_ENDPOINT to a hub that has earlier commits")]
     OtherCommit(String),
     /// No data arrived for this long.

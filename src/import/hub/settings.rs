@@ -29,13 +29,16 @@ pub(crate) fn is_offline() -> bool {
 
 /// Returns `HF_TOKEN`, or else the token that `hf auth login` has saved.
 pub(super) fn token() -> Option<String> {
-    let saved = || {
-        let default = || Some(home()?.join("token"));
-        let path = variable("HF_TOKEN_PATH").map(PathBuf::from).or_else(default)?;
-        std::fs::read_to_string(path).ok()
-    };
-    let token = variable("HF_TOKEN").or_else(saved)?;
+    let token = variable("HF_TOKEN").or_else(read_saved_token)?;
     Some(token.trim().to_string()).filter(|token| !token.is_empty())
+}
+
+fn read_saved_token() -> Option<String> {
+    let path = match variable("HF_TOKEN_PATH") {
+        Some(path) => PathBuf::from(path),
+        None => home()?.join("token"),
+    };
+    std::fs::read_to_string(path).ok()
 }
 
 /// Returns the directory into which transformers and timm download.

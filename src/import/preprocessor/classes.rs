@@ -24,7 +24,7 @@ const OPENAI: Statistics = Statistics {
     mean: [0.481_454_66, 0.457_827_5, 0.408_210_73],
     std: [0.268_629_54, 0.261_302_6, 0.275_777_1],
 };
-/// Gives values from -1 to 1.
+/// The statistics that map pixel values to the range from -1 to 1.
 const SYMMETRIC: Statistics = Statistics { mean: [0.5; 3], std: [0.5; 3] };
 
 /// How a class deviates from the generic steps: resize, center crop, rescale, normalize.
@@ -75,7 +75,7 @@ impl Family {
 
 /// A processor class. The fields hold its defaults for the settings of the same name.
 pub(super) struct Class {
-    /// Without a suffix.
+    /// The name of the class, without a suffix such as `ImageProcessor`.
     pub(super) name: &'static str,
     pub(super) family: Family,
     pub(super) size: Size,
@@ -85,7 +85,7 @@ pub(super) struct Class {
     pub(super) crop_size: Option<u32>,
     pub(super) resample: Filter,
     pub(super) do_normalize: bool,
-    /// `image_mean` and `image_std`.
+    /// The defaults of `image_mean` and `image_std`.
     pub(super) statistics: Statistics,
 }
 

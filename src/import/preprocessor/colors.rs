@@ -2,7 +2,8 @@
 
 use super::settings::{PreprocessingError, Settings};
 
-/// The normalization and the channel order. `mean` and `std` are in that order.
+/// The normalization and the channel order of a model's input. `mean` and `std` follow that channel
+/// order.
 pub(super) struct Colors {
     pub(super) mean: Vec<f32>,
     pub(super) std: Vec<f32>,
@@ -10,13 +11,13 @@ pub(super) struct Colors {
 }
 
 impl Colors {
-    /// Leaves the values as they are.
+    /// Returns a normalization that leaves the values and the channel order unchanged.
     pub(super) fn identity(channels: usize) -> Colors {
         Colors { mean: vec![0.0; channels], std: vec![1.0; channels], is_bgr: false }
     }
 
-    /// Converts statistics for the pixel range of `do_rescale` and `rescale_factor` to those of a
-    /// manifest, whose pixel range is 0 to 1.
+    /// Converts the mean and the standard deviation from the pixel range that `do_rescale` and
+    /// `rescale_factor` give to a manifest's pixel range, 0 to 1.
     pub(super) fn rescaled(mut self, settings: &Settings) -> Result<Colors, PreprocessingError> {
         let factor = if settings.flag("do_rescale", true)? {
             settings.factor("rescale_factor", None)?.unwrap_or(1.0 / 255.0)

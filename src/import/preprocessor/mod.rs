@@ -49,9 +49,10 @@ const COLOR_KEYS: [&str; 8] = [
     "do_flip_channel_order",
 ];
 
-/// The source of settings that are only usual for such a model begins with these words.
+/// The prefix of [`Sourced::source`] for settings that are guessed instead of read from the model's
+/// files.
 const GUESS: &str = "a guess";
-/// Applies if no source has a setting of a group.
+/// The fallback for a group of settings that no source has.
 static NO_SETTINGS: Sourced<Value> =
     Sourced { value: Value::Null, source: "a guess, as for ImageNet" };
 
@@ -59,7 +60,7 @@ static NO_SETTINGS: Sourced<Value> =
 pub(crate) struct Sourced<T> {
     /// The metadata.
     pub(crate) value: T,
-    /// A file name or a phrase, for the user.
+    /// Where the metadata was found, for messages: a file name, or a phrase such as "as in YOLO".
     pub(crate) source: &'static str,
 }
 
@@ -87,7 +88,7 @@ pub(crate) fn read_processor_file(
     Ok(Sourced::new(settings.map(Value::Object), source))
 }
 
-/// How an image becomes a model's input tensor. The fields are those of the manifest.
+/// How an image becomes a model's input tensor. `input`, `mean` and `std` go into the manifest.
 #[derive(Debug)]
 pub(crate) struct Preprocessing {
     pub(crate) input: InputSpec,
@@ -95,7 +96,7 @@ pub(crate) struct Preprocessing {
     pub(crate) std: Vec<f32>,
     /// Tells the user the steps, and where each comes from or that it is a guess.
     pub(crate) description: String,
-    /// Whether no file has named the size or the colors.
+    /// Whether the size or the normalization is a guess.
     pub(crate) is_guess: bool,
 }
 
@@ -173,7 +174,8 @@ fn check_steps(settings: &Settings) -> Result<(), PreprocessingError> {
     if !settings.flag("do_resize", true)? {
         return Err(settings.refuse("do_resize", "true"));
     }
-    // Without `pad_size`, images are padded to the largest of their batch, and ours stand alone.
+    // Without `pad_size`, transformers pads to the largest image of a batch. That has no effect
+    // here, because each image is preprocessed alone.
     if settings.has("pad_size") && settings.get("do_pad") != false {
         return Err(settings.refuse("pad_size", "null, because images are not padded"));
     }

@@ -72,19 +72,19 @@ pub(super) enum Size {
     Integer(u32),
     /// `height` and `width`, or the last two entries of an array.
     Exact([u32; 2]),
-    /// `shortest_edge`.
+    /// The length of the shorter side, from `shortest_edge`.
     Shorter(u32),
-    /// `shortest_edge` and `longest_edge`.
+    /// The shorter side and a bound on the longer side, from `shortest_edge` and `longest_edge`.
     Bounded { shorter: u32, longer: u32 },
 }
 
-/// The settings of one source.
+/// The preprocessing settings from one source, such as `preprocessor_config.json`.
 ///
 /// A method that reads a setting fails if its value has another type. It returns `None` for
 /// `null`, and its default only if the setting is absent, as `transformers` does.
 pub(super) struct Settings<'a> {
     values: &'a Value,
-    /// A file name or a phrase, for the user.
+    /// Where the settings were found, for messages: a file name or a phrase.
     pub(super) source: &'static str,
     /// The processor class that the source names.
     pub(super) class: Option<&'static Class>,
@@ -122,23 +122,24 @@ impl<'a> Settings<'a> {
     fn check_names(&self) -> Result<(), PreprocessingError> {
         let own_keys = self.class.map_or(&CLASSLESS_KEYS[..], |class| class.family.settings());
         let choices = [&COMMON_KEYS, own_keys].concat();
-        let is_known = |key: &str, value: &Value| {
-            choices.contains(&key)
+        let Some(entries) = self.values.as_object() else { return Ok(()) };
+        for (key, value) in entries {
+            let key = key.as_str();
+            let is_known = choices.contains(&key)
                 || CLASS_KEYS.contains(&key)
                 || IRRELEVANT_KEYS.contains(&key)
                 || value.is_null()
                 // Some versions of CLIP's and BiT's processors saved this default.
-                || (key == "use_square_size" && *value == false)
-        };
-        let mut entries = self.values.as_object().into_iter().flatten();
-        match entries.find(|(key, value)| !is_known(key, value)) {
-            Some((key, _)) => Err(PreprocessingError::UnknownSetting {
-                file: self.source,
-                setting: key.clone(),
-                choices,
-            }),
-            None => Ok(()),
+                || (key == "use_square_size" && *value == false);
+            if !is_known {
+                return Err(PreprocessingError::UnknownSetting {
+                    file: self.source,
+                    setting: key.into(),
+                    choices,
+                });
+            }
         }
+        Ok(())
     }
 
     /// Returns whether the source is a file of a Hugging Face processor.
@@ -333,7 +334,7 @@ pub enum PreprocessingError {
         /// The settings that this file may have.
         choices: Vec<&'static str>,
     },
-    /// A setting has an invalid value, or one that a manifest cannot express.
+    /// A setting has a value that is invalid, or that a manifest cannot express.
     #[error("the setting {setting:?} in {file} is {value}, but must be {expected}")]
     UnsupportedValue {
         /// The file's name.

@@ -1,4 +1,4 @@
-//! The meaning of the settings in a processor file that names its class: that of `transformers`.
+//! Interprets a processor file that names its class, as `transformers` does.
 
 use dlc_model::manifest::{Fit, Resize};
 
@@ -7,7 +7,7 @@ use super::colors::Colors;
 use super::layout::{GraphSides, Layout, enlarge};
 use super::settings::{PreprocessingError, Settings, Size};
 
-/// ConvNeXt does not crop from this size on.
+/// The input size from which ConvNeXt stretches the image instead of cropping it.
 const CONVNEXT_STRETCH_SIDE: u32 = 384;
 const CONVNEXT_CROP_FRACTION: f64 = 0.875;
 const POOLFORMER_CROP_FRACTION: f64 = 0.9;
@@ -90,7 +90,7 @@ fn read_crop(
     }
     let crop = settings.sides("crop_size", class.crop_size)?;
     let crop = crop.ok_or_else(|| settings.refuse("crop_size", "a size in pixels"))?;
-    // ConvNeXt has already cropped by then.
+    // ConvNeXt crops as part of its resize, so a further crop must have no effect.
     if class.family == Family::ConvNext && !matches!(size, Size::Shorter(side) if crop == [side; 2])
     {
         return Err(settings.refuse("crop_size", "the same as `size`"));

@@ -1,4 +1,4 @@
-//! The meaning of settings that come without a processor class: those of timm, of a hand-written
+//! Interprets settings that name no processor class: timm's configuration, a handwritten
 //! `preprocessor_config.json`, and the hints that [`super::super::exporters`] collects.
 
 use dlc_model::manifest::{Fit, Resize};

@@ -9,7 +9,7 @@ use crate::preprocessor::Sourced;
 /// The files of a model whose input is 640 x 640 pixels, and the options of its import.
 #[derive(Default)]
 struct Case {
-    /// Their names and shapes per image.
+    /// The name of each output, and its shape per image.
     outputs: Vec<(&'static str, Vec<i64>)>,
     labels: usize,
     config: Value,
@@ -46,7 +46,8 @@ impl Case {
         self
     }
 
-    /// Checks that the task with its layout and its outputs, or else the error, contains `expected`.
+    /// Checks that the task with its layout and its outputs, or else the error, contains
+    /// `expected`.
     #[track_caller]
     fn gives(self, expected: &str) {
         let outputs = self.outputs.iter();

@@ -17,22 +17,31 @@ use super::{find_library, load_library};
 pub(crate) const INIT_WORKLOAD: &str = "cuda-init";
 const DRIVER: &str = "libcuda.so.1";
 const PROVIDER: &str = "libonnxruntime_providers_cuda.so";
-/// What the provider needs. It would miss cuDNN only at the first convolution.
+/// The libraries that the CUDA provider needs. They are checked in advance, because the provider
+/// would notice a missing cuDNN only at the first convolution.
 const DEPENDENCIES: [&str; 4] =
     ["libcudart.so.13", "libcublas.so.13", "libcurand.so.10", "libcudnn.so.9"];
 
-/// Loads the libraries, while this process may still search for them.
+/// Loads the CUDA libraries. Must be called before the sandbox restricts this process's file
+/// access.
 pub(crate) fn preload() -> Result<(), GpuError> {
-    // After a boot, the driver's first user creates this device, which a confined process cannot do.
-    // A child does it, because the driver starts threads. `list` reports any failure later.
+    // After a boot, the driver's first user creates this device, which a confined process cannot
+    // do. A child does it, because the driver starts threads. `list` reports any failure later.
     if Path::new("/proc/driver/nvidia").exists() && !Path::new("/dev/nvidia-uvm").exists() {
         let mut init = Command::new(OWN_PROGRAM);
         let _ = init.args([SANDBOX_FLAG, INIT_WORKLOAD]).stdin(Stdio::null()).output();
     }
-    let mut missing = Vec::from_iter(find_library(PROVIDER).is_none().then_some(PROVIDER));
-    missing.extend(DEPENDENCIES.into_iter().filter(|name| !load_library(name)));
-    let libraries = Vec::from_iter(missing.into_iter().map(String::from));
-    let driver = (!load_library(DRIVER)).then(|| format!("NVIDIA's driver ({DRIVER})"));
+    let mut libraries = Vec::new();
+    if find_library(PROVIDER).is_none() {
+        libraries.push(PROVIDER.to_string());
+    }
+    for name in DEPENDENCIES {
+        if !load_library(name) {
+            libraries.push(name.to_string());
+        }
+    }
+    let driver =
+        if load_library(DRIVER) { None } else { Some(format!("NVIDIA's driver ({DRIVER})")) };
     GpuError::check_installed(driver, libraries)
 }
 
@@ -51,19 +60,21 @@ pub(crate) fn list() -> Result<Vec<String>, GpuError> {
         let mut count = 0;
         check(init(0))?;
         check(get_count.map_err(failed)?(&mut count))?;
-        let name = |device| {
+        let mut names = Vec::new();
+        for device in 0..count {
             let mut name = [0; 128];
             check(get_name(name.as_mut_ptr(), name.len() as c_int - 1, device))?;
-            Ok(CStr::from_ptr(name.as_ptr()).to_string_lossy().into())
-        };
-        (0..count).map(name).collect()
+            names.push(CStr::from_ptr(name.as_ptr()).to_string_lossy().into_owned());
+        }
+        Ok(names)
     }
 }
 
 pub(super) fn attach(builder: SessionBuilder, index: u8) -> ort::Result<SessionBuilder> {
     let provider = CUDA::default()
         .with_device_id(index.into())
-        // Tensor cores stay idle without it. It is ONNX Runtime's default, and PyTorch's for convolutions.
+        // Tensor cores stay idle without TF32. It is ONNX Runtime's default, and PyTorch's for
+        // convolutions.
         .with_tf32(true)
         // By default each new batch size is benchmarked, and doubles the reserved memory.
         .with_conv_algorithm_search(ConvAlgorithmSearch::Heuristic)

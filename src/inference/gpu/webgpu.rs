@@ -16,17 +16,25 @@ const LOADER: &str = "libvulkan.so.1";
 const PLUGIN: &str = "libonnxruntime_providers_webgpu.so";
 const NAME: &str = "WebGpuExecutionProvider";
 
-/// Loads the libraries, while this process may still search for them.
+/// Loads Vulkan, all its drivers, and the plugin. Must be called before the sandbox restricts this
+/// process's file access.
 pub(crate) fn preload() -> Result<(), GpuError> {
     let drivers = vulkan_manifests().into_iter().filter_map(|manifest| driver_of(&manifest));
-    let driver = match (load_library(LOADER), drivers.filter(|driver| load_library(driver)).count())
-    {
-        (false, _) => Some(format!("Vulkan ({LOADER})")),
-        (true, 0) => Some("a Vulkan driver".into()),
-        (true, _) => None,
+    let has_loader = load_library(LOADER);
+    let mut has_driver = false;
+    for driver in drivers {
+        has_driver |= load_library(driver);
+    }
+    let missing_driver = if !has_loader {
+        Some(format!("Vulkan ({LOADER})"))
+    } else if !has_driver {
+        Some("a Vulkan driver".into())
+    } else {
+        None
     };
     let has_plugin = find_library(PLUGIN).is_some_and(load_library);
-    GpuError::check_installed(driver, Vec::from_iter((!has_plugin).then(|| PLUGIN.into())))
+    let missing_libraries = if has_plugin { Vec::new() } else { vec![PLUGIN.into()] };
+    GpuError::check_installed(missing_driver, missing_libraries)
 }
 
 /// Returns the library that the manifest of a driver names.
@@ -40,7 +48,7 @@ fn driver_of(manifest: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Makes the plugin known, and returns the vendor of its GPU.
+/// Registers the WebGPU plugin with ONNX Runtime, and returns the vendor of its GPU.
 pub(crate) fn register(environment: &Environment) -> Result<String, GpuError> {
     let failed = |error: ort::Error| GpuError::Provider(one_line(error.message()));
     let plugin = find_library(PLUGIN).unwrap_or_default();

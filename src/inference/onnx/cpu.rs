@@ -1,7 +1,8 @@
 //! Runs an ONNX model on the compute threads.
 //!
-//! Each thread runs its share of a round alone. This data parallelism is faster than intra-op
-//! parallelism, especially for small operators. The threads share one session, and so its weights.
+//! A *round* is one request from the node, with many images. Each thread runs its share of a round
+//! alone. This data parallelism is faster than intra-op parallelism, especially for small
+//! operators. The threads share one session, and so its weights.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -27,39 +28,43 @@ use crate::runner::{Images, Model, Readiness, RunnerOptions};
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
 const MEMORY_SLACK: u64 = 256 << 20;
-/// A larger file gets no second session, with its second copy of the weights. The operators of such a
-/// model are large enough to be split between the threads.
+/// The largest file that gets a second session for data parallelism, which costs a second copy of
+/// the weights. The operators of a larger model are big enough to be split between the threads.
 const SECOND_SESSION_BYTES_MAX: usize = 1 << 30;
-/// Maximum number of input values in one session run: two images of 224 x 224. The activations of a larger
-/// batch leave the processor's cache, and ResNet-18 is 8 % slower with eight.
+/// Maximum number of input values in one session run: two images of 224 x 224. The activations of a
+/// larger batch leave the processor's cache, and ResNet-18 is 8 % slower with eight.
 const BATCH_VALUES_MAX: usize = 320 << 10;
-/// Batches are reduced until they are expected to need at most this time and memory.
+/// The expected time that the batch size is chosen not to exceed.
 const BATCH_TIME_TARGET: Duration = Duration::from_millis(250);
+/// The expected memory that the batch size is chosen not to exceed.
 const BATCH_BYTES_TARGET: u64 = 256 << 20;
-/// A batch may use these multiples of the time and memory measured during warm-up.
+/// The time limit of a batch, as a multiple of the time measured during warm-up.
 const TIME_FACTOR: u32 = 8;
+/// The memory limit for activations, as a multiple of the estimate from the warm-up.
 const MEMORY_FACTOR: u64 = 4;
 /// Lower bound on the memory estimate per image. The measurement can be zero if the allocator
 /// reuses freed memory.
 const IMAGE_BYTES_MIN: u64 = 4 << 20;
-/// The same for the batch of one thread.
+/// Lower bound on the memory estimate for the batch of one thread.
 const BATCH_BYTES_MIN: u64 = 32 << 20;
 /// Added to the time limit of every batch.
 const TIME_SLACK: Duration = Duration::from_millis(300);
-/// The threads wait for each other at the end of a round, so it has this many bytes of images for
-/// each, within these numbers of images.
+/// Lower bound on the preferred number of images per thread in one request. The threads wait for
+/// each other at the end of a request, so small requests waste time.
 const ROUND_IMAGES_PER_THREAD_MIN: usize = 8;
 const ROUND_IMAGES_PER_THREAD_MAX: usize = 128;
+/// The preferred size of the decoded images per thread in one request, in bytes.
 const ROUND_BYTES_PER_THREAD: usize = 4 << 20;
 
 /// The sessions for one ONNX file, and the resource use measured during warm-up.
 pub(crate) struct CpuModel {
     pub(super) input: InputSpec,
     signature: Signature,
-    /// Uses all compute threads, for rounds that are too small to split.
+    /// The session that splits each operator across all compute threads. Used if there are fewer
+    /// images than threads, or if there is no `per_thread` session.
     intra_op: Session,
-    /// Computes on the calling threads. `None` if there is one compute thread, or if it would need too
-    /// much memory.
+    /// The single-threaded session that all compute threads run concurrently. `None` if there is
+    /// one compute thread, or if the session would need too much memory.
     per_thread: Option<Session>,
     /// Maximum number of images in one session run.
     pub(super) batch_size: usize,
@@ -139,7 +144,8 @@ impl CpuModel {
         })
     }
 
-    /// Gives up batches if their images affect each other. Takes twice as long as the warm-up.
+    /// Sets the batch size to 1 if the images of a batch affect each other's outputs. Takes twice
+    /// as long as the warm-up.
     pub(super) fn check_batching(&mut self) {
         if self.batch_size > 1 && !self.signature.keeps_images_apart(&self.intra_op, &self.input) {
             self.batch_size = 1;
@@ -183,11 +189,13 @@ impl Model for CpuModel {
     /// Splits a round across the threads.
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         let batch_size = if self.signature.can_split(outputs)? { self.batch_size } else { 1 };
-        // A smaller batch than a fixed one would take as long.
+        // A graph with a fixed batch size takes as long for fewer images, so do not go below that
+        // size.
         let batch_min = self.signature.fixed_batch.unwrap_or(1).min(batch_size);
         let count = images.list.len();
         let threads = rayon::current_num_threads();
-        // Guided self-scheduling: batches shrink, so that all threads finish at about the same time.
+        // Guided self-scheduling: batches shrink, so that all threads finish at about the same
+        // time.
         let (session, threads, shares) = match &self.per_thread {
             Some(session) if count >= threads => (session, threads, 2 * threads),
             _ => (&self.intra_op, 1, 1),
@@ -195,7 +203,10 @@ impl Model for CpuModel {
         let taken = Mutex::new(0);
         let next_batch = || -> Option<Range<usize>> {
             let mut taken = taken.lock();
-            let first = Some(*taken).filter(|first| *first < count)?;
+            let first = *taken;
+            if first >= count {
+                return None;
+            }
             let batch =
                 images.batch(first, ((count - first) / shares).clamp(batch_min, batch_size));
             *taken = batch.end;

@@ -19,18 +19,19 @@ use super::signature::{Batch, Signature};
 use super::{first_session_bytes, release_freed_memory, warm_up_time};
 use crate::runner::{Images, Model, Operators, ROUND_IMAGES_MAX, Readiness, RunnerOptions};
 
-/// A batch grows until it takes this long, which dwarfs the cost of launching its kernels, or until
-/// it has this many input values.
+/// The batch duration at which the warm-up stops doubling the batch size. It dwarfs the cost of
+/// launching the kernels.
 const BATCH_TIME: Duration = Duration::from_millis(15);
+/// The number of input values beyond which the warm-up does not grow a batch.
 const BATCH_VALUES_MAX: usize = 64 << 20;
-/// A batch may take this multiple of its time in the warm-up.
+/// The time limit of a batch, as a multiple of the time measured during warm-up.
 const TIME_FACTOR: u32 = 8;
 /// Added to every time limit, for compiling kernels and for other users of the GPU.
 const TIME_SLACK: Duration = Duration::from_secs(120);
 
 pub(crate) struct GpuModel {
     signature: Signature,
-    /// Providers do not support concurrent runs.
+    /// The model's session, locked because GPU providers do not support concurrent runs.
     session: Mutex<Session>,
     operators: Operators,
     /// Maximum number of images in one run. It is halved whenever the GPU's memory runs out.
@@ -99,8 +100,8 @@ impl GpuModel {
         Ok(started.elapsed())
     }
 
-    /// Queues a batch for the runner's only compute thread, which starts it as soon as the previous one
-    /// has ended. A thread that had to wake up for that would leave the GPU idle.
+    /// Runs a batch on the runner's only compute thread, which starts it as soon as the previous
+    /// batch has ended. Waking another thread instead would leave the GPU idle.
     fn run_batch(&self, batch: &Batch, names: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         rayon::scope(|_| {
             let _limit = TimeLimit::of_wall_clock(TIME_SLACK + TIME_FACTOR * self.batch_time)?;

@@ -16,7 +16,7 @@ use crate::runner::tensors;
 /// Size limit of the outputs of one run, in bytes. The caller holds them in memory.
 const OUTPUT_BYTES_MAX: usize = 1_000_000_000;
 
-/// One session, under the limits that a model has during its warm-up.
+/// An unmodified ONNX model in one session, under the time and memory limits of a warm-up.
 pub(crate) struct RawModel {
     session: Session,
     file_bytes: usize,
@@ -44,7 +44,7 @@ impl RawModel {
         json!({"inputs": inputs, "outputs": self.output_names()})
     }
 
-    /// Takes the encoded inputs, and returns the encoded outputs.
+    /// Runs the model on the encoded input tensors in `request`, and returns the encoded outputs.
     pub(crate) fn run(&self, request: &[u8]) -> Result<Vec<u8>, BackendError> {
         let outlets = self.session.inputs();
         let input_names = Vec::from_iter(outlets.iter().map(Outlet::name));

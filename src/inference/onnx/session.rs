@@ -22,8 +22,8 @@ use crate::runner::Operators;
 
 const LIBRARY: &str = "libonnxruntime.so";
 
-/// Loads the library, while this process may still search for it. [`start_session`] reports a
-/// failure.
+/// Loads ONNX Runtime. Must be called before the sandbox restricts this process's file access. A
+/// failure is reported later, by [`start_session`].
 pub(crate) fn preload() {
     let _ = load_library();
 }
@@ -34,14 +34,15 @@ fn load_library() -> Result<(), BackendError> {
     LOADED.get_or_init(load).clone().map_err(BackendError::OnnxRuntimeMissing)
 }
 
-/// How a session computes.
+/// The settings of an ONNX Runtime session.
 #[derive(Clone, Copy)]
 pub(crate) struct SessionOptions {
     /// The number of threads for one operator.
     pub(crate) threads: usize,
     /// Whether the shape of the input differs from run to run.
     pub(crate) has_variable_size: bool,
-    /// It must be open. The operators that it lacks run on the CPU.
+    /// The GPU to run on, which this process must already have opened. Operators that the GPU does
+    /// not support run on the CPU.
     pub(crate) gpu: Option<Gpu>,
 }
 
@@ -64,7 +65,8 @@ pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Sess
     start_detached(&detach_weights(file)?, file, options)
 }
 
-/// `graph` must be [detached](detach_weights) from `file`.
+/// Creates a session for `graph`, which must have been [detached](detach_weights) from `file`, and
+/// takes the weights from `file`.
 pub(super) fn start_detached(
     graph: &[u8],
     file: &[u8],
@@ -76,7 +78,8 @@ pub(super) fn start_detached(
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
         // Spin-waiting threads would take CPU time from other processes.
         let builder = builder.with_intra_op_spinning(false)?;
-        // A memory pattern is a block of its own for each shape, so the memory would keep growing.
+        // A memory pattern allocates a separate block for each input shape, so with variable sizes
+        // the memory would keep growing.
         let mut builder = builder.with_memory_pattern(!has_variable_size)?;
         if let Some(gpu) = gpu {
             builder = builder.with_config_entry("session.record_ep_graph_assignment_info", "1")?;
@@ -88,8 +91,8 @@ pub(super) fn start_detached(
     start().map_err(|error: ort::Error| BackendError::Rejected(one_line(error.message())))
 }
 
-/// Tells `builder` where a detached graph has its weights. It must be committed while `file` lives,
-/// and copies what its session needs.
+/// Tells `builder` that the weights of a detached graph are in `file`. The builder must be
+/// committed while `file` is alive, and then copies what its session needs.
 fn lend_weights(builder: &mut SessionBuilder, file: &[u8]) -> ort::Result<()> {
     let name = CString::new(DETACHED_FILE)?;
     // SAFETY: each array has one element. ONNX Runtime copies the name, and only reads the buffer.
@@ -104,17 +107,18 @@ fn lend_weights(builder: &mut SessionBuilder, file: &[u8]) -> ort::Result<()> {
     }
 }
 
-/// Asks a session with a GPU which provider has taken each of the model's own operators.
+/// Counts the model's own operators in a GPU session, and how many of them run on the GPU.
 ///
 /// # Errors
 ///
-/// Fails if the GPU has none.
+/// Fails if no operator runs on the GPU.
 pub(crate) fn count_operators(session: &Session) -> Result<Operators, BackendError> {
     let api = ort::api();
     let mut operators = Operators { on_gpu: 0, total: 0 };
     let mut parts = null();
     let mut part_count = 0;
-    // SAFETY: the calls write only to their last arguments. What they return belongs to the session.
+    // SAFETY: the calls write only to their last arguments. What they return belongs to the
+    // session.
     unsafe {
         let check = |status| ort::Error::result_from_status(status).map_err(ort_error);
         check((api.Session_GetEpGraphAssignmentInfo)(session.ptr(), &mut parts, &mut part_count))?;
@@ -180,8 +184,8 @@ pub(crate) fn to_input<T: PrimitiveTensorElementType + Debug + Clone + 'static>(
     Ok(tensor.map_err(ort_error)?.into_dyn())
 }
 
-/// Runs one batch, and returns the whole outputs with these `names`. On the CPU, several threads may do
-/// so at once.
+/// Runs one batch, and returns the whole outputs with these `names`. On the CPU, several threads
+/// may do so at once.
 pub(crate) fn evaluate(
     session: &Session,
     inputs: &[DynValue],
@@ -191,7 +195,8 @@ pub(crate) fn evaluate(
     outputs.iter().map(|output| to_tensor(output).map_err(ort_error)).collect()
 }
 
-/// `Session::run` needs exclusive access, because some providers do. That of the CPU does not.
+/// Runs a session through the C API, which allows concurrent calls. `Session::run` needs exclusive
+/// access for the sake of some providers, but the CPU provider does not.
 fn run(session: &Session, inputs: &[DynValue], names: &[&str]) -> ort::Result<Vec<DynValue>> {
     let input_names = session.inputs().iter().map(|outlet| CString::new(outlet.name()));
     let input_names = input_names.collect::<Result<Vec<_>, _>>()?;

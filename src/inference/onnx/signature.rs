@@ -17,11 +17,11 @@ use crate::agreement::test_image;
 /// The limit of a fixed batch, in input values: 4 GiB.
 const VALUES_MAX: usize = 1 << 30;
 
-/// What running a graph on noise has shown.
+/// How a graph takes its input and batches its outputs, as found by running it on noise.
 pub(super) struct Signature {
     channels: usize,
     normalization: Normalization,
-    /// Whether the graph applies that itself.
+    /// Whether the graph takes 8-bit pixel values and normalizes them itself.
     takes_levels: bool,
     takes_mask: bool,
     /// The only batch size that the graph accepts, if there is one.
@@ -30,21 +30,23 @@ pub(super) struct Signature {
     takes_batches: bool,
     /// The number of images in the warm-up.
     pub(super) warm_up_images: usize,
-    /// For each output, whether its first dimension is the batch. If not, each image must run alone.
+    /// For each output, whether its first dimension is the batch. If not, each image must run
+    /// alone.
     is_batched: BTreeMap<String, bool>,
 }
 
 /// The inputs of one run.
 pub(super) struct Batch {
     inputs: Vec<DynValue>,
-    /// The number of images.
+    /// The number of real images in the batch.
     count: usize,
-    /// The same with the copies that fill a fixed batch.
+    /// The size of the batch dimension, including the copies that pad a fixed batch size.
     size: usize,
 }
 
 impl Signature {
-    /// Warms `session` up with noise images of the largest size: two together if it can.
+    /// Finds a graph's signature by running `session` on noise images of the largest size, which
+    /// also warms it up. A graph with a dynamic batch size gets two images if it can take them.
     pub(super) fn probe(
         session: &Session,
         input: &InputSpec,
@@ -93,16 +95,17 @@ impl Signature {
         self.batch(&vec![image.borrowed(); count])
     }
 
-    /// Returns the number of images that each run must have, unless any will do.
+    /// Returns the batch size that each run must have, or `None` if any size works.
     pub(super) fn required_batch_size(&self) -> Option<usize> {
         let takes_batches =
             self.takes_batches && self.is_batched.values().any(|is_batched| *is_batched);
         if takes_batches { self.fixed_batch } else { Some(1) }
     }
 
-    /// Returns whether the outputs for a pale image stay the same beside one with more contrast.
-    /// They do not if the graph has `x / x.max()`, or attends over the wrong axis. A model that fails
-    /// on such a batch cannot take batches either.
+    /// Returns whether the images of a batch are independent: the outputs for a pale image must not
+    /// change when it is batched with a high-contrast image. They change if the graph has
+    /// `x / x.max()`, or attends over the wrong axis. Also returns `false` if the model fails on
+    /// such a batch.
     pub(super) fn keeps_images_apart(&self, session: &Session, input: &InputSpec) -> bool {
         let vivid = test_image(input);
         let bytes = vivid.bytes.iter().map(|level| 64 + level / 4).collect();
@@ -126,14 +129,19 @@ impl Signature {
     ///
     /// Fails if the graph has no output of such a name.
     pub(super) fn can_split(&self, names: &[&str]) -> Result<bool, BackendError> {
-        let known = || self.is_batched.keys().cloned().collect();
-        names.iter().try_fold(true, |can_split, name| match self.is_batched.get(*name) {
-            Some(is_batched) => Ok(can_split && *is_batched),
-            None => Err(BackendError::UnknownOutput { name: name.to_string(), known: known() }),
-        })
+        let mut can_split = true;
+        for name in names {
+            let Some(is_batched) = self.is_batched.get(*name) else {
+                let known = self.is_batched.keys().cloned().collect();
+                return Err(BackendError::UnknownOutput { name: name.to_string(), known });
+            };
+            can_split &= *is_batched;
+        }
+        Ok(can_split)
     }
 
-    /// Converts images of one size. A fixed batch is filled with copies of them.
+    /// Builds the model's inputs from images of one size. A fixed batch size is reached by
+    /// repeating the images.
     pub(super) fn batch(&self, images: &[InputImage]) -> Result<Batch, BackendError> {
         let count = images.len();
         let size = self.fixed_batch.unwrap_or(count);
@@ -141,10 +149,12 @@ impl Signature {
         let [height, width] =
             [images[0].layout.height, images[0].layout.width].map(|side| side as usize);
         let shape = [size, self.channels, height, width];
-        let mut inputs = vec![match self.takes_levels {
-            true => to_input(&shape, self.normalization.levels(&images))?,
-            false => to_input(&shape, self.normalization.batch(&images))?,
-        }];
+        let pixels = if self.takes_levels {
+            to_input(&shape, self.normalization.levels(&images))?
+        } else {
+            to_input(&shape, self.normalization.batch(&images))?
+        };
+        let mut inputs = vec![pixels];
         if self.takes_mask {
             let masks = images.iter().flat_map(mask_of).collect();
             inputs.push(to_input(&[size, height, width], masks)?);
@@ -180,7 +190,9 @@ fn mask_of(InputImage { layout, .. }: &InputImage) -> Vec<f32> {
 fn split(mut batch: Tensor, images: usize) -> Result<Vec<Tensor>, SignatureError> {
     let has_batch = batch.shape.first() == Some(&images);
     if images == 1 {
-        batch.shape.drain(..usize::from(has_batch));
+        if has_batch {
+            batch.shape.remove(0);
+        }
         return Ok(vec![batch]);
     }
     if !has_batch {

@@ -19,7 +19,7 @@ fn input(channels: u32, side: u32) -> InputSpec {
     InputSpec { channels, height, width, ..InputSpec::default() }
 }
 
-/// The tests pass floats, to which it does not apply.
+/// Returns an arbitrary normalization. The tests pass floats, which are not normalized.
 fn any_normalization(input: &InputSpec) -> Normalization {
     let ones = vec![1.0; input.channels as usize];
     Normalization::new(input, &ones, &ones)

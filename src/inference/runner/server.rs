@@ -12,15 +12,15 @@ use dlc_util::compute_threads;
 
 use super::{Readiness, Round, RunnerOptions, tensors};
 
-/// A runner leaves this many threads to its node.
+/// The number of threads that a runner leaves for its node, if the system limits threads.
 const SPARE_THREADS: usize = 8;
 
-/// The images of a round.
+/// The images of one request to a runner.
 #[derive(Clone, Copy)]
 pub struct Images<'a> {
-    /// Their sizes differ only if the input has a variable size.
+    /// The preprocessed images. Their sizes differ only if the model's input has a variable size.
     pub list: &'a [InputImage<'a>],
-    /// How their pixels become the model's input.
+    /// The conversion from pixel values to the model's input values.
     pub normalization: &'a Normalization,
 }
 
@@ -32,8 +32,8 @@ impl Images<'_> {
         first..first + candidates.take_while(|image| size(image) == size(&self.list[first])).count()
     }
 
-    /// Returns the input tensors of the images in `range`: one `[channels, height, width]` after the
-    /// other.
+    /// Returns the input tensors of the images in `range`: one `[channels, height, width]` after
+    /// the other.
     pub fn values(&self, range: Range<usize>) -> Vec<f32> {
         self.normalization.batch(&self.list[range])
     }
@@ -41,19 +41,21 @@ impl Images<'_> {
 
 /// A model in the current process.
 pub trait Model: Send + Sync {
-    /// Like [`Backend::run`](dlc_model::backend::Backend::run). It computes on the
-    /// current Rayon pool.
+    /// Runs the model on the current Rayon pool, and returns the tensors named in `outputs` for
+    /// each image, like [`Backend::run`](dlc_model::backend::Backend::run).
     ///
     /// # Errors
     ///
     /// Fails if the model has no such output, or if the runtime reports an error.
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError>;
 
-    /// Returns what the node needs to know about it.
+    /// Returns what the runner reports to the node after loading, such as the model's preferred
+    /// number of images per request.
     fn readiness(&self) -> Readiness;
 }
 
-/// Serves the model that `load` makes of the weights file in the first request.
+/// Runs a runner's request loop. The first request is the weights file, which `load` turns into a
+/// model. Each later request runs that model on images.
 ///
 /// # Errors
 ///
@@ -63,10 +65,11 @@ pub fn serve_model<M: Model>(
     options: &RunnerOptions,
     load: impl Fn(&[u8]) -> Result<M, BackendError> + Sync,
 ) -> io::Result<()> {
-    // The runtime starts as many again, and hangs if it cannot.
+    // The runtime starts one more thread per compute thread, and hangs if it cannot.
     let threads = compute_threads::startable(options.threads, 2, SPARE_THREADS);
     let pool = rayon::ThreadPoolBuilder::new().num_threads(threads);
-    // On the CPU, the thread that receives a request also computes, which saves two wake-ups per round.
+    // On the CPU, the thread that receives a request also computes, which saves two wake-ups per
+    // round.
     let pool = if options.gpu.is_some() { pool } else { pool.use_current_thread() };
     pool.thread_name(|index| format!("compute-{index}"))
         .build_global()
@@ -79,7 +82,8 @@ pub fn serve_model<M: Model>(
             Ok(dlc_protocol::encode(&loaded.get_or_init(|| model).readiness()))
         }
     };
-    // While a GPU computes one round, the next one is converted to planes.
+    // While a GPU computes one request, the images of the next request are converted to planar
+    // form.
     if options.gpu.is_some() { server.serve_overlapping(work) } else { server.serve(work) }
 }
 
@@ -90,10 +94,12 @@ fn run_round(
 ) -> Result<Vec<u8>, BackendError> {
     let round: Round =
         dlc_protocol::decode(&message).map_err(|_| SandboxError::MalformedMessage)?;
-    let image =
-        |&(layout, bytes)| Some(InputImage { layout, bytes: shared.split_off(..bytes)?.into() });
-    let list: Option<Vec<_>> = round.images.iter().map(image).collect();
-    let images = Images { list: &list.ok_or(SandboxError::MalformedMessage)?, normalization };
+    let mut list = Vec::with_capacity(round.images.len());
+    for &(layout, length) in &round.images {
+        let bytes = shared.split_off(..length).ok_or(SandboxError::MalformedMessage)?;
+        list.push(InputImage { layout, bytes: bytes.into() });
+    }
+    let images = Images { list: &list, normalization };
     let outputs: Vec<&str> = round.outputs.iter().map(String::as_str).collect();
     Ok(tensors::encode(&model.run(images, &outputs)?, &outputs))
 }

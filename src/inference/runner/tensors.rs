@@ -1,5 +1,6 @@
 //! The encoding of a runner's response. For each image and each requested output, it has the number
-//! of dimensions, their sizes, whether the elements are integers, and the elements, all in this machine's representation.
+//! of dimensions, their sizes, whether the elements are integers, and the elements, all in this
+//! machine's representation.
 
 use bytemuck::{Pod, bytes_of, cast_slice, pod_collect_to_vec};
 use dlc_model::tensor::{Elements, NamedTensors, Tensor};
@@ -25,20 +26,28 @@ pub(crate) fn encode(images: &[NamedTensors], names: &[&str]) -> Vec<u8> {
 
 /// Decodes untrusted `bytes`. Returns `None` unless they are exactly the tensors of `count` images.
 pub(crate) fn decode(mut bytes: &[u8], count: usize, names: &[&str]) -> Option<Vec<NamedTensors>> {
-    let mut next_tensor = |name: &&str| {
-        let dimensions = take::<usize>(&mut bytes, 1)?[0];
-        let shape = take::<usize>(&mut bytes, dimensions)?;
-        let length = shape.iter().try_fold(1, |length: usize, size| length.checked_mul(*size))?;
-        let elements = match take::<u8>(&mut bytes, 1)?[0] {
-            FLOATS => Elements::Floats(take(&mut bytes, length)?),
-            INTEGERS => Elements::Integers(take(&mut bytes, length)?),
-            _ => return None,
-        };
-        Some((name.to_string(), Tensor { shape, elements }))
+    let mut images = Vec::new();
+    for _ in 0..count {
+        let mut tensors = NamedTensors::new();
+        for name in names {
+            tensors.insert(name.to_string(), take_tensor(&mut bytes)?);
+        }
+        images.push(tensors);
+    }
+    if bytes.is_empty() { Some(images) } else { None }
+}
+
+/// Decodes the tensor at the start of `bytes`, and advances past it.
+fn take_tensor(bytes: &mut &[u8]) -> Option<Tensor> {
+    let dimensions = take::<usize>(bytes, 1)?[0];
+    let shape = take::<usize>(bytes, dimensions)?;
+    let length = shape.iter().try_fold(1, |length: usize, size| length.checked_mul(*size))?;
+    let elements = match take::<u8>(bytes, 1)?[0] {
+        FLOATS => Elements::Floats(take(bytes, length)?),
+        INTEGERS => Elements::Integers(take(bytes, length)?),
+        _ => return None,
     };
-    let images = (0..count).map(|_| names.iter().map(&mut next_tensor).collect());
-    let images = images.collect();
-    if bytes.is_empty() { images } else { None }
+    Some(Tensor { shape, elements })
 }
 
 fn take<T: Pod>(bytes: &mut &[u8], count: usize) -> Option<Vec<T>> {

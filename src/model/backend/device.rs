@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Each warning about a GPU that is present but idle has these words.
+/// The phrase that appears in every warning about a GPU that is present but unused.
 pub const GPU_UNUSED: &str = "the GPU is not used";
 
 /// Where a node runs its models.
@@ -14,13 +14,13 @@ pub enum Device {
     Auto,
     /// The CPU.
     Cpu,
-    /// The NVIDIA GPU with this index, or all visible ones.
+    /// The NVIDIA GPU with this index, or all visible NVIDIA GPUs.
     Cuda(Option<u8>),
     /// Any GPU with a Vulkan driver.
     WebGpu,
 }
 
-/// A text that names no [`Device`].
+/// The error of parsing a string that is not a valid [`Device`].
 #[derive(Debug, thiserror::Error)]
 #[error("expected auto, cpu, cuda, webgpu or cuda:N, where N is a GPU index")]
 pub struct UnknownDevice;
@@ -55,7 +55,7 @@ pub enum GpuError {
         .0.join(", ")
     )]
     NoLibraries(Vec<String>),
-    /// Two things are missing.
+    /// Both the driver and some libraries are missing.
     #[error("{0}. Also, {1}")]
     Both(Box<GpuError>, Box<GpuError>),
     /// NVIDIA's driver has returned this `CUresult`.
@@ -67,9 +67,9 @@ pub enum GpuError {
     /// There are too few GPUs.
     #[error("GPU {index} does not exist, because {count} are visible")]
     NoSuchGpu {
-        /// The requested one, from 0.
+        /// The index of the requested GPU, counted from 0.
         index: u8,
-        /// The number of all.
+        /// The number of visible GPUs.
         count: usize,
     },
     /// The execution provider has failed, with this diagnostic.
@@ -78,7 +78,7 @@ pub enum GpuError {
     /// ONNX Runtime has left the whole graph to the CPU.
     #[error("the GPU supports none of the model's operators")]
     NoOperators,
-    /// The result for the test image is not the CPU's.
+    /// The GPU's result for the test image differs from the CPU's result.
     #[error("the GPU's output `{output}` differs from the CPU's by {percent} %")]
     Disagrees {
         /// The name of the output.
@@ -93,7 +93,7 @@ impl GpuError {
     ///
     /// # Errors
     ///
-    /// Something is missing.
+    /// Fails if `driver` is `Some`, or if `libraries` is not empty.
     pub fn check_installed(driver: Option<String>, libraries: Vec<String>) -> Result<(), GpuError> {
         let libraries = Some(libraries).filter(|names| !names.is_empty());
         match (driver.map(GpuError::NoDriver), libraries.map(GpuError::NoLibraries)) {

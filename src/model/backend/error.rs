@@ -23,7 +23,7 @@ pub enum BackendError {
     /// The model's input or output is unusable.
     #[error(transparent)]
     Signature(#[from] SignatureError),
-    /// The ONNX Runtime library cannot be loaded, for the dynamic linker's reason.
+    /// The ONNX Runtime library cannot be loaded. Holds the dynamic linker's diagnostic.
     #[error("cannot load ONNX Runtime ({0}): run `make libtorch`, or reinstall this node")]
     OnnxRuntimeMissing(String),
     /// The program that runs LeNet and ResNet-50 cannot start, for this reason.
@@ -61,16 +61,17 @@ pub enum BackendError {
          a smaller model"
     )]
     ModelOutOfMemory,
-    /// A bundle of this many models does not fit in memory.
+    /// This many models, which `--also` has bundled for one job, do not fit in memory together.
     #[error(
         "not enough free memory on this machine for all {0} models at once: use fewer --also models \
          in each job, or a larger machine"
     )]
     BundleOutOfMemory(usize),
-    /// An extra model cannot run its own task. The text has its name and the reason.
+    /// A model that `--also` adds cannot run its default task. Holds the model's name and the
+    /// reason.
     #[error("its model {0}")]
     UnusableExtra(String),
-    /// The model of a bundle with this name cannot be loaded.
+    /// One model of a bundle (`--also`) cannot be loaded. Holds that model's name and the cause.
     #[error("its model {0} cannot be loaded: {1}")]
     InBundle(String, Box<BackendError>),
     /// Another process keeps killing the runner. The model is not at fault.
@@ -96,7 +97,7 @@ pub enum BackendError {
 /// Why a weights file does not fit its manifest or its architecture.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WeightsError {
-    /// The file is not the one that the manifest pins.
+    /// The file's digest differs from the digest in the manifest.
     #[error("the weights have digest {actual} instead of {expected}: fetch or train them again")]
     DigestMismatch {
         /// The digest in the manifest.
@@ -134,7 +135,7 @@ pub enum WeightsError {
     DataType {
         /// The tensor's name.
         name: String,
-        /// Its type, as safetensors names it.
+        /// The tensor's element type, as safetensors names it.
         data_type: String,
     },
     /// The tensor of this name is not finite.

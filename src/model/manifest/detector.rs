@@ -14,8 +14,8 @@ use super::outputs::{Output, Role};
 pub struct Detector {
     /// The shapes and units of the outputs.
     pub layout: Layout,
-    /// Non-maximum suppression drops a box if its intersection over union with a better box of its
-    /// class exceeds this. Without a value, there is no suppression.
+    /// The threshold of non-maximum suppression: a box is dropped if its intersection over union
+    /// with a more confident box of its class exceeds this value. `None` disables suppression.
     pub iou: Option<f32>,
     /// The maximum number of boxes per image. The default is one per query or anchor.
     pub boxes_max: Option<u32>,
@@ -66,8 +66,8 @@ pub enum Layout {
 pub enum YoloHead {
     /// One coefficient for each plane of the output with [`Role::Prototypes`].
     Segment,
-    /// Keypoints of the shape `[count, 2]` or `[count, 3]`: x and y in input pixels, and perhaps a
-    /// confidence.
+    /// Keypoints of the shape `[count, 2]` or `[count, 3]`: x and y in input pixels, and optionally
+    /// a confidence.
     Pose([u16; 2]),
     /// The angle of an oriented bounding box, in radians. In every layout, such a box has a center
     /// and a size instead of corners.
@@ -164,7 +164,7 @@ impl fmt::Display for Layout {
 }
 
 impl From<Layout> for Detector {
-    /// Uses the defaults of the family's own pipeline.
+    /// Creates a detector with the default settings of the layout's reference implementation.
     fn from(layout: Layout) -> Detector {
         let (iou, boxes_max) = match layout {
             Layout::Yolov5 => (Some(0.45), Some(1_000)),

@@ -1,4 +1,4 @@
-//! The errors of reading a manifest, and of labeling a model's output with it.
+//! The errors of reading and validating a manifest.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,13 +21,13 @@ pub enum ManifestError {
         /// The operating system's error.
         cause: io::Error,
     },
-    /// It needs the built-in `siglip` of release 0.1.
+    /// The model needs the built-in `siglip` of release 0.1, which has been removed.
     #[error(
         "{path}: this model needs the built-in siglip, which was removed in 0.2: train it again \
          with `train NAME FOLDER --model google/siglip-base-patch16-224`"
     )]
     Retired {
-        /// Names the manifest.
+        /// The manifest's path.
         path: String,
     },
     /// The file is too large.
@@ -36,9 +36,9 @@ pub enum ManifestError {
         path.display()
     )]
     TooLarge {
-        /// The manifest.
+        /// The manifest's path.
         path: PathBuf,
-        /// Its size in bytes.
+        /// The file's size in bytes.
         length: u64,
         /// The maximum size in bytes.
         limit: u64,
@@ -46,15 +46,15 @@ pub enum ManifestError {
     /// Parsing the file would need too much memory.
     #[error("{path}: {cause}: correct the manifest")]
     TooComplex {
-        /// Names the manifest.
+        /// The manifest's path.
         path: String,
-        /// The limit that it exceeds.
+        /// The limit that the file exceeds.
         cause: TooManyValues,
     },
     /// The file is not text.
     #[error("{}: the file is not valid UTF-8 ({cause}): correct the manifest", path.display())]
     NotUtf8 {
-        /// The manifest.
+        /// The manifest's path.
         path: PathBuf,
         /// The position of the invalid bytes.
         cause: Utf8Error,
@@ -66,15 +66,15 @@ pub enum ManifestError {
         path.display()
     )]
     UnknownVersion {
-        /// The manifest.
+        /// The manifest's path.
         path: PathBuf,
-        /// Its field `version`.
+        /// The value of the manifest's field `version`.
         version: u32,
     },
     /// The file is not TOML, or a field is missing, unknown or of the wrong type.
     #[error("{}: line {line}: {reason}: correct the manifest", path.display())]
     Syntax {
-        /// The manifest.
+        /// The manifest's path.
         path: PathBuf,
         /// The line number, counted from 1.
         line: usize,
@@ -88,7 +88,7 @@ pub enum ManifestError {
         path.display()
     )]
     NameMismatch {
-        /// The manifest.
+        /// The manifest's path.
         path: PathBuf,
         /// The name in the manifest.
         name: ModelName,
@@ -96,7 +96,7 @@ pub enum ManifestError {
     /// A field has an invalid value.
     #[error("{}: field `{field}`: {problem}", path.display())]
     InvalidField {
-        /// The manifest.
+        /// The manifest's path.
         path: PathBuf,
         /// The TOML key.
         field: &'static str,
@@ -113,7 +113,7 @@ pub enum FieldError {
     Extension {
         /// The name of the weights file.
         file: ModelFile,
-        /// The extension that it must have.
+        /// The extension that the architecture requires.
         expected: &'static str,
     },
     /// This text is not a digest.
@@ -128,10 +128,10 @@ pub enum FieldError {
     /// There are no outputs, or they exceed the limits.
     #[error("list 1 to {max} outputs, with short names and at most 8 dimensions")]
     OutputCount {
-        /// The largest valid number.
+        /// The maximum number of outputs.
         max: usize,
     },
-    /// This output has the name or the role of an earlier one.
+    /// The output with this name repeats the name or the role of an earlier output.
     #[error("{0:?}: give each name and each role to one output only")]
     RepeatedOutput(String),
     /// The threshold of non-maximum suppression is out of range, or missing.
@@ -150,7 +150,7 @@ pub enum FieldError {
          keypoints and then 2 or 3, as in {{ pose = [17, 3] }}"
     )]
     YoloHead,
-    /// Other fields do not provide for the task.
+    /// The manifest lacks an output or a table that its task needs.
     #[error("{task} needs {needs}")]
     Task {
         /// The manifest's task.
@@ -180,7 +180,7 @@ pub enum FieldError {
     /// This value is NaN or infinite.
     #[error("{0}: use finite numbers")]
     NotFinite(f32),
-    /// A divisor is zero.
+    /// A standard deviation is zero.
     #[error("0: use another number")]
     Zero,
     /// There are no labels, or too many.
@@ -188,7 +188,7 @@ pub enum FieldError {
     LabelCount {
         /// The number of labels.
         count: usize,
-        /// The largest valid number.
+        /// The maximum number of labels.
         max: usize,
     },
     /// A label is invalid.

@@ -10,16 +10,16 @@ use crate::vector::{sigmoid, softmax};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Output {
-    /// Its name in the graph.
+    /// The output's name in the graph.
     pub name: String,
-    /// What it is used for, unless a job names the outputs itself.
+    /// What the output is used for, unless a job selects outputs by name.
     pub role: Option<Role>,
-    /// How its values become confidences. Without one, it cannot serve as class scores. The warm-up
-    /// decides that of a map.
+    /// How the output's values become confidences. An output without an activation cannot serve as
+    /// class scores. For a per-pixel map, the model's warm-up determines the activation.
     pub activation: Option<Activation>,
-    /// Its shape for one image, if the graph declares one. A size of -1 varies.
+    /// The output's shape for one image, if the graph declares it. A dynamic dimension is -1.
     pub shape: Option<Vec<i64>>,
-    /// Whether its values are integers rather than floats. Its TOML key is `integer`.
+    /// Whether the output holds integers rather than floats. The TOML key is `integer`.
     #[serde(rename = "integer", default, skip_serializing_if = "is_default")]
     pub is_integer: bool,
 }
@@ -46,18 +46,18 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Activation {
-    /// For classes that exclude each other.
+    /// Softmax, for mutually exclusive classes.
     Softmax,
-    /// For independent classes.
+    /// An element-wise sigmoid, for independent classes.
     Sigmoid,
-    /// For scores that are probabilities already.
+    /// The identity, for scores that are already probabilities.
     None,
     /// [`Activation::Softmax`], unless the warm-up shows that the scores are a distribution.
     Auto,
 }
 
 impl Activation {
-    /// Converts `scores` in place.
+    /// Converts `scores` to confidences in place.
     pub fn apply(self, scores: &mut [f32]) {
         match self {
             Activation::Softmax | Activation::Auto => softmax(scores),
@@ -87,24 +87,29 @@ impl Output {
         sizes.try_fold(1u64, |length, size| length.checked_mul(u64::try_from(*size).ok()?))
     }
 
-    /// Returns whether this can be one vector per image, as opposed to tokens or a spatial map.
+    /// Returns whether the output can be one vector per image, as opposed to tokens or a spatial
+    /// map.
     pub fn may_be_vector(&self) -> bool {
         self.shape.iter().flatten().filter(|size| **size > 1).count() <= 1
     }
 
-    /// Returns whether this can be floats per pixel.
+    /// Returns whether the output's declared type and shape allow a per-pixel map of floats.
     pub fn may_be_map(&self) -> bool {
-        let has_two_sides = |shape: &Vec<i64>| shape.iter().filter(|size| **size != 1).count() >= 2;
-        !self.is_integer && self.shape.as_ref().is_none_or(has_two_sides)
+        if self.is_integer {
+            return false;
+        }
+        let Some(shape) = &self.shape else { return true };
+        shape.iter().filter(|size| **size != 1).count() >= 2
     }
 
-    /// Returns whether this can be `[tokens, dimensions]`.
+    /// Returns whether the output's shape can be `[tokens, dimensions]`.
     pub fn may_be_tokens(&self) -> bool {
         self.shape.as_ref().is_none_or(|shape| shape.len() == 2)
     }
 }
 
-/// The text tower of a CLIP-like model. It stays in the model's source, where a client runs it.
+/// The text tower of a CLIP-like model. The tower is not published to the cluster: a client runs it
+/// from the model's checkpoint.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TextEncoder {

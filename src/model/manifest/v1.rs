@@ -1,7 +1,8 @@
 //! The manifests of release 0.1 that later releases cannot run.
 
-/// Returns whether `text` describes the built-in `siglip`, which alone had a calibration, or a probe
-/// on it. Programs wrote both, so the spelling of these lines is fixed.
+/// Returns whether the manifest `text` describes the built-in `siglip` of release 0.1, or a linear
+/// probe on it. Only that model had the calibration tables `[zero_shot]` and `[support]`. Such
+/// manifests were generated, so comparing whole lines is enough.
 pub(super) fn needs_siglip(text: &str) -> bool {
     text.lines().any(|line| matches!(line, "[zero_shot]" | "[support]" | "backbone = \"siglip\""))
 }

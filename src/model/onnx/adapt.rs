@@ -1,5 +1,6 @@
-//! Wraps an ONNX graph in extra operators, so that nodes need to support only one signature: the
-//! input is float32 in NCHW layout, perhaps with a mask, and the outputs are tensors.
+//! Wraps an ONNX graph in extra operators, so that the cluster needs to support only one *standard
+//! signature*: the input is float32 in NCHW layout, with an optional padding mask, and the outputs
+//! are tensors.
 
 use serde::Deserialize;
 
@@ -14,24 +15,27 @@ use super::schema::{
 };
 
 const INPUT_NAME: &[u8] = b"dlc/images";
-/// The optional second input, float32 `[batch, height, width]`: 1 on the image, and 0 on its padding.
+/// The optional second input, float32 `[batch, height, width]`: 1 on the image, and 0 on its
+/// padding.
 pub const MASK_NAME: &str = "dlc/mask";
-/// The input that [`take_levels`] adds. The names of its nodes begin with it.
+/// The name of the 8-bit input that [`take_levels`] adds, and the name prefix of the graph nodes
+/// that it adds.
 pub const LEVELS_PREFIX: &str = "dlc/levels";
 
-/// How a graph takes its images.
+/// How a graph's image input differs from the standard NCHW layout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InputForm {
-    /// Whether the channels of a pixel follow each other.
+    /// Whether the channel axis comes last (NHWC).
     pub is_channels_last: bool,
     /// Whether the input has no axis for its only channel.
     pub lacks_channel_axis: bool,
-    /// Whether it has no axis for the batch, and so takes one image.
+    /// Whether the input has no batch axis, and so takes a single image.
     pub lacks_batch_axis: bool,
     /// Whether each image is one vector.
     pub is_flat: bool,
-    /// Whether its `pixel_mask` marks the padding. Otherwise that input is filled with ones.
+    /// Whether the graph's `pixel_mask` input should mark the padding. Otherwise that input is
+    /// filled with ones.
     pub masks_padding: bool,
 }
 
@@ -40,7 +44,7 @@ struct ChainBuilder {
     /// The nodes so far, encoded as `GraphProto.node` fields.
     nodes: Vec<u8>,
     output: Vec<u8>,
-    /// Begins the name of each node and value.
+    /// The prefix of the name of each added node and value.
     prefix: &'static str,
 }
 
@@ -171,12 +175,14 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     let declared =
         declared.iter().filter_map(|output| get_bytes(output, value_info_proto::NAME).ok());
     let declared = Vec::from_iter(declared);
-    // That is the input of a `ZipMap`.
-    let names = info.outputs.iter().map(|output| output.name.as_bytes());
-    let inner = names.filter(|name| !declared.contains(name));
-    let added = inner
-        .flat_map(|name| field(graph_proto::OUTPUT, &value_info(name, data_type::FLOAT, None)));
-    let added: Vec<u8> = added.collect();
+    // An output that the graph does not declare is the input of a `ZipMap`. Declare it.
+    let mut added: Vec<u8> = Vec::new();
+    for output in &info.outputs {
+        let name = output.name.as_bytes();
+        if !declared.contains(&name) {
+            added.extend(field(graph_proto::OUTPUT, &value_info(name, data_type::FLOAT, None)));
+        }
+    }
     if chain.nodes.is_empty() && added.is_empty() && info.input_shape == info.image_input.shape {
         return Ok(None);
     }
@@ -191,8 +197,9 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     replace_inputs(file, &Vec::from_iter(replaced), &added).map(Some)
 }
 
-/// Makes a graph of the standard signature take 8-bit levels, and apply the scale and the shift of each
-/// channel itself. A GPU then receives a quarter of the bytes.
+/// Rewrites a graph of the standard signature to take 8-bit pixel values (*levels*) and to
+/// normalize them itself. `affine` has the scale and the shift of each channel. A GPU then receives
+/// a quarter of the bytes.
 ///
 /// # Errors
 ///
@@ -214,7 +221,8 @@ pub fn take_levels(
     replace_inputs(file, &[info.image_input.name], &[&chain.nodes, &bridge, &input])
 }
 
-/// Returns `file` without the inputs with these `names`. Its graph begins with the `added` fields.
+/// Returns a copy of `file` whose graph lacks the inputs with these `names`, and begins with the
+/// encoded fields in `added`.
 fn replace_inputs(file: &[u8], names: &[&[u8]], added: &[&[u8]]) -> Result<Vec<u8>, OnnxError> {
     let graph = get_bytes(file, model_proto::GRAPH)?;
     let mut chunks = added.to_vec();
@@ -241,7 +249,7 @@ fn node(operator: &str, inputs: &[&[u8]], output: &[u8], attribute: &[u8]) -> Ve
         inputs.iter().flat_map(|input| field(node_proto::INPUT, input)).collect();
     node.extend(field(node_proto::OUTPUT, output));
     if output.starts_with(LEVELS_PREFIX.as_bytes()) {
-        // A runner tells them from the model's own operators.
+        // The name lets a runner distinguish the added nodes from the model's own operators.
         node.extend(field(node_proto::NAME, output));
     }
     node.extend(field(node_proto::OP_TYPE, operator.as_bytes()));
@@ -262,13 +270,14 @@ fn integer_attribute(name: &str, value: u64) -> Vec<u8> {
 
 /// Encodes the `ValueInfoProto` of a tensor, with its shape if known.
 fn value_info(name: &[u8], element_type: u64, dimensions: Option<&[Option<u64>]>) -> Vec<u8> {
-    let dimension = |length: &Option<u64>| {
-        let value = length.map(|length| encode_integer(dimension_proto::DIM_VALUE, length));
-        field(shape_proto::DIM, &value.unwrap_or_default())
-    };
     let mut tensor = encode_integer(tensor_type_proto::ELEM_TYPE, element_type);
     if let Some(dimensions) = dimensions {
-        let shape: Vec<u8> = dimensions.iter().flat_map(dimension).collect();
+        let mut shape: Vec<u8> = Vec::new();
+        for length in dimensions {
+            // A dynamic dimension is an empty message.
+            let value = length.map(|length| encode_integer(dimension_proto::DIM_VALUE, length));
+            shape.extend(field(shape_proto::DIM, &value.unwrap_or_default()));
+        }
         tensor.extend(field(tensor_type_proto::SHAPE, &shape));
     }
     let value_type = field(type_proto::TENSOR_TYPE, &tensor);

@@ -1,4 +1,4 @@
-//! Gives weights to a graph that takes them as inputs.
+//! Embeds weights in an ONNX graph that declares them as inputs.
 
 use super::Chunks;
 use super::error::OnnxError;
@@ -13,8 +13,9 @@ pub struct FloatTensor {
     pub data: Vec<u8>,
 }
 
-/// Returns `file` with an initializer in place of each input for whose name `read` returns a tensor.
-/// ONNX Runtime treats only initializers as constants, which it can transpose and merge in advance.
+/// Returns `file` with an initializer in place of each input for whose name `read` returns a
+/// tensor. ONNX Runtime treats only initializers as constants, which it can transpose and merge in
+/// advance.
 ///
 /// # Errors
 ///

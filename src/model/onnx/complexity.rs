@@ -1,17 +1,20 @@
-//! Bounds the time and the memory for inspecting a file. They depend on the number of its fields,
-//! each of which takes two bytes in the file, and on how often a name is looked up.
+//! Limits the time and the memory that inspecting an ONNX file can take. Both depend on the number
+//! of protobuf fields, each of which may take only two bytes in the file, and on how often a name
+//! is looked up.
 
 use super::protobuf::{Value, fields};
 use super::schema::{graph_proto, node_proto};
 use super::{DEPTH_MAX, MessageType, OnnxError};
 
-/// Enough for 100,000 operators. The values of a tensor are one field.
+/// Maximum number of protobuf fields in a file, enough for 100,000 operators. The values of a
+/// tensor count as one field.
 const FIELDS_MAX: usize = 1 << 21;
 const OUTPUTS_MAX: usize = 1_024;
 /// Maximum size of the name of a value or an operator, and of a declared input or output.
 const NAME_BYTES_MAX: usize = 16 << 10;
 
-/// Checks a file against these limits, in constant memory.
+/// Checks an ONNX file against the limits on fields, outputs, names and nesting, in constant
+/// memory.
 pub(super) fn check(file: &[u8]) -> Result<(), OnnxError> {
     check_message(file, MessageType::Model, DEPTH_MAX, &mut 0)
 }

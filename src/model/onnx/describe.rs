@@ -34,7 +34,8 @@ const DYNAMIC_QUANTIZATION_OPERATORS: [&str; 5] = [
     "ConvInteger",
     "MatMulInteger",
 ];
-/// The operators of a layer with weights. The meaning of an output is decided after the last one.
+/// The operators of a layer with weights. Only the operators after the last such layer determine
+/// what an output means.
 const LAYER_OPERATORS: [&str; 3] = ["Gemm", "MatMul", "Conv"];
 /// The operators with which a graph may compute probabilities in several steps.
 const SQUASHING_OPERATORS: [&str; 7] =
@@ -49,7 +50,7 @@ const NORMALIZATION_DEPTH_MAX: usize = 8;
 pub struct GraphInfo<'a> {
     /// The input shape, reordered to NCHW. Dynamic dimensions are `None`.
     pub input_shape: Vec<Option<u64>>,
-    /// How the graph's own input differs from that.
+    /// How the graph's own input differs from the NCHW layout.
     pub form: InputForm,
     /// The expected range of pixel values, if the input type or built-in normalization implies
     /// one.
@@ -58,7 +59,8 @@ pub struct GraphInfo<'a> {
     pub integer_range: Option<RangeInclusive<i32>>,
     /// The outputs that are tensors of numbers, in the graph's order.
     pub outputs: Vec<GraphOutput>,
-    /// The names of the others, such as strings, which no task can use.
+    /// The names of the outputs that are not numeric tensors, such as strings. No task can use
+    /// them.
     pub unusable_outputs: Vec<String>,
     /// Whether the output for an image may depend on the rest of its batch, because the model
     /// quantizes dynamically, or suppresses boxes in a loop that its export has unrolled.
@@ -67,7 +69,7 @@ pub struct GraphInfo<'a> {
     pub class_names: Vec<String>,
     /// The `producer_name`: the tool that exported the file.
     pub producer: String,
-    /// The `metadata_props`.
+    /// The file's `metadata_props`, by key.
     pub metadata: BTreeMap<String, String>,
     /// The node name of the first convolution.
     pub first_convolution: String,
@@ -105,26 +107,27 @@ struct Inputs<'a> {
 /// One output of a graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GraphOutput {
-    /// Its name.
+    /// The output's name in the graph.
     pub name: String,
-    /// Its shape without the batch dimension, if it is declared. A size of -1 varies.
+    /// The output's shape without the batch dimension, if it is declared. A dynamic dimension is
+    /// -1.
     pub shape: Option<Vec<i64>>,
-    /// Whether it holds integers or Booleans rather than floats.
+    /// Whether the output holds integers or Booleans rather than floats.
     pub is_integer: bool,
-    /// What its last operators do.
+    /// What the last operators before the output imply about its values.
     pub ending: Ending,
 }
 
 /// What the last operators before an output say about its values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// They come from a softmax or a sigmoid.
+    /// The values come from a softmax or a sigmoid.
     Probabilities,
-    /// They come from `TopK`, so that a position is a rank and not a class.
+    /// The values come from `TopK`, so a position is a rank and not a class.
     Sorted,
-    /// An operator after the last layer may confine them to the range from 0 to 1.
+    /// An operator after the last layer may confine the values to the range from 0 to 1.
     Squashed,
-    /// Nothing is known.
+    /// The operators imply nothing about the values.
     Other,
 }
 
@@ -170,7 +173,8 @@ impl<'a> ValueInfo<'a> {
     fn shape_per_image(&self, batch: Option<u64>) -> Option<Vec<i64>> {
         let has_batch = match self.shape[..] {
             [] => return None,
-            // With a fixed batch, this is a list of varying length.
+            // If the input's batch size is fixed, a single dynamic axis is a variable-length list
+            // and not the batch.
             [None] => batch.is_none(),
             [None | Some(1), ..] => true,
             [first, ..] => first == batch,
@@ -207,8 +211,8 @@ impl<'a> Node<'a> {
 ///
 /// # Errors
 ///
-/// Fails if the file is malformed, if the graph has other inputs than images, or if it has no output
-/// of numbers.
+/// Fails if the file is malformed, if the graph has other inputs than images, or if it has no
+/// output of numbers.
 pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     complexity::check(file)?;
     let graph = get_bytes(file, model_proto::GRAPH)?;
@@ -223,7 +227,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     // Older exporters also list the weights as inputs.
     let mut inputs = value_infos(graph_proto::INPUT)?;
     inputs.retain(|input| !constants.contains_key(input.name));
-    // The mask of an adapted graph.
+    // Ignore the padding mask that `adapt` may have added.
     inputs.retain(|input| input.name != MASK_NAME.as_bytes());
     let Inputs { images: image_input, mask: mask_input, size: size_input } = split_inputs(inputs)?;
     let mut outputs = value_infos(graph_proto::OUTPUT)?;
@@ -278,8 +282,8 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     Ok(info)
 }
 
-/// Returns whether a graph with a dynamic batch size suppresses boxes. Exporters trace that loop for
-/// the images of their example, so any further image of a batch would silently get no boxes.
+/// Returns whether a graph with a dynamic batch size suppresses boxes. Exporters trace that loop
+/// for the images of their example, so any further image of a batch would silently get no boxes.
 fn has_unrolled_suppression(info: &GraphInfo, nodes: &[Node]) -> bool {
     let has_dynamic_batch = info.input_shape.first() == Some(&None);
     let has_operator = nodes.iter().any(|node| node.operator == "NonMaxSuppression");
@@ -287,7 +291,8 @@ fn has_unrolled_suppression(info: &GraphInfo, nodes: &[Node]) -> bool {
     has_dynamic_batch && (has_operator || info.has_ultralytics_nms())
 }
 
-/// Searches all nodes in `message`, including those of subgraphs and functions.
+/// Returns whether any node in `message` quantizes dynamically, including the nodes of subgraphs
+/// and functions.
 fn quantizes_dynamically(message: &[u8], message_type: MessageType) -> Result<bool, OnnxError> {
     match message_type {
         MessageType::Tensor => return Ok(false),
@@ -332,11 +337,11 @@ fn split_inputs(mut inputs: Vec<ValueInfo<'_>>) -> Result<Inputs<'_>, OnnxError>
     let mask = mask.map(|index| inputs.remove(index));
     let size = inputs.iter().position(|input| matches!(input.shape[..], [Some(2)] | [_, Some(2)]));
     let size = size.filter(|_| inputs.len() > 1).map(|index| inputs.remove(index));
-    match (inputs.pop(), inputs.is_empty()) {
-        (None, _) => Err(OnnxError::Malformed),
-        (Some(images), true) => Ok(Inputs { images, mask, size }),
-        (Some(_), false) => Err(OnnxError::Inputs(names)),
+    let images = inputs.pop().ok_or(OnnxError::Malformed)?;
+    if !inputs.is_empty() {
+        return Err(OnnxError::Inputs(names));
     }
+    Ok(Inputs { images, mask, size })
 }
 
 /// If the graph has a `ZipMap`, makes the input of that node the only output, and returns the class
@@ -368,15 +373,16 @@ fn describe_outputs(
     let producers =
         nodes.iter().flat_map(|node| node.outputs.iter().map(move |name| (*name, node)));
     let producers: HashMap<&[u8], &Node> = producers.collect();
-    let describe = |output: &ValueInfo| GraphOutput {
-        name: String::from_utf8_lossy(output.name).into(),
-        shape: output.shape_per_image(batch),
-        is_integer: data_type::is_integer(output.element_type),
-        ending: find_ending(&producers, output.name),
-    };
-    let outputs: Vec<GraphOutput> =
-        outputs.iter().filter(|output| is_number(output)).map(describe).collect();
-    if outputs.is_empty() { Err(OnnxError::NoNumericOutput) } else { Ok(outputs) }
+    let mut described = Vec::new();
+    for output in outputs.iter().filter(|output| is_number(output)) {
+        described.push(GraphOutput {
+            name: String::from_utf8_lossy(output.name).into(),
+            shape: output.shape_per_image(batch),
+            is_integer: data_type::is_integer(output.element_type),
+            ending: find_ending(&producers, output.name),
+        });
+    }
+    if described.is_empty() { Err(OnnxError::NoNumericOutput) } else { Ok(described) }
 }
 
 fn is_number(output: &ValueInfo) -> bool {
@@ -399,6 +405,7 @@ fn infer_pixel_range<'a>(
         }
         let constant = node.inputs.iter().find_map(|input| constants.get(input))?;
         match (node.operator, max_abs(constant)?) {
+            // A factor such as 1/255, or a mean such as 127.5, implies values from 0 to 255.
             ("Mul", ..0.05) | ("Div" | "Sub" | "Add", 20.0..) => return Some(PixelRange::Bytes),
             ("Sub" | "Add", 0.1..=1.0) => return Some(PixelRange::Unit),
             ("Mul" | "Div" | "Sub" | "Add", _) => {}
@@ -434,22 +441,33 @@ fn max_abs(tensor: &[u8]) -> Option<f32> {
     values.into_iter().reduce(f32::max)
 }
 
-/// Follows the first input of each operator back from the output `name`.
+/// Classifies the output `name` by its last operators, following the first input of each operator
+/// back to the last layer with weights.
 fn find_ending(producers: &HashMap<&[u8], &Node>, name: &[u8]) -> Ending {
-    let earlier = |node: &&Node| producers.get(node.inputs.first()?).copied();
-    let chain = std::iter::successors(producers.get(name).copied(), earlier).take(DEPTH_MAX);
-    let operators = chain.map(|node| node.operator.trim_start_matches("QLinear"));
-    let operators: Vec<&str> =
-        operators.take_while(|name| !LAYER_OPERATORS.contains(name)).collect();
-    match operators.iter().find(|operator| !PASS_THROUGH_OPERATORS.contains(operator)) {
-        _ if operators.contains(&"TopK") => Ending::Sorted,
-        Some(&("Softmax" | "Sigmoid")) => Ending::Probabilities,
-        _ if is_squashed(producers, name) => Ending::Squashed,
-        _ => Ending::Other,
+    let mut operators: Vec<&str> = Vec::new();
+    let mut producer = producers.get(name);
+    while let Some(node) = producer
+        && operators.len() < DEPTH_MAX
+    {
+        let operator = node.operator.trim_start_matches("QLinear");
+        if LAYER_OPERATORS.contains(&operator) {
+            break;
+        }
+        operators.push(operator);
+        producer = node.inputs.first().and_then(|input| producers.get(input));
     }
+    if operators.contains(&"TopK") {
+        return Ending::Sorted;
+    }
+    let last = operators.into_iter().find(|operator| !PASS_THROUGH_OPERATORS.contains(operator));
+    if matches!(last, Some("Softmax" | "Sigmoid")) {
+        return Ending::Probabilities;
+    }
+    if is_squashed(producers, name) { Ending::Squashed } else { Ending::Other }
 }
 
-/// Follows all inputs back from the output `name`, up to the last layers.
+/// Returns whether a squashing operator, such as a sigmoid, lies on any path from the last layers
+/// with weights to the output `name`. The search visits at most [`DEPTH_MAX`] nodes.
 fn is_squashed(producers: &HashMap<&[u8], &Node>, name: &[u8]) -> bool {
     let mut nodes = Vec::from_iter(producers.get(name).copied());
     for index in 0..DEPTH_MAX {

@@ -8,7 +8,8 @@ use super::schema::{data_location, entry_proto, graph_proto, model_proto, tensor
 
 /// The name under which a detached graph refers to the file that it came from.
 pub const DETACHED_FILE: &str = "weights";
-/// Smaller tensors stay in the graph, because shape inference may need their values.
+/// The minimum size of a detached tensor. Smaller tensors stay in the graph, because shape
+/// inference may need their values.
 const DETACHED_BYTES_MIN: usize = 64 << 10;
 
 /// Returns `file` with each large initializer as external data, at its offset in `file` itself.
@@ -17,21 +18,23 @@ const DETACHED_BYTES_MIN: usize = 64 << 10;
 ///
 /// Fails if the file is malformed.
 pub fn detach_weights(file: &[u8]) -> Result<Vec<u8>, OnnxError> {
-    let detach = |tensor: &[u8]| {
-        // A location could otherwise redirect a detached tensor to a file of the node.
-        let locations = [tensor_proto::EXTERNAL_DATA, tensor_proto::DATA_LOCATION];
-        rewrite(tensor, tensor_proto::RAW_DATA, &locations, |data| {
-            if data.len() < DETACHED_BYTES_MIN {
-                return Ok(field(tensor_proto::RAW_DATA, data));
-            }
-            Ok(reference(data.as_ptr().addr() - file.as_ptr().addr(), data.len()))
-        })
-    };
     rewrite(file, model_proto::GRAPH, &[], |graph| {
         let detached = rewrite(graph, graph_proto::INITIALIZER, &[], |tensor| {
-            Ok(field(graph_proto::INITIALIZER, &detach(tensor)?))
+            Ok(field(graph_proto::INITIALIZER, &detach_tensor(tensor, file)?))
         });
         Ok(field(model_proto::GRAPH, &detached?))
+    })
+}
+
+/// Copies `tensor`, which is a slice of `file`, and replaces large data by a reference into `file`.
+fn detach_tensor(tensor: &[u8], file: &[u8]) -> Result<Vec<u8>, OnnxError> {
+    // Drop any existing location, which could redirect the tensor to a local file of the node.
+    let locations = [tensor_proto::EXTERNAL_DATA, tensor_proto::DATA_LOCATION];
+    rewrite(tensor, tensor_proto::RAW_DATA, &locations, |data| {
+        if data.len() < DETACHED_BYTES_MIN {
+            return Ok(field(tensor_proto::RAW_DATA, data));
+        }
+        Ok(reference(data.as_ptr().addr() - file.as_ptr().addr(), data.len()))
     })
 }
 

@@ -8,7 +8,7 @@ pub enum OnnxError {
     /// The file is not a protobuf message, or has no graph with an input.
     #[error("the file is truncated or is not an ONNX file: export the model again")]
     Malformed,
-    /// The graph has these inputs.
+    /// The graph has unsupported inputs besides the images. Holds the names of all inputs.
     #[error(
         "the model has the inputs {}: export it with images as its only input. For Keras, export a \
          SavedModel and convert that with tf2onnx",

@@ -12,17 +12,19 @@ use super::schema::{
 };
 use super::{DEPTH_MAX, MessageType, OnnxError};
 
-/// No message of `onnx.proto` has a field with a higher number.
+/// An upper bound on the field numbers of all messages in `onnx.proto`.
 const FIELD_NUMBER_MAX: u64 = 32;
 
-/// Two files with equal fingerprints compute the same outputs, in the order of their names.
+/// The digests of an ONNX file's graph and weights. Two files with equal fingerprints compute the
+/// same outputs, when the outputs are sorted by name.
 ///
-/// Tables store these digests, so a change to their definition makes every table refuse its model.
+/// Result tables store these digests to recognize their model. If the definition changes, every
+/// existing table rejects the model that wrote it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Fingerprint {
-    /// Covers the operators, their attributes and their connections.
+    /// The digest of the operators, their attributes and their connections.
     pub graph: Digest,
-    /// Covers the types, shapes and values of all tensors.
+    /// The digest of the types, shapes and values of all tensors.
     pub weights: Digest,
 }
 
@@ -32,7 +34,8 @@ pub struct Fingerprint {
 ///
 /// Fails if the file is malformed or nested too deeply.
 pub fn fingerprint(file: &[u8]) -> Result<Fingerprint, OnnxError> {
-    // These names have a meaning: an empty one omits an argument, and a manifest selects outputs.
+    // Names that carry meaning get fixed indices: the empty name marks an omitted argument, and a
+    // manifest selects outputs by name.
     let mut names = vec![&b""[..]];
     for output in get_repeated(get_bytes(file, model_proto::GRAPH)?, graph_proto::OUTPUT)? {
         names.push(get_bytes(output, value_info_proto::NAME)?);
@@ -48,7 +51,7 @@ pub fn fingerprint(file: &[u8]) -> Result<Fingerprint, OnnxError> {
 }
 
 struct GraphWalk<'a> {
-    /// Numbers the names of values in the order of their first use.
+    /// The index that replaces each value's name in the hash, assigned in the order of first use.
     indices: BTreeMap<&'a [u8], u64>,
     /// The digest of each tensor, with the index of its name unless it is an attribute.
     tensors: Vec<(Option<u64>, Digest)>,
@@ -68,7 +71,8 @@ impl<'a> GraphWalk<'a> {
     ) -> Result<Digest, OnnxError> {
         let depth = depth.checked_sub(1).ok_or(OnnxError::TooDeep(DEPTH_MAX))?;
         let mut hasher = Hasher::new();
-        // Writers may order the fields in any way. By number, a graph's nodes come first.
+        // Writers may order the fields in any way, so hash them by field number. This visits a
+        // graph's nodes first.
         for number in (1..=FIELD_NUMBER_MAX).filter(|number| !is_metadata(message_type, *number)) {
             for field in fields(message) {
                 let field = field?;

@@ -99,7 +99,9 @@ pub(crate) fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, On
     let mut payloads = Vec::new();
     for field in fields(message) {
         let field = field?;
-        if let (true, Value::Bytes(bytes)) = (field.number == number, field.value) {
+        if field.number == number
+            && let Value::Bytes(bytes) = field.value
+        {
             payloads.push(bytes);
         }
         if payloads.len() > FIELDS_MAX {

@@ -143,7 +143,8 @@ pub(super) mod data_type {
         matches!(element_type, FLOAT | FLOAT16 | DOUBLE)
     }
 
-    /// The values between `UINT8` and `INT64` are the integers of the widths in between.
+    /// Returns whether the type is an integer or a Boolean. All enum values from `UINT8` to `INT64`
+    /// are integer types.
     pub(crate) fn is_integer(element_type: u64) -> bool {
         matches!(element_type, UINT8..=INT64 | BOOL | UINT32 | UINT64)
     }

@@ -2,26 +2,27 @@
 //!
 //! A postprocessor runs in the node, outside the sandbox, and an untrusted model chooses the shapes
 //! and the values of its tensors. A model of a few hundred bytes can return 65,536 tied classes for
-//! each pixel, or a billion boxes. So all work that grows faster than the tensors themselves is paid
-//! for from a [`Budget`], before it is done.
+//! each pixel, or a billion boxes. So all work that grows faster than the tensors themselves is
+//! paid for from a [`Budget`], before it is done.
 //!
-//! The budget counts steps and bytes instead of measuring them. An image therefore gets the same row
-//! on every machine, however busy that machine is.
+//! The budget counts steps and bytes instead of measuring them. An image therefore gets the same
+//! row on every machine, however busy that machine is.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::OutputError;
 
-/// Any image may take this many steps. A step is about one comparison of two scores or boxes, so
-/// these take a few seconds. They are enough to suppress the largest set of candidate boxes.
-/// A large mask is [granted](Budget::grant) further steps, up to about a minute.
+/// The initial step budget of each image. A step is about one comparison of two scores or boxes, so
+/// the budget lasts a few seconds, which is enough for non-maximum suppression of the largest set
+/// of candidate boxes. A large mask is [granted](Budget::grant) further steps, up to about a
+/// minute.
 const BASE_STEPS: u64 = 1 << 29;
 /// The memory that one image may use beside its tensors, in bytes.
 pub(super) const BYTES_MAX: usize = 256 << 20;
 
-/// Asks the work on a task to end early, because nobody needs its rows any more. All clones of a
-/// signal are the same signal.
+/// A cancellation flag for the work on a task whose rows are no longer needed. All clones share the
+/// same flag.
 #[derive(Clone, Debug, Default)]
 pub struct StopSignal(Arc<AtomicBool>);
 
@@ -49,13 +50,13 @@ impl Budget<'_> {
         Budget { steps_left: BASE_STEPS, bytes_left: BYTES_MAX, stop }
     }
 
-    /// Adds the `steps` that a part of the image deserves, such as one line of its pixels. Work that
-    /// is granted piece by piece fails early if it is out of proportion.
+    /// Adds `steps` to the budget, as the allowance for a part of the image such as one line of
+    /// pixels. Granting steps incrementally makes excessive work fail early.
     pub(super) fn grant(&mut self, steps: usize) {
         self.steps_left += steps as u64;
     }
 
-    /// Pays for `steps` of work.
+    /// Deducts `steps` of work from the budget.
     ///
     /// # Errors
     /// Too few steps are left, or the task should stop.
@@ -68,7 +69,8 @@ impl Budget<'_> {
         Ok(())
     }
 
-    /// Pays for the memory of `count` items of `item_bytes` each.
+    /// Deducts the memory of `count` items of `item_bytes` each from the budget, and one step per
+    /// item.
     ///
     /// # Errors
     /// Too little memory is left, or the task should stop.

@@ -41,12 +41,12 @@ pub type Prediction = (String, f32);
 pub struct LabelSet {
     /// One label per output of `head`.
     pub labels: Vec<String>,
-    /// Takes the model's unit embeddings.
+    /// The linear head that maps the model's L2-normalized embeddings to one logit per label.
     pub head: LinearHead,
 }
 
 impl LabelSet {
-    /// Serializes it for [`OutputSpec::parameters`].
+    /// Serializes the label set as TOML, for [`OutputSpec::parameters`].
     pub fn to_bytes(&self) -> Vec<u8> {
         toml::to_string(self).expect("a label set is a table").into_bytes()
     }
@@ -81,7 +81,7 @@ pub(super) struct Classification<'a> {
     manifest: &'a Manifest,
     labels: &'a [String],
     head: Option<&'a LinearHead>,
-    /// Unused if there is a head.
+    /// The output with the class scores. Unused if there is a linear head.
     scores: Option<&'a Output>,
     embedding: Embedding<'a>,
 }
@@ -158,24 +158,37 @@ impl<'a> Classification<'a> {
             if matches!(activation, Activation::Softmax | Activation::Auto) {
                 return Err(OutputError::SingleScore);
             }
+            // A binary classifier returns only the probability of its positive class.
             confidences = vec![1.0 - positive, *positive];
         }
-        let embedding = self.spec.has_embedding.then(|| self.embedding.extract(tensors, budget));
-        let embedding = embedding.transpose()?.map(|values| self.embedding.to_value(values));
+        let embedding = if self.spec.has_embedding {
+            let values = self.embedding.extract(tensors, budget)?;
+            Some(self.embedding.to_value(values))
+        } else {
+            None
+        };
         Ok(row(self.spec, self.rank(name, &confidences, budget)?, embedding))
     }
 
-    /// The task of the job decides how logits become probabilities, if it is not the model's `own`.
+    /// Returns the activation that turns logits into probabilities for this job. A job whose task
+    /// differs from the model's task can override the model's `own` activation.
     fn activation_for_task(&self, own: Activation, classes: usize) -> Activation {
-        match (own, self.spec.kind, self.manifest.task) {
-            (Activation::None, ..) => own,
-            (_, OutputKind::MultiLabel, _) => Activation::Sigmoid,
-            (.., OutputKind::MultiLabel) if classes > 1 => Activation::Softmax,
-            _ => own,
+        if own == Activation::None {
+            // The scores are already probabilities.
+            return own;
         }
+        if self.spec.kind == OutputKind::MultiLabel {
+            return Activation::Sigmoid;
+        }
+        if self.manifest.task == OutputKind::MultiLabel && classes > 1 {
+            // The job asks a multi-label model for a single label.
+            return Activation::Softmax;
+        }
+        own
     }
 
-    /// Returns the top labels in descending order, at least one.
+    /// Returns the labels that `--top` and `--threshold` select, most confident first. The best
+    /// label is always included.
     fn rank(
         &self,
         output: &str,
@@ -223,16 +236,18 @@ impl Postprocessor for Classification<'_> {
     }
 }
 
-/// Encodes what `spec` asks for of a ranking, best first, and an embedding. The best label has its
-/// columns even if it is below the threshold.
+/// Encodes a classifier's row from a `ranking` (best first) and an embedding, with the columns that
+/// `spec` requests. The columns `label` and `confidence` hold the best label even if it is below
+/// the threshold.
 pub fn row(spec: &OutputSpec, mut ranking: Vec<Prediction>, embedding: Option<Floats>) -> Outcome {
     let values = |(label, confidence)| vec![Value::Text(label), Value::Float(confidence)];
     let mut record = ranking.first().cloned().map_or(vec![Value::Null; 2], values);
     ranking.retain(|(_, confidence)| spec.threshold.is_none_or(|limit| *confidence > limit));
-    record.push(match spec.has_ranking() {
-        true => Value::List(ranking.into_iter().map(values).map(Value::Struct).collect()),
-        false => Value::Null,
-    });
+    if spec.has_ranking() {
+        record.push(Value::List(ranking.into_iter().map(values).map(Value::Struct).collect()));
+    } else {
+        record.push(Value::Null);
+    }
     if spec.has_embedding {
         record.extend(embedding.map(Value::Floats));
     }
@@ -256,22 +271,21 @@ pub fn prediction(outcome: &Outcome) -> Result<Option<Prediction>, &str> {
 /// # Errors
 /// The message of an error row.
 pub fn ranking(outcome: &Outcome) -> Result<Vec<Prediction>, &str> {
-    let of_value = |value: &Value| match value {
-        Value::Struct(fields)
-            if let [Value::Text(label), Value::Float(confidence)] = &fields[..] =>
+    let record = Record::decode(outcome)?;
+    let Value::List(entries) = record.get(TOP) else { return Ok(Vec::new()) };
+    let mut ranking = Vec::new();
+    for entry in entries {
+        if let Value::Struct(fields) = entry
+            && let [Value::Text(label), Value::Float(confidence)] = &fields[..]
         {
-            Some((label.clone(), *confidence))
+            ranking.push((label.clone(), *confidence));
         }
-        _ => None,
-    };
-    Ok(match Record::decode(outcome)?.get(TOP) {
-        Value::List(entries) => entries.iter().filter_map(of_value).collect(),
-        _ => Vec::new(),
-    })
+    }
+    Ok(ranking)
 }
 
-/// Compares the rows of a job with their true labels. An error row is wrong. Only the rows of a
-/// classifier count. [`Accuracy::classes`] stays empty.
+/// Compares the rows of a classification job with their true labels. An error row counts as a wrong
+/// prediction, and jobs with other tasks count nothing. [`Accuracy::classes`] stays empty.
 pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
     let mut accuracy = Accuracy::default();
     if !spec.kind.is_classifier() {
@@ -294,8 +308,11 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
 /// A model without labels predicts the numbers of its outputs, so any number may be one of them.
 pub fn can_predict(labels: &[String]) -> impl Fn(&str) -> bool {
     let known: HashSet<&str> = labels.iter().map(String::as_str).collect();
-    move |label| match known.is_empty() {
-        true => label.parse::<u32>().is_ok_and(|number| number.to_string() == label),
-        false => known.contains(label),
+    move |label| {
+        if known.is_empty() {
+            label.parse::<u32>().is_ok_and(|number| number.to_string() == label)
+        } else {
+            known.contains(label)
+        }
     }
 }

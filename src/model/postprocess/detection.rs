@@ -37,22 +37,22 @@ pub struct Detections {
     pub width: u32,
     /// The height of the upright, full-size image, in pixels.
     pub height: u32,
-    /// The most confident box comes first.
+    /// The detected objects, most confident first.
     pub boxes: Vec<Detection>,
 }
 
-/// One object.
+/// An object that a detector has found.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Detection {
     /// The object's class.
     pub label: String,
-    /// From 0 to 1.
+    /// The detector's confidence, from 0 to 1.
     pub confidence: f32,
-    /// `[x0, y0, x1, y1]`, in pixels of the upright, full-size image.
+    /// The bounding box `[x0, y0, x1, y1]`, in pixels of the upright, full-size image.
     pub bounds: [f32; 4],
     /// The mask, the keypoints or the corners, if the model has them.
     pub detail: Option<BoxDetail>,
-    /// The result of the second model, in a job that has one.
+    /// The second model's result for the crop of this box, in a job with `--each-box`.
     pub crop: Option<Value>,
 }
 
@@ -72,7 +72,8 @@ impl Detection {
         else {
             return None;
         };
-        // Both further fields are optional, but only a crop is a struct.
+        // The detail and the crop are both optional. Only the crop is a struct, which tells them
+        // apart.
         let detail = rest.first().and_then(BoxDetail::from_value);
         let crop = rest.last().filter(|field| matches!(field, Value::Struct(_))).cloned();
         let bounds = Vec::from_iter(bounds.values()).try_into().ok()?;
@@ -105,7 +106,7 @@ pub fn row(Detections { width, height, boxes }: Detections) -> Outcome {
 /// Decodes the result of [`row`].
 ///
 /// # Errors
-/// Why the row has no boxes, as an error row would say it.
+/// The message of an error row, or a message that the row has no boxes.
 pub fn of_row(outcome: &Outcome) -> Result<Detections, &str> {
     of_record(&Record::decode(outcome)?).ok_or("the model returned no boxes")
 }
@@ -235,8 +236,8 @@ fn add_details<'a>(
     Ok(())
 }
 
-/// Converts x and y in pixels of the input tensor, and perhaps a confidence. As in Ultralytics, a
-/// keypoint outside of the image moves to the image's edge.
+/// Converts `values` (x and y in pixels of the input tensor, and optionally a confidence) to a
+/// keypoint in the image. As in Ultralytics, a keypoint outside the image is clamped to its edge.
 fn to_keypoint(values: &[f32], plan: &Plan, image: Geometry) -> Keypoint {
     let [x, y] = plan.to_image([values[0], values[1]]);
     Keypoint {
@@ -246,7 +247,8 @@ fn to_keypoint(values: &[f32], plan: &Plan, image: Geometry) -> Keypoint {
     }
 }
 
-/// Undoes the padding or the crop, and the resizing, of corners in pixels of the input tensor.
+/// Converts a box from pixels of the input tensor to pixels of the full image, undoing the padding,
+/// cropping and resizing.
 fn to_image_pixels([x0, y0, x1, y1]: [f32; 4], plan: &Plan, image: Geometry) -> [f32; 4] {
     let [[x0, y0], [x1, y1]] = [[x0, y0], [x1, y1]].map(|corner| plan.to_image(corner));
     let [left, top] = [image.left, image.top].map(|pixels| pixels as f32);

@@ -12,16 +12,17 @@ use crate::manifest::Manifest;
 use crate::tensor::NamedTensors;
 use crate::vector::normalize;
 
-/// The position of the embedding in a row. The values before it are those of a classifier.
+/// The position of the embedding in a row. The earlier positions hold a classifier's values.
 const POSITION: usize = 3;
-/// A value is copied four times on its way into a row.
+/// The memory that is charged per embedding value, which is copied four times on its way into a
+/// row.
 const BYTES_PER_VALUE: usize = 4 * size_of::<f32>();
 
 pub(super) fn column() -> Column {
     Column::new("embedding", POSITION, ColumnType::list(ColumnType::Float))
 }
 
-/// The postprocessor of embedding models, and the part of a classifier's that adds the embedding.
+/// The postprocessor of embedding models. Classifiers also use it to extract their embeddings.
 pub(super) struct Embedding<'a> {
     pub(super) output: Option<&'a str>,
     is_normalized: bool,
@@ -35,7 +36,8 @@ impl<'a> Embedding<'a> {
         Embedding { output, is_normalized: spec.is_normalized }
     }
 
-    /// Returns the model's own values: its vector, or the first of its tokens.
+    /// Returns the embedding without normalizing it: the output vector, or the first of a list of
+    /// tokens.
     pub(super) fn extract(
         &self,
         tensors: &NamedTensors,
@@ -91,7 +93,8 @@ pub fn is_included(spec: &OutputSpec) -> bool {
     spec.has_embedding && spec.each_box.is_none() || spec.kind == OutputKind::Embedding
 }
 
-/// Returns the length of the embedding in a row that `spec` describes, if it has one.
+/// Returns the length of the embedding in a row that `spec` describes, or `None` if the row has no
+/// embedding.
 pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
     if !is_included(spec) {
         return None;
@@ -102,7 +105,8 @@ pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
     }
 }
 
-/// Returns the length of the embeddings in the rows that `spec` describes, if the model declares it.
+/// Returns the length of the embeddings in the rows that `spec` describes, if the model declares
+/// it.
 pub fn declared_length(spec: &OutputSpec, manifest: &Manifest) -> Option<u32> {
     if let Some(crops) = spec.of_crops() {
         return declared_length(&crops, &manifest.each_box.as_ref()?.manifest);
@@ -113,7 +117,8 @@ pub fn declared_length(spec: &OutputSpec, manifest: &Manifest) -> Option<u32> {
     let name = Embedding::new(spec, manifest).output?;
     let shape = manifest.outputs.iter().find(|output| output.name == name)?.shape.as_ref()?;
     let length = u32::try_from(*shape.iter().rfind(|size| **size != 1)?).ok()?;
-    // Each error row takes the space of the declared length, which the model chooses freely.
+    // In a fixed-length column, even an error row takes the space of a whole embedding. The model
+    // is untrusted, so ignore a length that no row could hold.
     (length as usize <= RESULT_BYTES_MAX / size_of::<f32>()).then_some(length)
 }
 
@@ -127,7 +132,7 @@ pub fn fix_length(schema: &mut Schema, length: u32) {
 /// Returns the embedding in a row of this postprocessor, or of a classifier.
 ///
 /// # Errors
-/// Why there is none, as an error row would say it.
+/// The message of an error row, or a message that the row has no embedding.
 pub fn of_row(outcome: &Outcome) -> Result<Vec<f32>, &str> {
     match Record::decode(outcome)?.get(POSITION) {
         Value::Floats(embedding) => Ok(embedding.values().collect()),

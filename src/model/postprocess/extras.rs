@@ -15,8 +15,8 @@ use super::schema;
 
 const METADATA: &str = "metadata";
 const NAME_LENGTH_MAX: usize = 64;
-/// The extra values of a row begin no earlier than here. Readers look for a label, an embedding or a
-/// map at the earlier positions, whatever the task is.
+/// The lowest position of an extra value in a row. Readers look for a label, an embedding or a map
+/// at the earlier positions, whatever the task is.
 const FIRST_POSITION_MIN: usize = super::maps::DEPTH_MAX + 1;
 const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
 
@@ -26,7 +26,8 @@ pub enum ColumnError {
     /// The job has this many extra models.
     #[error("--also was given {0} times, but the limit is {EXTRA_MODELS_MAX}: run a second job")]
     TooMany(usize),
-    /// A query could not name this column, or would take it for the field of a struct.
+    /// The column name is empty, is too long, or has characters that a table query would misread,
+    /// such as a dot.
     #[error(
         "--also cannot name a column {0:?}: use 1 to {NAME_LENGTH_MAX} letters, digits, hyphens or \
          underscores"
@@ -49,7 +50,7 @@ pub enum ColumnError {
 /// are `taken`. Case does not count, because Spark and DuckDB ignore it.
 ///
 /// # Errors
-/// There are too many names, or one is invalid or taken.
+/// There are too many names, or a name is invalid or taken.
 pub fn check_names(names: &[&str], taken: &[&str]) -> Result<(), ColumnError> {
     if names.len() > EXTRA_MODELS_MAX {
         return Err(ColumnError::TooMany(names.len()));
@@ -101,7 +102,8 @@ pub(super) fn columns(spec: &OutputSpec) -> Vec<Column> {
     columns
 }
 
-/// The task `raw` has one value for each output.
+/// Returns the position of the first extra value in a row. It depends on the number of outputs,
+/// because the task `raw` has one value per output.
 fn first_position(spec: &OutputSpec) -> usize {
     FIRST_POSITION_MIN.max(spec.outputs.len())
 }

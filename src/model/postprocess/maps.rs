@@ -1,8 +1,8 @@
 //! Rows with one value per pixel: a class, an opacity or a depth.
 //!
-//! A mask has the size of the upright image. The model's values are interpolated to that size one line
-//! at a time, so memory does not grow with classes times pixels. A depth map keeps the model's resolution,
-//! because it hardly compresses.
+//! A mask has the size of the upright image. The model's values are interpolated to that size one
+//! line at a time, so memory does not grow with classes times pixels. A depth map keeps the model's
+//! resolution, because it hardly compresses.
 
 mod drawing;
 mod grid;
@@ -24,13 +24,14 @@ use super::{OutputError, Postprocessor, StopSignal, finite_values, label_of, sel
 use crate::manifest::{Activation, Manifest, Output, Role};
 use crate::tensor::{Elements, NamedTensors, Tensor};
 
-/// A 16-bit PNG holds the indices of this many classes.
+/// The maximum number of classes, whose indices must fit a 16-bit PNG.
 const CLASSES_MAX: usize = 1 << 16;
-/// Each pixel of a mask may take this many steps, so a model with at most 256 classes is never too
-/// slow. A model with more classes is too slow only if that many of them can win the same pixels.
+/// The step budget per pixel of a mask. A model with at most 256 classes never exceeds it. A model
+/// with more classes exceeds it only if more than 256 of them compete for the same pixels.
 const STEPS_PER_PIXEL: usize = 256;
-/// Opacities leave their range by less than this, after a cubic resize. Logits that stayed within it
-/// would never tell a subject from its background.
+/// How far values may lie outside the range 0 to 1 and still count as opacities. A cubic resize
+/// overshoots by less, and logits in so narrow a range could not separate a subject from its
+/// background.
 const OVERSHOOT_MAX: f32 = 0.25;
 
 // The positions of the values in a row, after the width and the height.
@@ -59,10 +60,11 @@ pub(super) fn schema(kind: OutputKind) -> Schema {
     Schema::new(columns)
 }
 
-/// Returns the values of a row's map, in row-major order: class indices, opacities from 0 to 1, or depths.
+/// Returns the values of a row's map, in row-major order: class indices, opacities from 0 to 1, or
+/// depths.
 ///
 /// # Errors
-/// Why the row has no map, as an error row would say it.
+/// The message of an error row, or a message that the row has no map.
 pub fn values_of_row(kind: OutputKind, outcome: &Outcome) -> Result<Vec<f32>, &str> {
     let record = Record::decode(outcome)?;
     let map = map_of(&record).ok_or("the model returned no map")?;
@@ -81,14 +83,16 @@ fn map_of(record: &Record) -> Option<Map> {
     Map::decode(file)
 }
 
-/// Returns how a plane with such `values` becomes opacities. Returns `None` if they are neither that
-/// nor logits, such as class indices.
+/// Infers the activation that turns a plane's `values` into opacities. Returns `None` if the values
+/// are neither opacities nor logits, but class indices, for example.
 pub fn activation_of(values: &[f32]) -> Option<Activation> {
     let (min, max) = range_of(values.iter());
     if min >= -OVERSHOOT_MAX && max <= 1.0 + OVERSHOOT_MAX {
         Some(Activation::None)
+    } else if min < 0.0 {
+        Some(Activation::Sigmoid)
     } else {
-        (min < 0.0).then_some(Activation::Sigmoid)
+        None
     }
 }
 
@@ -102,7 +106,7 @@ fn range_of<'a>(values: impl Iterator<Item = &'a f32>) -> (f32, f32) {
     values.fold((f32::MAX, f32::MIN), |(min, max), value| (min.min(*value), max.max(*value)))
 }
 
-/// Returns the classes that have pixels, the largest one first.
+/// Returns the classes that have pixels, in descending order of their pixel `counts`.
 fn largest_classes(counts: &[u64]) -> Vec<usize> {
     let mut classes = Vec::from_iter((0..counts.len()).filter(|class| counts[*class] > 0));
     classes.sort_by_key(|class| Reverse(counts[*class]));
@@ -134,7 +138,7 @@ impl<'a> Mapper<'a> {
         let extent = plan.image_extent().ok_or(OutputError::Cropped)?;
         let mut planes = self.planes(&output.name, tensor, plan.tensor_size())?;
         if self.kind != OutputKind::Depth && planes.len_of(Axis(0)) == 1 {
-            // A segmentation makes two planes of this one.
+            // A segmentation expands the single plane to two planes.
             budget.reserve(planes.len(), 2 * size_of::<f32>())?;
             planes = self.interpret_single_plane(output, planes)?;
         }
@@ -148,7 +152,8 @@ impl<'a> Mapper<'a> {
         Ok(Record(size.into_iter().chain(values).collect()).encode())
     }
 
-    /// Returns `[planes, height, width]`, for an input tensor of this width and height.
+    /// Converts an output `tensor` to `[planes, height, width]`. `input` is the width and height of
+    /// the model's input.
     fn planes(
         &self,
         name: &str,
@@ -166,7 +171,9 @@ impl<'a> Mapper<'a> {
         planes.filter(|planes| is_floats && planes.len_of(Axis(0)) <= planes_max).ok_or(wrong_shape)
     }
 
-    /// A matte needs opacities. A segmentation needs two classes, of which the first is a threshold.
+    /// Converts a single-plane output for the task. Matting gets opacities. Segmentation gets the
+    /// scores of two classes: a constant threshold for the background, and the plane itself for the
+    /// foreground.
     fn interpret_single_plane(
         &self,
         output: &Output,
@@ -209,8 +216,8 @@ impl Postprocessor for Mapper<'_> {
     }
 }
 
-/// Resizes the scores before it takes the best class, as transformers does. Resizing the classes would
-/// give other edges.
+/// Returns the values of the columns `mask` and `areas`. As in transformers, the scores are resized
+/// before the argmax, because resizing the class indices would give different edges.
 fn segment(grid: &Grid, labels: &[String], budget: &mut Budget) -> Result<Vec<Value>, OutputError> {
     let classes = grid.plane_count();
     if !labels.is_empty() && labels.len() != classes {
@@ -228,11 +235,12 @@ fn segment(grid: &Grid, labels: &[String], budget: &mut Budget) -> Result<Vec<Va
         Ok(())
     })?;
     let pixels = counts.iter().sum::<u64>() as f64;
-    let area = |class: usize| {
+    let mut areas = Vec::new();
+    for class in largest_classes(&counts) {
+        let label = Value::Text(label_of(labels, class)?);
         let fraction = Value::Float((counts[class] as f64 / pixels) as f32);
-        label_of(labels, class).map(|label| Value::Struct(vec![Value::Text(label), fraction]))
-    };
-    let areas = largest_classes(&counts).into_iter().map(area).collect::<Result<_, _>>()?;
+        areas.push(Value::Struct(vec![label, fraction]));
+    }
     Ok(vec![Value::Bytes(mask), Value::List(areas)])
 }
 

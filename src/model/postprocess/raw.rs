@@ -11,30 +11,34 @@ use super::budget::Budget;
 use super::{OutputError, Postprocessor, StopSignal, tensor};
 use crate::tensor::{Elements, NamedTensors, Tensor};
 
-/// The columns that a table has by itself. An output of such a name gets a prefix.
+/// The column names that dlc itself uses. An output with such a name gets the prefix `output_`.
 const RESERVED_NAMES: [&str; 4] = ["file", "error", "model", "digest"];
-/// An empty tensor such as `[1000000000, 0]` costs a model nothing, but has this many lists.
+/// The maximum number of lists at each nesting level of an output. An empty tensor such as
+/// `[1000000000, 0]` costs a model nothing, but would become a billion lists.
 const LISTS_MAX: usize = 1 << 20;
 
 pub(super) fn schema(spec: &OutputSpec) -> Schema {
     let mut taken = BTreeSet::from(RESERVED_NAMES.map(String::from));
-    let column = |(position, output): (usize, &SelectedOutput)| {
+    let mut columns = Vec::new();
+    for (position, output) in spec.outputs.iter().enumerate() {
         let element = if output.is_integer { ColumnType::Integer } else { ColumnType::Float };
         let kind = (0..output.rank).fold(element, |kind, _| ColumnType::list(kind));
         let name = column_name(output, spec, &mut taken);
-        Column { is_exact: true, ..Column::new(&name, position, kind) }
-    };
-    Schema::new(spec.outputs.iter().enumerate().map(column).collect())
+        columns.push(Column { is_exact: true, ..Column::new(&name, position, kind) });
+    }
+    Schema::new(columns)
 }
 
-/// `taken` has the names so far in lower case, because Spark and DuckDB ignore case.
+/// Returns a unique column name for `output`, and adds it to `taken`. That set holds lowercase
+/// names, because Spark and DuckDB ignore case.
 fn column_name(output: &SelectedOutput, spec: &OutputSpec, taken: &mut BTreeSet<String>) -> String {
     let mut name = output.name.clone();
-    let is_other =
-        |name: &str| spec.outputs.iter().any(|other| other.name == name && other != output);
-    while is_other(&name) || !taken.insert(name.to_lowercase()) {
+    while taken.contains(&name.to_lowercase())
+        || spec.outputs.iter().any(|other| other.name == name && other != output)
+    {
         name.insert_str(0, "output_");
     }
+    taken.insert(name.to_lowercase());
     name
 }
 
@@ -79,7 +83,7 @@ fn to_value(
     }
 }
 
-/// Pays for the value that [`nest`] makes of an output with this `shape`.
+/// Charges the budget for the value that [`nest`] builds from an output with this `shape`.
 fn reserve(
     shape: &[usize],
     output: &SelectedOutput,
@@ -110,6 +114,7 @@ fn column_shape(shape: &[usize], rank: usize) -> Option<Vec<usize>> {
     }
 }
 
+/// Converts a tensor to nested lists, with one level per dimension.
 fn nest(tensor: &Tensor) -> Value {
     match (&tensor.shape[..], &tensor.elements) {
         ([], Elements::Floats(values)) => Value::Float(values[0]),

@@ -10,7 +10,8 @@ use super::detection::DEFAULT_THRESHOLD;
 use super::embedding::declared_length;
 use crate::manifest::{ExtraModel, LABELS_MAX, Manifest, Output, Role, YoloHead};
 
-/// A model that crops images of these sizes makes no maps. If it crops only others, they get error rows.
+/// The image sizes with which a model is tested for cropping. A model that crops either size is
+/// refused for per-pixel tasks. If it crops only other sizes, those images get error rows.
 const USUAL_IMAGE_SIZES: [(u32, u32); 2] = [(640, 480), (480, 640)];
 /// The default of `--overlap`, as in SAHI.
 const DEFAULT_OVERLAP: f64 = 0.2;
@@ -18,30 +19,31 @@ const DEFAULT_OVERLAP: f64 = 0.2;
 /// The options of `infer` that concern the rows.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct OutputRequest {
-    /// `--task`. The default is the model's own.
+    /// `--task`: what to compute. The default is the model's own task.
     pub task: Option<OutputKind>,
     /// `--output`: the names of the outputs to use.
     pub outputs: Vec<String>,
-    /// `--top`, at least 1.
+    /// `--top`: the number of ranked labels per image, at least 1.
     pub top: Option<u32>,
-    /// `--threshold`, from 0 to 1.
+    /// `--threshold`: the confidence that a label or a box must exceed, from 0 to 1.
     pub threshold: Option<f32>,
-    /// `--embeddings`.
+    /// `--embeddings`: whether the rows include the embedding.
     pub has_embedding: bool,
-    /// `--normalize`.
+    /// `--normalize`: whether embeddings are scaled to unit L2 norm.
     pub is_normalized: bool,
-    /// `--full-decode`.
+    /// `--full-decode`: whether images are always decoded at their full resolution.
     pub is_full_decode: bool,
-    /// `--tile`, in pixels.
+    /// `--tile`: the side of the tiles on which a detector runs, in pixels.
     pub tile: Option<u32>,
-    /// `--overlap`, as a share of a tile's side.
+    /// `--overlap`: the overlap of neighboring tiles, as a fraction of a tile's side.
     pub overlap: Option<f64>,
-    /// `--metadata`.
+    /// `--metadata`: whether the rows include the metadata of each image file.
     pub has_metadata: bool,
 }
 
 impl OutputRequest {
-    /// Divides the options of a chain into those of its detector, and those of its second model.
+    /// Splits the options of a job with `--each-box` into a request for the detector and a request
+    /// for the second model, in that order.
     pub fn split(&self) -> [OutputRequest; 2] {
         let mut second = self.clone();
         let detector = OutputRequest {
@@ -101,13 +103,13 @@ pub enum RequestError {
         /// The option as the user typed it.
         option: &'static str,
     },
-    /// The task needs the whole image.
+    /// This task needs the whole image, but the model's preprocessing crops it.
     #[error(
         "crops its images, so {0} would miss their edges: give it a preprocessing that resizes the \
          whole image, or pads it"
     )]
     Cropped(OutputKind),
-    /// The tiles would not advance.
+    /// The tile size is zero or missing, or the overlap is out of range.
     #[error("needs a --tile of at least 1 pixel, and an --overlap from 0 to below 1")]
     Tiling,
     /// The detector gives each box this field, which cannot be merged across tiles.
@@ -117,16 +119,16 @@ pub enum RequestError {
         .0.name()
     )]
     TiledField(BoxField),
-    /// The second model of a chain has this task.
+    /// The model of `--each-box` has this task, which gives neither labels nor an embedding.
     #[error("runs the task {0}, but --each-box takes a classifier or an embedding model")]
     CropTask(OutputKind),
     /// The model already has a second model.
     #[error("has a second model already, and there is no third stage: remove --each-box")]
     ThirdStage,
-    /// A chain or a bundle would become a part of another one.
+    /// A chain (`--each-box`) or a bundle (`--also`) would be nested in another chain or bundle.
     #[error("consists of several models already: name each of those models instead")]
     Composite,
-    /// The labels belong to another output.
+    /// The number of the model's labels differs from the number of classes in the requested output.
     #[error(
         "has {labels} labels, but its output {name:?} has {classes} classes: correct the labels, \
          or use --task raw"
@@ -134,12 +136,12 @@ pub enum RequestError {
     LabelCount {
         /// The requested output.
         name: String,
-        /// The number of its classes.
+        /// The number of classes in the output.
         classes: u64,
         /// The number of the model's labels.
         labels: usize,
     },
-    /// Each row would have this many bytes.
+    /// Each row would have this many bytes, which exceeds the limit.
     #[error(
         "returns {:.1} MiB per image, but a row holds at most {} MiB: choose smaller outputs with \
          --output, or export the model with a smaller one",
@@ -151,7 +153,7 @@ pub enum RequestError {
 /// Parses a value for [`OutputRequest::threshold`].
 ///
 /// # Errors
-/// It is not a number from 0 to 1.
+/// Fails if `text` is not a number from 0 to 1.
 pub fn parse_threshold(text: &str) -> Result<f32, &'static str> {
     let threshold = text.parse().ok().filter(|threshold| (0.0..=1.0).contains(threshold));
     threshold.ok_or("expected a number from 0 to 1")
@@ -169,7 +171,7 @@ pub fn describe_outputs(outputs: &[Output]) -> String {
 /// Returns the postprocessor and the columns that `request` means for a model.
 ///
 /// # Errors
-/// The model cannot do that, or an option would have no effect.
+/// Fails if the model cannot produce the requested rows, or if an option would have no effect.
 pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
     let mut spec = resolve_first(request, manifest)?;
     spec.has_metadata = request.has_metadata;
@@ -200,7 +202,8 @@ fn raw_outputs<'a>(spec: &OutputSpec, manifest: &'a Manifest) -> Vec<&'a Output>
     manifest.outputs.iter().filter(|output| names.contains(&&output.name)).collect()
 }
 
-/// Like [`resolve`], for an extra model, which has its default task and options.
+/// Returns the output specification of a model that `--also` adds. Such a model runs with its
+/// default task and options.
 ///
 /// # Errors
 /// The model cannot run its own task, or consists of several models.
@@ -211,7 +214,8 @@ pub fn resolve_for_extra(manifest: &Manifest) -> Result<OutputSpec, RequestError
     resolve_single(&OutputRequest::default(), manifest)
 }
 
-/// Returns the rows of a model or of a chain, without any extra columns.
+/// Returns the output specification of a model or a chain, without the columns of `--also` and
+/// `--metadata`.
 fn resolve_first(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
     let Some(second) = &manifest.each_box else { return resolve_single(request, manifest) };
     let [for_detector, for_second] = request.split();
@@ -221,10 +225,10 @@ fn resolve_first(request: &OutputRequest, manifest: &Manifest) -> Result<OutputS
     Ok(OutputSpec { kind, threshold, tiling, box_field, each_box: Some(crops.kind), ..crops })
 }
 
-/// Like [`resolve`], for the second model of a chain.
+/// Returns the output specification of the model that `--each-box` runs on each box.
 ///
 /// # Errors
-/// It also fails if the task gives neither labels nor an embedding.
+/// Fails like [`resolve`], and also if the task gives neither labels nor an embedding.
 pub fn resolve_for_crops(
     request: &OutputRequest,
     manifest: &Manifest,
@@ -247,7 +251,7 @@ fn resolve_single(
     let mut selected = select(&request.outputs, manifest)?;
     let kind = choose_task(request, &selected, manifest);
     check_options(request, kind)?;
-    // Without a choice to make, `--task` needs no `--output`.
+    // If the model has a single output, `--task` selects it without `--output`.
     if kind != manifest.task && manifest.head.is_none() && manifest.outputs.len() == 1 {
         selected = manifest.outputs.iter().collect();
     }
@@ -268,7 +272,7 @@ fn resolve_single(
         OutputKind::Classification | OutputKind::MultiLabel => {
             let scores = selected.first().copied().or(manifest.output(Role::Scores));
             let classes = count_classes(kind, scores, manifest)?;
-            // CSV has columns for each rank.
+            // Limit `--top`, because a CSV file has columns for each rank, even for unused ranks.
             spec.top = request.top.map(|top| top.min(classes.max(USUAL_TOP)));
         }
         OutputKind::Embedding => {}
@@ -280,7 +284,8 @@ fn resolve_single(
             if crops_edges(manifest) {
                 return Err(RequestError::Cropped(kind));
             }
-            // A reduced scale changes each pixel a little, and a map has a result for each pixel.
+            // Decoding at a reduced scale changes each pixel a little, which would show in a
+            // per-pixel result.
             spec.is_full_decode = true;
         }
         OutputKind::Raw => {
@@ -304,13 +309,17 @@ fn choose_box_field(
     }
 }
 
-/// `--task raw` means all outputs. But the embedding of a regression is not one of its answers.
+/// Returns the outputs of a raw job without `--output`. An explicit `--task raw` selects all
+/// outputs. A model that is raw by default, such as a regression, omits its embedding unless that
+/// is its only output.
 fn default_raw_outputs<'a>(request: &OutputRequest, manifest: &'a Manifest) -> Vec<&'a Output> {
     let is_answer = |output: &Output| output.role != Some(Role::Embedding);
     let wants_all = request.task.is_some() || !manifest.outputs.iter().any(is_answer);
     manifest.outputs.iter().filter(|output| wants_all || is_answer(output)).collect()
 }
 
+/// Returns the job's task: the value of `--task`, or else the task that the `selected` outputs and
+/// the other options imply.
 fn choose_task(request: &OutputRequest, selected: &[&Output], manifest: &Manifest) -> OutputKind {
     let has_labels = |output: &Output| output.length() == Some(manifest.labels.len() as u64);
     let task = match (request.task, selected) {
@@ -333,6 +342,7 @@ fn choose_task(request: &OutputRequest, selected: &[&Output], manifest: &Manifes
 fn check_options(request: &OutputRequest, task: OutputKind) -> Result<(), RequestError> {
     use OutputKind::{Detection, Embedding, Raw};
     let has_embedding = task == Embedding || task.is_classifier() && request.has_embedding;
+    // Each entry has an option's name, whether it was given, and whether it applies to the task.
     let options = [
         ("--top", request.top.is_some(), task.is_classifier()),
         ("--threshold", request.threshold.is_some(), task.is_classifier() || task == Detection),
@@ -394,14 +404,19 @@ fn count_classes(
     // The single score of a binary classifier stands for two classes.
     let is_own = task == OutputKind::Classification
         && scores.is_some_and(|scores| scores.role == Some(Role::Scores));
-    let classes = scores.and_then(Output::length).map(|length| length.max(1 + u64::from(is_own)));
-    match (scores, classes, manifest.labels.len()) {
-        (_, classes, 0) => Ok(classes.unwrap_or(u64::MAX).min(LABELS_MAX as u64) as u32),
-        (Some(scores), Some(classes), labels) if classes != labels as u64 => {
-            Err(RequestError::LabelCount { name: scores.name.clone(), classes, labels })
-        }
-        (.., labels) => Ok(labels as u32),
+    let classes_min = if is_own { 2 } else { 1 };
+    let classes = scores.and_then(Output::length).map(|length| length.max(classes_min));
+    let labels = manifest.labels.len();
+    if labels == 0 {
+        return Ok(classes.unwrap_or(u64::MAX).min(LABELS_MAX as u64) as u32);
     }
+    if let Some(scores) = scores
+        && let Some(classes) = classes
+        && classes != labels as u64
+    {
+        return Err(RequestError::LabelCount { name: scores.name.clone(), classes, labels });
+    }
+    Ok(labels as u32)
 }
 
 fn check_row_size(outputs: &[&Output]) -> Result<(), RequestError> {
@@ -412,7 +427,8 @@ fn check_row_size(outputs: &[&Output]) -> Result<(), RequestError> {
     }
 }
 
-/// A single value per image is a number, and an output without a declared shape is a flat list.
+/// Describes the column of an output. A single value per image is a number, and an output without a
+/// declared shape is a flat list.
 fn to_column(Output { name, shape, is_integer, .. }: &Output) -> SelectedOutput {
     let rank = match shape.as_deref() {
         Some([1]) => 0,

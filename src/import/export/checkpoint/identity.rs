@@ -13,9 +13,11 @@ use crate::export::ExportError;
 use crate::file_names::{CONFIG_FILES, OPEN_CLIP_CONFIG};
 use crate::identity::digest_of;
 
-/// A larger file is hashed as it is. The limit suffices for a tokenizer.
+/// The size limit for normalizing a JSON file before it is hashed, enough for a tokenizer. A larger
+/// file is hashed byte for byte.
 const JSON_BYTES_MAX: u64 = 100_000_000;
-/// Settings that do not count, like those that begin with an underscore.
+/// Settings that are not part of a model's identity. Settings that begin with an underscore are
+/// ignored too.
 const IGNORED_SETTINGS: [&str; 11] = [
     // Where and by what the files were saved.
     "name_or_path",
@@ -34,7 +36,8 @@ const IGNORED_SETTINGS: [&str; 11] = [
 ];
 
 impl Checkpoint {
-    /// Returns the aspects of the model that its manifest does not show.
+    /// Returns the part of the model's identity that its manifest does not capture: the digests of
+    /// its weights, configuration, adapters and tokenizer.
     pub(crate) fn identity(&self) -> Result<ModelIdentity, ExportError> {
         let mut contents: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
         for (name, path) in &self.files {

@@ -1,4 +1,5 @@
-//! Recognizes the library that has saved a checkpoint, and refuses what its configuration rules out.
+//! Recognizes the library that has saved a checkpoint, and refuses what its configuration rules
+//! out.
 
 use serde_json::Value;
 
@@ -8,14 +9,16 @@ use crate::file_names::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES, OPEN_CLIP_CONFIG, OPEN_CLIP_WEIGHTS, WEIGHTS,
 };
 
-/// These classes predict masks with their classes, from which the exporter makes a semantic segmentation.
+/// These classes predict masks with their classes, from which the exporter makes a semantic
+/// segmentation.
 const MASK_CLASSIFIERS: [&str; 2] =
     ["MaskFormerForInstanceSegmentation", "Mask2FormerForUniversalSegmentation"];
 
 /// A kind of checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Library {
-    /// Or timm, which has the same files. There may be an adapter beside them.
+    /// A checkpoint of transformers, or of timm, which uses the same file names. It may include an
+    /// adapter.
     Transformers,
     OpenClip,
     /// An adapter without its base model.
@@ -23,7 +26,8 @@ pub(crate) enum Library {
 }
 
 impl Library {
-    /// Some repositories have the files of several libraries. The first one counts.
+    /// Detects a checkpoint's library from the files that it `has`. If it has the files of several
+    /// libraries, transformers takes precedence, and then open_clip.
     pub(super) fn detect(
         has: impl Fn(&str) -> Result<bool, ExportError>,
     ) -> Result<Option<Library>, ExportError> {
@@ -132,7 +136,8 @@ fn check_transformers(
     Ok(())
 }
 
-/// Classes with a head are named `ModelForTask`. "For" also occurs inside of names: `PoolFormer`.
+/// Returns whether the exporter supports the task of a transformers class. Classes with a head are
+/// named `ModelForTask`, but "For" also occurs inside names such as `PoolFormer`.
 fn is_supported_class(class: &str, is_encoder_decoder: bool) -> bool {
     let mut tasks = class.rmatch_indices("For").map(|(index, word)| &class[index + word.len()..]);
     match tasks.find(|task| task.starts_with(char::is_uppercase)) {
@@ -142,7 +147,7 @@ fn is_supported_class(class: &str, is_encoder_decoder: bool) -> bool {
     }
 }
 
-/// Returns `Null` if the file does not exist.
+/// Parses the checkpoint's JSON file `name`. Returns `Null` if the file does not exist.
 pub(crate) fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value, ExportError> {
     if !directory.has(name) {
         return Ok(Value::Null);

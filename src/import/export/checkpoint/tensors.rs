@@ -1,7 +1,8 @@
 //! Reads the tensors of an untrusted safetensors file.
 //!
 //! Such a file has the length of a JSON header, that header, and then the data of the tensors. The
-//! crate `safetensors` needs the whole file in memory, although a graph may use only a quarter of it.
+//! crate `safetensors` needs the whole file in memory, although a graph may use only a quarter of
+//! it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,7 +25,7 @@ pub(crate) struct StoredTensor {
     pub(crate) dtype: String,
     pub(crate) shape: Vec<u64>,
     pub(crate) path: PathBuf,
-    /// Where the data begins in that file.
+    /// The byte offset of the tensor's data in the file at `path`.
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
 }
@@ -44,8 +45,8 @@ impl StoredTensor {
     }
 }
 
-/// Reads the header of the file at `path`. Fails unless the tensors fill the rest of the file without
-/// gaps and overlaps, as the format demands.
+/// Reads the header of the file at `path`. Fails unless the tensors fill the rest of the file
+/// without gaps and overlaps, as the format demands.
 pub(super) fn list(path: &Path) -> io::Result<Tensors> {
     let mut file = &File::open(path)?;
     let mut length = [0; 8];

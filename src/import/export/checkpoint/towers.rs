@@ -27,7 +27,7 @@ const TIMM_PREFIXES: [&str; 3] = ["hf-hub:", "hf_hub:", "local-dir:"];
 /// Where the configuration of another model is.
 pub(super) enum Tower {
     Cached(CachedSnapshot),
-    /// The canonical path of the file.
+    /// The canonical path of a local `config.json`.
     Local(PathBuf),
 }
 
@@ -39,7 +39,7 @@ pub(super) fn find(
 ) -> Result<Vec<Tower>, ExportError> {
     let mut towers = Vec::new();
     for (file, pointer) in SETTINGS {
-        // A file of another library does not count, so it may be invalid.
+        // Ignore an invalid file, which may belong to a library that this checkpoint does not use.
         let configuration = read_json(directory, file).unwrap_or_default();
         let Some(name) = configuration.pointer(pointer).and_then(|name| name.as_str()) else {
             continue;
@@ -61,7 +61,8 @@ fn find_cached(name: &str) -> Option<Tower> {
     snapshot.has(CONFIG_FILES[0]).then_some(Tower::Cached(snapshot))
 }
 
-/// Other programs keep credentials in a `config.json` too, so the file must describe a model.
+/// Returns the `config.json` in the directory `path`, if it describes a model. The check matters
+/// because other programs keep credentials in files of that name.
 fn open_local(path: &Path) -> Result<Option<Tower>, ExportError> {
     let name = CONFIG_FILES[0];
     let directory = open_directory(path)?;

@@ -1,7 +1,8 @@
 //! Reads the labels and the task of a checkpoint. Fine-tuning may change both.
 //!
 //! The results must equal the exporter's, which come from `labels_of` and `classifier_settings` in
-//! `dlc_export`. Each function returns `None` for anything unusual, which leaves it to the exporter.
+//! `dlc_export`. Each function returns `None` for anything unusual, which leaves it to the
+//! exporter.
 
 use std::fmt;
 
@@ -14,9 +15,11 @@ use crate::export::description::Description;
 
 /// The output that has the scores, in classifiers and in detectors.
 const SCORES_OUTPUT: &str = "logits";
-/// transformers saves no labels for a model that has this many classes without names.
+/// The default number of classes in transformers, for which it saves no labels unless they were
+/// named.
 const DEFAULT_CLASSES: u64 = 2;
-/// With one of these numbers of classes, timm gives a model the labels of a larger ImageNet.
+/// The class counts for which timm gives a model the labels of a larger ImageNet, such as
+/// ImageNet-21k.
 const LARGER_IMAGENETS: [u64; 5] = [11_221, 11_821, 21_841, 21_842, 21_843];
 
 /// The library whose code a graph was exported from.
@@ -36,7 +39,8 @@ impl fmt::Display for Library {
     }
 }
 
-/// Gives `description` the labels and the task that `config` has for a head with this many `scores`.
+/// Gives `description` the labels and the task that `config` has for a head with this many
+/// `scores`.
 pub(super) fn adopt(
     description: &mut Description,
     library: Library,

@@ -20,11 +20,11 @@ pub(super) type Rules = BTreeMap<String, Rule>;
 pub(super) enum Rule {
     /// The setting does not determine the graph.
     Free,
-    /// The setting must mean what it has meant in the export.
+    /// The setting must be equivalent to the value with which the graph was exported.
     Fixed {
-        /// Whether the library's default has that meaning.
+        /// Whether the setting may be absent, because the library's default is equivalent.
         is_optional: bool,
-        /// The spellings that have that meaning.
+        /// The values that are equivalent to the exported value.
         values: Vec<Value>,
         /// If the setting is a configuration of its own, the rules of its settings.
         settings: Option<Rules>,

@@ -1,4 +1,4 @@
-//! Arithmetic on upright boxes, which are `[x0, y0, x1, y1]`.
+//! Arithmetic on axis-aligned boxes, which are `[x0, y0, x1, y1]`.
 
 use dlc_image::Geometry;
 

@@ -1,4 +1,5 @@
-//! The crop of a box, and the field that holds a second model's result for it.
+//! Support for `--each-box`: the crop of a box, and the field that holds a second model's result
+//! for that crop.
 
 use dlc_image::Geometry;
 use dlc_protocol::outcome::Outcome;
@@ -16,8 +17,8 @@ pub(super) fn field_type(schema: Schema) -> ColumnType {
 }
 
 impl Detection {
-    /// Returns the pixels of `image` that the box covers, which may be none. The corners are rounded
-    /// as by Pillow's `Image.crop`.
+    /// Returns the pixels of `image` that the box covers, which may be none. The corners are
+    /// rounded as by Pillow's `Image.crop`.
     pub fn region(&self, image: Geometry) -> Geometry {
         let [left, top, right, bottom] =
             clip(self.bounds, image).map(|corner| corner.round_ties_even() as u32);

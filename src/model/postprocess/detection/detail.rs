@@ -5,13 +5,14 @@ use dlc_table::{ColumnType, Floats, Value};
 
 use super::run_length;
 
-/// A mask is drawn as vertical strips, of which at most this many fit the image's longer side.
+/// The maximum number of vertical strips per longer side of the image, in the drawing of a mask.
 const STRIPS_PER_SIDE: u64 = 320;
-/// The drawing of a ragged mask gets wider strips, so that it has about this many rectangles.
+/// The approximate maximum number of rectangles in the drawing of a mask. A ragged mask is drawn
+/// with wider strips to stay near this limit.
 const RECTANGLES_MAX: usize = 1_000;
 /// The radius of a drawn keypoint, as a share of the image's longer side.
 const KEYPOINT_RADIUS: f32 = 0.008;
-/// A less confident keypoint is probably hidden, and is not drawn.
+/// The minimum confidence of a drawn keypoint. A less confident keypoint is probably occluded.
 const DRAWN_CONFIDENCE_MIN: f32 = 0.5;
 
 /// The value of a [`BoxField`]. Coordinates are pixels of the upright, full-size image.
@@ -97,8 +98,8 @@ impl BoxDetail {
         }
     }
 
-    /// Returns the attribute `d` of an SVG path that draws this value, in pixels of an image of this
-    /// `width` and `height`. A mask has only the resolution that a thumbnail needs.
+    /// Returns the attribute `d` of an SVG path that draws this value, in pixels of an image of
+    /// this `width` and `height`. A mask has only the resolution that a thumbnail needs.
     pub fn svg_path(&self, width: u32, height: u32) -> String {
         match self {
             BoxDetail::Mask(counts) => draw_mask(counts, width.into(), height.into()),

@@ -9,27 +9,30 @@ use crate::postprocess::{OutputError, finite_values};
 use crate::tensor::NamedTensors;
 use crate::vector::{sigmoid, softmax};
 
-/// No coordinate of boxes that are fractions of the image reaches this. Boxes in pixels always do.
+/// The bound that distinguishes normalized boxes from boxes in pixels. If all coordinates are below
+/// it, they are taken to be fractions of the image.
 const NORMALIZED_EXTENT_MAX: f32 = 2.0;
 
-/// A box above the threshold.
+/// A box whose confidence exceeds the threshold, before non-maximum suppression.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate {
     /// The query or the anchor that has proposed the box.
     row: usize,
     pub(super) class: usize,
     pub(super) confidence: f32,
-    /// `[x0, y0, x1, y1]`, in pixels of the input tensor. A rotated box is not turned yet.
+    /// The box `[x0, y0, x1, y1]`, in pixels of the input tensor. The angle of a rotated box is not
+    /// applied yet.
     pub(super) bounds: [f32; 4],
 }
 
 /// What a detector proposes for one image.
 pub(super) struct Proposals {
-    /// The most confident candidate comes first.
+    /// The boxes above the confidence threshold, most confident first.
     pub(super) candidates: Vec<Candidate>,
     /// The values of the [`YoloHead`], `[rows, values]`. Without a head, there are no columns.
     appended: Array2<f32>,
-    /// `[count, height, width]`. The array is empty unless the head is [`YoloHead::Segment`].
+    /// The mask prototypes, `[count, height, width]`. The array is empty unless the head is
+    /// [`YoloHead::Segment`].
     pub(super) prototypes: Array3<f32>,
 }
 
@@ -45,7 +48,7 @@ impl Proposals {
     }
 }
 
-/// The tensors of one image.
+/// A detector's output tensors for one image, with the settings that are needed to decode them.
 pub(super) struct Outputs<'a> {
     pub(super) tensors: NamedTensors,
     pub(super) manifest: &'a Manifest,
@@ -79,7 +82,8 @@ impl Outputs<'_> {
         Ok(Proposals { candidates, appended: rows.slice_move(s![.., box_columns..]), prototypes })
     }
 
-    /// Reads `boxes`, which have one row per query or anchor, without the values of a head.
+    /// Returns the candidates whose confidence exceeds `threshold`. `boxes` has one row per query
+    /// or anchor, without the values that a [`YoloHead`] appends.
     fn find_candidates(
         &mut self,
         boxes: ArrayView2<f32>,

@@ -1,13 +1,13 @@
 //! Computes the instance masks of a YOLO model at the full size of the image.
 //!
-//! The logits of a mask are a weighted sum of the model's prototypes (Bolya et al., "YOLACT", 2019).
-//! As with `retina_masks=True` in Ultralytics, they are interpolated bilinearly twice:
+//! The logits of a mask are a weighted sum of the model's prototypes (Bolya et al., "YOLACT",
+//! 2019). As with `retina_masks=True` in Ultralytics, they are interpolated bilinearly twice:
 //!
 //! 1. to a finer *grid*, on which the padding of the input ends between two cells;
 //! 2. from that grid, without the padding, to the pixels of the image.
 //!
-//! A mask has the pixels within its box whose logits are positive. It is encoded column by column, so
-//! the memory does not grow with the image's area.
+//! A mask has the pixels within its box whose logits are positive. It is encoded column by column,
+//! so the memory does not grow with the image's area.
 
 use std::ops::Range;
 
@@ -18,18 +18,19 @@ use super::run_length::Encoder;
 use crate::postprocess::OutputError;
 use crate::postprocess::budget::Budget;
 
-/// The grid has at most this many cells per side of a prototype's cell. A cell of the grid is then one
-/// pixel of a YOLO model's input.
+/// The maximum factor by which the intermediate grid is finer than the prototypes. At this factor,
+/// a cell of the grid is one pixel of a YOLO model's input.
 const REFINEMENT_MAX: usize = 4;
-/// An edge that is this near to the border between two cells lies on that border.
+/// The distance, in cells, within which an image edge counts as lying on a border between cells.
 const EDGE_TOLERANCE: f64 = 0.01;
-/// The further steps for the masks of one image. They suffice for 300 masks that each cover all of a
-/// 50-megapixel image, with an input of 1,280 pixels.
+/// The further steps for the masks of one image. They suffice for 300 masks that each cover all of
+/// a 50-megapixel image, with an input of 1,280 pixels.
 const MASK_STEPS: usize = 1 << 32;
-/// The text of a mask grows by doubling, and is copied into the row.
+/// The memory that is charged per byte of an encoded mask. The string grows by doubling, and is
+/// copied into the row.
 const MEMORY_PER_TEXT_BYTE: usize = 4;
 
-/// A position between two neighboring cells.
+/// A sample position for linear interpolation between two neighboring cells.
 #[derive(Clone, Copy)]
 struct Tap {
     low: usize,
@@ -58,7 +59,8 @@ fn cells_under(taps: &[Tap]) -> Range<usize> {
     taps[0].low..taps[taps.len() - 1].high + 1
 }
 
-/// Both interpolations, along the columns or along the rows.
+/// The sample positions along one axis for both interpolations: from the prototypes to the grid,
+/// and from the grid to the image.
 struct Axis {
     /// For each cell of the grid, its place among the cells of the prototypes.
     grid: Vec<Tap>,
@@ -67,7 +69,8 @@ struct Axis {
 }
 
 impl Axis {
-    /// The image has this many `pixels`, and its two `edges` are measured in the prototypes' `cells`.
+    /// Computes the sample positions for an axis with `cells` prototype cells and `pixels` image
+    /// pixels. `edges` has the positions of the image's two edges, in prototype cells.
     fn new(cells: usize, refinement: usize, edges: [f64; 2], pixels: u32) -> Axis {
         let grid_cells = cells * refinement;
         let mut axis = Axis { grid: Vec::new(), pixels: Vec::new() };
@@ -111,7 +114,7 @@ impl<'a> MaskDecoder<'a> {
     ) -> Result<MaskDecoder<'a>, OutputError> {
         assert!(!prototypes.is_empty(), "empty prototypes are refused with their shape");
         let (_, height, width) = prototypes.dim();
-        // Only one mask at a time has its logits, on the prototypes' cells and on the grid.
+        // Masks are decoded one at a time, so reserve one mask's logits at both resolutions.
         budget.reserve(height * width, (1 + REFINEMENT_MAX.pow(2)) * size_of::<f32>())?;
         let taps = REFINEMENT_MAX * (height + width) + image.height as usize + image.width as usize;
         budget.reserve(taps, 2 * size_of::<Tap>())?;
@@ -222,8 +225,8 @@ fn choose_refinement(edges: &[f64]) -> usize {
     REFINEMENT_MAX
 }
 
-/// Adds the foreground of one column of a box, which begins at the pixel `start`. `logits` has a value
-/// for each row of the grid. Each of the `bands` has the pixels between two neighboring rows.
+/// Adds the foreground of one column of a box, which begins at the pixel `start`. `logits` has a
+/// value for each row of the grid. Each of the `bands` has the pixels between two neighboring rows.
 fn encode_column(logits: &[f32], bands: &[&[Tap]], mut start: u64, encoder: &mut Encoder) {
     for band in bands {
         let above = logits[band[0].low];

@@ -2,20 +2,20 @@
 
 use dlc_image::Plan;
 
-/// Keeps the overlap of boxes without an area finite. Ultralytics has the same value.
+/// A small term that keeps the overlap of zero-area boxes finite. Ultralytics uses the same value.
 const EPSILON: f64 = 1e-7;
 
-/// A box that is turned around its center.
+/// A box that is rotated around its center.
 #[derive(Clone, Copy)]
 pub(super) struct RotatedBox {
     center: [f32; 2],
     size: [f32; 2],
-    /// In radians, from the x axis toward the y axis.
+    /// The rotation in radians, from the x axis toward the y axis.
     angle: f32,
 }
 
 impl RotatedBox {
-    /// Turns the upright box `[x0, y0, x1, y1]` by `angle` radians.
+    /// Rotates the axis-aligned box `[x0, y0, x1, y1]` by `angle` radians.
     pub(super) fn new([x0, y0, x1, y1]: [f32; 4], angle: f32) -> RotatedBox {
         RotatedBox { center: [x0.midpoint(x1), y0.midpoint(y1)], size: [x1 - x0, y1 - y0], angle }
     }

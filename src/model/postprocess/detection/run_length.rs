@@ -1,8 +1,8 @@
 //! COCO's compressed run-length encoding of a binary mask, as `pycocotools.mask` reads it.
 //!
-//! The pixels are numbered column by column. Runs of background and of foreground alternate, and the
-//! first run is background. From the fourth run on, a length is stored as its difference from the
-//! length two runs earlier. Each number is a signed varint with five bits per character.
+//! The pixels are numbered column by column. Runs of background and of foreground alternate, and
+//! the first run is background. From the fourth run on, a length is stored as its difference from
+//! the length two runs earlier. Each number is a signed varint with five bits per character.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ const DIGIT_BITS: u32 = 5;
 const DIGIT_MASK: u8 = 0x1f;
 const SIGN_BIT: u8 = 0x10;
 const CONTINUATION_BIT: u8 = 0x20;
-/// This many runs at the start are stored with their whole length.
+/// The number of leading runs that are stored as absolute lengths instead of differences.
 const ABSOLUTE_RUNS: usize = 3;
 
 /// Builds the text of a mask from its foreground, without holding the mask's pixels.
@@ -19,7 +19,7 @@ const ABSOLUTE_RUNS: usize = 3;
 pub(super) struct Encoder {
     text: String,
     run_count: usize,
-    /// The last length of the background, and the last length of the foreground.
+    /// The lengths of the last background run and of the last foreground run.
     last_lengths: [i64; 2],
     /// The number of pixels that `text` covers.
     written: u64,
@@ -82,7 +82,8 @@ impl Encoder {
     }
 }
 
-/// Returns the runs of foreground pixels in an untrusted `text`, or `None` if the text is malformed.
+/// Returns the runs of foreground pixels in an untrusted `text`, or `None` if the text is
+/// malformed.
 pub(super) fn decode(text: &str) -> Option<Vec<Range<u64>>> {
     let mut characters = text.bytes().peekable();
     let mut foreground = Vec::new();

@@ -1,4 +1,4 @@
-//! Non-maximum suppression, which drops the boxes that repeat a better box.
+//! Non-maximum suppression (NMS), which drops each box that overlaps a more confident box too much.
 
 use super::bounds::iou;
 use super::layouts::{Candidate, Proposals};
@@ -7,9 +7,9 @@ use crate::manifest::{Detector, YoloHead};
 use crate::postprocess::OutputError;
 use crate::postprocess::budget::Budget;
 
-/// Only this many of the best candidates are considered, as in Ultralytics.
+/// The maximum number of candidates that enter suppression, as in Ultralytics.
 const CANDIDATES_MAX: usize = 30_000;
-/// The overlap of two rotated boxes takes as long as this many comparisons of upright boxes.
+/// The cost of computing the overlap of two rotated boxes, in comparisons of axis-aligned boxes.
 const STEPS_PER_ROTATED_OVERLAP: usize = 4;
 
 /// Returns the candidates that become the boxes of a row, the most confident candidate first.
@@ -37,6 +37,7 @@ struct Suppression {
 }
 
 impl Suppression {
+    /// Returns whether the classes of two candidates allow either to suppress the other.
     fn compete(&self, a: &Candidate, b: &Candidate) -> bool {
         self.is_across_classes || a.class == b.class
     }

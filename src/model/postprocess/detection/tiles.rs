@@ -13,22 +13,22 @@ use super::{Detection, Detections};
 use crate::postprocess::budget::Budget;
 use crate::postprocess::{OutputError, StopSignal};
 
-/// Two boxes of one class are the same object from this overlap on.
+/// The minimum overlap at which two boxes of one class count as the same object.
 const MATCH_MIN: f32 = 0.5;
-/// With a lower threshold, boxes suppress each other instead of merging. The many poor boxes would
-/// otherwise inflate the good ones.
+/// The lowest confidence threshold at which matching boxes are merged. Below it, they suppress each
+/// other instead, because the many poor boxes would inflate the good boxes.
 const MERGING_THRESHOLD_MIN: f32 = 0.1;
-/// The index of the boxes has at most this many cells along each side of the image.
+/// The approximate maximum number of cells of a [`BoxIndex`] along each side of the image.
 const INDEX_CELLS: u32 = 64;
-/// The memory of a cell of that index, apart from its boxes, in bytes.
+/// The memory of one cell of a [`BoxIndex`], apart from its boxes, in bytes.
 const CELL_BYTES: usize = 256;
-/// Each box that remains may be compared with this many neighbors on average. A detector returns at
-/// most some hundred boxes per tile, and a box touches up to four cells.
+/// The steps that each kept box is granted for comparisons with its neighbors. A detector returns
+/// at most a few hundred boxes per tile, and a box touches up to four cells.
 const STEPS_PER_BOX: usize = 4_096;
-/// Computing the overlap of two boxes takes as long as this many tests of whether they touch.
+/// The cost of computing the overlap of two boxes, in tests of whether two boxes touch.
 const STEPS_PER_OVERLAP: usize = 16;
 
-/// The tiles of one image, and the boxes of those that are done.
+/// The tiles of one image, and the boxes that have been found in them so far.
 pub struct Tiles {
     image: Geometry,
     size: u32,
@@ -50,8 +50,8 @@ impl Tiles {
         Tiles { image, size, lefts, tops, done: 0, boxes: Vec::new() }
     }
 
-    /// Iterates over the regions that are not done, row by row. After several tiles comes the whole
-    /// image, for the objects that are larger than a tile.
+    /// Iterates over the unprocessed regions, row by row. If there are several tiles, the last
+    /// region is the whole image, to find objects that are larger than a tile.
     pub fn remaining(&self) -> impl ExactSizeIterator<Item = Geometry> {
         let columns = self.lefts.len();
         let count = columns * self.tops.len();
@@ -81,8 +81,8 @@ impl Tiles {
         self.boxes.len()
     }
 
-    /// Greedy non-maximum merging: each box, best first, absorbs the remaining boxes of its class that
-    /// match it. `threshold` is the confidence that all boxes exceed.
+    /// Greedy non-maximum merging: each box, best first, absorbs the remaining boxes of its class
+    /// that match it. `threshold` is the confidence that all boxes exceed.
     ///
     /// # Errors
     /// So many boxes lie near each other that merging them takes too much time or memory, or `stop`
@@ -90,7 +90,7 @@ impl Tiles {
     pub fn merge(&mut self, threshold: f32, stop: &StopSignal) -> Result<Detections, OutputError> {
         let budget = &mut Budget::new(stop);
         let mut boxes = std::mem::take(&mut self.boxes);
-        // Coordinates are not negative, so their bits have their order.
+        // Break ties in confidence by position. Non-negative floats sort like their bit patterns.
         boxes.sort_by_key(|found| found.bounds.map(f32::to_bits));
         boxes.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
         let is_merging = threshold >= MERGING_THRESHOLD_MIN;
@@ -128,7 +128,8 @@ fn touch(a: [f32; 4], b: [f32; 4]) -> bool {
 /// A label, and a column and a row of a uniform grid.
 type Cell<'a> = (&'a str, u32, u32);
 
-/// Finds the neighbors of a box. Comparing all pairs would take minutes for the trees of a forest.
+/// A spatial index that finds the neighbors of a box. Comparing all pairs would take minutes for a
+/// dense image, such as an aerial photograph of a forest.
 struct BoxIndex<'a> {
     boxes: &'a [Detection],
     is_taken: Vec<bool>,
@@ -136,7 +137,7 @@ struct BoxIndex<'a> {
     cells: BTreeMap<Cell<'a>, Vec<IndexedBox>>,
 }
 
-/// The rank and the bounds of a box that touches a cell. The copy keeps a search within the cache.
+/// The rank and the bounds of a box that touches a cell. The bounds are copied for cache locality.
 type IndexedBox = (usize, [f32; 4]);
 
 impl<'a> BoxIndex<'a> {

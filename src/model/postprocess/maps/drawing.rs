@@ -9,22 +9,24 @@ use super::{AREAS, CLASSES_MAX, largest_classes, map_of};
 
 type Color = [u8; 3];
 
-/// For the largest classes of an image, in their order. A color for each class of a model would make
-/// neighbors too similar.
+/// The colors of an image's largest classes, in descending order of area. With a fixed color for
+/// every class of a model, neighboring regions would look too similar.
 const CLASS_COLORS: [u32; 7] =
     [0xffd43b, 0x69db7c, 0x74c0fc, 0xffa8a8, 0xe599f7, 0x66d9e8, 0xffc078];
 const CLASS_OPACITY: f32 = 0.65;
-/// From the smallest value to the largest one.
+/// The color scale of a depth map, from the smallest value to the largest value.
 const DEPTH_COLORS: [u32; 3] = [0x140b34, 0xcc4248, 0xfcfdbf];
-/// The checkerboard behind a matte, and the side of its squares in pixels.
+/// The colors of the checkerboard behind a matte.
 const CHECKER_COLORS: [u32; 2] = [0xffffff, 0xcccccc];
 const CHECKER_SIDE: u32 = 12;
 
-/// Steps of this many degrees around the color wheel never return near a recent hue.
+/// The step between the hues of successive classes, in degrees. It keeps each hue far from the
+/// recent hues.
 const GOLDEN_ANGLE: f64 = 137.508;
 
-/// Returns the CSS color of the class that a page shows after `index` other classes. The first colors
-/// are light, and the later ones are saturated. `gallery.js` and `dlc.show` have the same sequence.
+/// Returns the CSS color of the class that a page shows after `index` other classes. The first
+/// colors are light, and the later ones are saturated. `gallery.js` and `dlc.show` have the same
+/// sequence.
 pub fn class_color(index: usize) -> String {
     match CLASS_COLORS.get(index) {
         Some(color) => format!("#{color:06x}"),
@@ -39,28 +41,33 @@ pub fn class_color(index: usize) -> String {
 /// A class that [`draw`] colors.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Area {
-    /// Its label.
+    /// The label of the class.
     pub label: String,
-    /// Its share of the pixels, from 0 to 1.
+    /// The fraction of the image's pixels that belong to the class, from 0 to 1.
     pub fraction: f32,
-    /// As in CSS: `#rrggbb`.
+    /// The color of the class in CSS notation, `#rrggbb`.
     pub color: String,
 }
 
-/// Returns the colored classes of a row, the largest one first. Only a segmentation has any.
+/// Returns the classes that [`draw`] colors for a row, largest first. The list is empty unless the
+/// row is a segmentation.
 pub fn legend(outcome: &Outcome) -> Vec<Area> {
     let record = Record::decode(outcome).unwrap_or_default();
     let Value::List(areas) = record.get(AREAS) else { return Vec::new() };
-    let describe = |(area, color): (&Value, u32)| match area {
-        Value::Struct(fields) if let [Value::Text(label), Value::Float(fraction)] = &fields[..] => {
-            Some(Area { label: label.clone(), fraction: *fraction, color: format!("#{color:06x}") })
+    let mut legend = Vec::new();
+    for (area, color) in areas.iter().zip(CLASS_COLORS) {
+        if let Value::Struct(fields) = area
+            && let [Value::Text(label), Value::Float(fraction)] = &fields[..]
+        {
+            let color = format!("#{color:06x}");
+            legend.push(Area { label: label.clone(), fraction: *fraction, color });
         }
-        _ => None,
-    };
-    areas.iter().zip(CLASS_COLORS).filter_map(describe).collect()
+    }
+    legend
 }
 
-/// Returns the JPEG `thumbnail` with the map of a row of the task `kind`, or unchanged if it has none.
+/// Draws the map of a row of the task `kind` on the JPEG `thumbnail`. Returns the thumbnail
+/// unchanged if the row has no map.
 pub fn draw(kind: OutputKind, outcome: &Outcome, thumbnail: Vec<u8>) -> Vec<u8> {
     let record = Record::decode(outcome).unwrap_or_default();
     let Some(map) = map_of(&record) else { return thumbnail };

@@ -1,7 +1,7 @@
-//! Interpolates a model's planes at the pixels of its image.
+//! Resamples a model's output planes (2-D maps, such as one per class) to the pixels of the image.
 //!
-//! This is PyTorch's `interpolate(mode="bilinear", align_corners=False)`, on the planes without their
-//! padding.
+//! This is PyTorch's `interpolate(mode="bilinear", align_corners=False)`, on the planes without
+//! their padding.
 
 use std::ops::Range;
 
@@ -10,19 +10,22 @@ use ndarray::{Array3, ArrayView2, Axis, s};
 use crate::postprocess::OutputError;
 use crate::postprocess::budget::Budget;
 
-/// Strides round the sides of a map, so its aspect ratio differs from its input's by up to this factor.
+/// The factor by which the aspect ratios of a map and of its input may differ because strides round
+/// the map's sides.
 const ROUNDING_FACTOR: f64 = 1.15;
-/// Beyond this factor, two axes are no picture of the input. They may be tokens and their dimensions.
+/// The largest mismatch of aspect ratios at which two axes still count as a map of the input.
+/// Beyond it, the axes may be tokens and their dimensions.
 const DISTORTION_FACTOR_MAX: f64 = 2.0;
 
-/// Returns an output as row-major `[planes, height, width]`, or `None` if it is no map of an input of this
-/// width and height. Its planes may come last, as in Keras.
+/// Returns an output as row-major `[planes, height, width]`, or `None` if its shape does not fit a
+/// map of an input of this width and height. Also accepts channels-last outputs, as in Keras.
 pub(super) fn arrange(
     shape: &[usize],
     values: Vec<f32>,
     (input_width, input_height): (u32, u32),
 ) -> Option<Array3<f32>> {
-    // Some models resize their maps to a fixed square.
+    // Compare with both the input's aspect ratio and 1:1, because some models resize their maps to
+    // a fixed square.
     let distortion = |height: usize, width: usize| {
         let aspect = width as f64 / height as f64;
         let ratios = [aspect, aspect * f64::from(input_height) / f64::from(input_width)];
@@ -42,7 +45,8 @@ pub(super) fn arrange(
         planes = planes.permuted_axes([2, 0, 1]).as_standard_layout().into_owned();
     }
     let (_, height, width) = planes.dim();
-    (!planes.is_empty() && distortion(height, width) <= DISTORTION_FACTOR_MAX).then_some(planes)
+    let is_map = !planes.is_empty() && distortion(height, width) <= DISTORTION_FACTOR_MAX;
+    if is_map { Some(planes) } else { None }
 }
 
 /// Where a pixel of the image lies along one axis of the planes.
@@ -50,7 +54,7 @@ pub(super) fn arrange(
 struct Tap {
     before: usize,
     after: usize,
-    /// The share of `after`.
+    /// The interpolation weight of the position `after`, from 0 to 1.
     weight: f32,
 }
 
@@ -60,16 +64,17 @@ impl Tap {
     }
 }
 
-/// One axis of the planes.
+/// The mapping from the image's pixels to positions in the planes, along one axis.
 struct Sampling {
     /// The positions that are not padding. Not empty.
     content: Range<usize>,
-    /// One for each pixel of the image.
+    /// The sample position of each pixel of the image.
     taps: Vec<Tap>,
 }
 
 impl Sampling {
-    /// The `pixels` of the image cover this `extent` of `length` positions.
+    /// Maps `pixels` image pixels to an axis with `length` positions. `extent` is the part of the
+    /// axis that the image covers, from 0 to 1.
     fn new(extent: Range<f64>, length: usize, pixels: u32) -> Sampling {
         let [start, end] = [extent.start, extent.end].map(|share| share * length as f64);
         let first = (start.round() as usize).min(length - 1);
@@ -84,7 +89,8 @@ impl Sampling {
     }
 }
 
-/// The planes of one image.
+/// A model's output planes for one image, with the positions at which the image's pixels sample
+/// them.
 pub(super) struct Grid {
     planes: Array3<f32>,
     across: Sampling,
@@ -92,8 +98,8 @@ pub(super) struct Grid {
 }
 
 impl Grid {
-    /// `planes` come from [`arrange`]. The image, of this width and height, covers this horizontal and
-    /// vertical extent of them, from 0 to 1.
+    /// Prepares to resample `planes`, the result of [`arrange`], to an image of this width and
+    /// height. `across` and `down` are the parts of the planes that the image covers, from 0 to 1.
     pub(super) fn new(
         planes: Array3<f32>,
         [across, down]: [Range<f64>; 2],
@@ -150,8 +156,9 @@ impl Grid {
 
 /// Finds the best class of each pixel.
 ///
-/// An interpolated score lies between the four corners of its cell. So a class cannot win there if its
-/// best corner is below the worst corner of another one, which rules out nearly all classes.
+/// An interpolated score lies between the scores at the four corners of its cell. So a class cannot
+/// win there if its best corner is below the worst corner of another class. This rules out nearly
+/// all classes, and the remaining classes are the cell's *contenders*.
 pub(super) struct Contenders<'a> {
     grid: &'a Grid,
     /// The line of the planes below which `cells` lie.
@@ -162,10 +169,13 @@ pub(super) struct Contenders<'a> {
     paid_capacity: usize,
 }
 
+/// A class, and its scores at a cell's corners: upper left, upper right, lower left and lower
+/// right.
 type Contender = (u16, [f32; 4]);
 
 impl Contenders<'_> {
-    /// Writes the classes of line `y` of the image. Of equal scores, the first one wins.
+    /// Writes the best class of each pixel in line `y` of the image. Ties go to the lower class
+    /// index.
     pub(super) fn fill_line(
         &mut self,
         y: usize,
@@ -173,7 +183,8 @@ impl Contenders<'_> {
         budget: &mut Budget,
     ) -> Result<(), OutputError> {
         let down = self.grid.down.taps[y];
-        if self.upper_line.replace(down.before) != Some(down.before) {
+        if self.upper_line != Some(down.before) {
+            self.upper_line = Some(down.before);
             self.collect(down, budget)?;
         }
         budget.spend(self.grid.across.taps.iter().map(|tap| self.cells[tap.before].len()).sum())?;
@@ -190,6 +201,7 @@ impl Contenders<'_> {
         Ok(())
     }
 
+    /// Finds the classes that may win in each cell between the two lines that `down` interpolates.
     fn collect(&mut self, down: Tap, budget: &mut Budget) -> Result<(), OutputError> {
         let grid = self.grid;
         let Range { start, end } = grid.across.content;

@@ -1,4 +1,4 @@
-//! The arguments that several commands have.
+//! The arguments and value parsers that several commands share.
 
 use std::str::FromStr;
 
@@ -34,7 +34,7 @@ pub struct InferenceOptions {
     /// The default for boxes is 0.5.
     #[arg(long, value_name = "T", value_parser = parse_threshold, help_heading = ROWS)]
     pub(crate) threshold: Option<f32>,
-    /// Add each image's embedding to its label
+    /// Also write each image's embedding beside its label
     ///
     /// The table must be Parquet or JSON Lines.
     #[arg(long, help_heading = ROWS)]
@@ -51,8 +51,8 @@ pub struct InferenceOptions {
     pub(crate) also: Vec<(String, String)>,
     /// Add each image's size, format, SHA-256, time and position
     ///
-    /// They are the fields of the column `metadata`. The time and the position come from EXIF. The
-    /// table must be Parquet or JSON Lines.
+    /// These values are the fields of the column `metadata`. The time and the position come from
+    /// EXIF. The table must be Parquet or JSON Lines.
     #[arg(long, help_heading = ROWS)]
     pub(crate) metadata: bool,
     /// Use the model's output tensor of this name
@@ -62,7 +62,8 @@ pub struct InferenceOptions {
     pub(crate) outputs: Vec<String>,
     /// Never decode a large JPEG at a reduced scale
     ///
-    /// That is slower, and closer to Python's pixels. Segmentation, matting and depth always do this.
+    /// Decoding at full scale is slower, but matches Python's pixels more closely. Segmentation,
+    /// matting and depth always decode at full scale.
     #[arg(long, help_heading = ROWS, hide_short_help = true)]
     pub(crate) full_decode: bool,
     /// Also detect on tiles of SIZE x SIZE pixels
@@ -82,7 +83,7 @@ pub struct InferenceOptions {
 }
 
 impl InferenceOptions {
-    /// Returns what these options ask of the rows.
+    /// Converts these options to the request from which the postprocessor is configured.
     pub(crate) fn request(&self) -> OutputRequest {
         OutputRequest {
             task: self.task,
@@ -103,7 +104,7 @@ impl InferenceOptions {
         JobModels { first: first.into(), each_box: self.each_box.clone(), also: self.also.clone() }
     }
 
-    /// Returns the columns as far as they do not depend on the model.
+    /// Returns the columns that follow from the options alone, before the model is known.
     pub(crate) fn known_columns(&self) -> Schema {
         let has_boxes = self.tile.is_some() || self.each_box.is_some();
         let kind = if has_boxes { OutputKind::Detection } else { self.task.unwrap_or_default() };
@@ -126,12 +127,13 @@ pub(crate) fn positive<T: FromStr + From<u8> + PartialOrd>(word: &str) -> Result
     word.parse().ok().filter(|number| *number >= T::from(1)).ok_or("expected a positive integer")
 }
 
-/// Checks the name of a device, which is passed on to a node as it is.
+/// Validates the name of a device, and returns it unchanged for a node's command line.
 pub(crate) fn device(word: &str) -> Result<String, <Device as FromStr>::Err> {
     word.parse::<Device>().map(|_| word.into())
 }
 
-/// Splits a value of `--also`. The path of the model may have further equal signs.
+/// Parses a value of `--also` into the column's name and the model. Splits at the first equal sign,
+/// because the model's path may contain more.
 fn extra_model(word: &str) -> Result<(String, String), &'static str> {
     let Some((column, model)) = word.split_once('=').filter(|(_, model)| !model.is_empty()) else {
         return Err("expected the name of a column and a model, such as objects=./yolo11n.onnx");

@@ -55,7 +55,7 @@ pub enum Command {
         job: JobId,
         /// NAME.csv, NAME.jsonl or NAME.parquet; a pipe; or - for CSV on standard output
         file: String,
-        /// Write the rows that exist if the job was cancelled, has failed or has lost some
+        /// Write the available rows even if the job was cancelled, has failed or has lost rows
         #[arg(long)]
         partial: bool,
     },
@@ -84,7 +84,7 @@ pub enum Command {
         /// The true boxes for a detection job, in the COCO format. Run the job with --threshold 0
         #[arg(long, value_name = "FILE.json")]
         annotations: Option<String>,
-        /// Write an HTML report: a sample of the results, and any accuracy and mistakes
+        /// Write an HTML report with sample results, and the accuracy if there are true labels
         #[arg(long, value_name = "FILE.html")]
         report: Option<String>,
     },
@@ -182,7 +182,7 @@ pub enum Command {
     /// Delete all versions of a file, or a dataset with its files
     #[command(after_help = "Example: delete --dataset cat.jpg")]
     Delete {
-        /// Delete an uploaded dataset, or else by pattern: cat.jpg means cat*.jpg
+        /// Delete an uploaded dataset, or the files that match a pattern: cat.jpg means cat*.jpg
         #[arg(long)]
         dataset: bool,
         /// The name of the file or dataset in SDFS
@@ -191,7 +191,7 @@ pub enum Command {
     /// List all files, a dataset's files, or the replicas of a file
     #[command(after_help = "Example: ls --dataset cat.jpg")]
     Ls {
-        /// List the files of an uploaded dataset, or else of a pattern: cat.jpg means cat*.jpg
+        /// List an uploaded dataset, or the files that match a pattern: cat.jpg means cat*.jpg
         #[arg(long, requires = "sdfs")]
         dataset: bool,
         /// List the live nodes that have the newest version of this file
@@ -247,13 +247,16 @@ impl std::str::FromStr for CancelTarget {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<CancelTarget, &'static str> {
-        let job = (text != "all").then(|| text.parse()).transpose();
-        job.map(CancelTarget).map_err(|_| "use a number from `job_info`, or `all`")
+        if text == "all" {
+            return Ok(CancelTarget(None));
+        }
+        let job = text.parse().map_err(|_| "use a number from `job_info`, or `all`")?;
+        Ok(CancelTarget(Some(job)))
     }
 }
 
 impl Command {
-    /// Checks what the argument parser cannot. It needs no node.
+    /// Checks the combinations of arguments that clap cannot check, without contacting a node.
     ///
     /// # Errors
     /// The arguments do not fit together.
@@ -266,7 +269,7 @@ impl Command {
         matches!(self, Command::Infer(infer) if infer.verbose)
     }
 
-    /// Returns whether the command is `infer` without `--out`, with which it would need no cluster.
+    /// Returns whether the command is `infer` without `--out`, which needs a running cluster.
     pub fn lacks_output(&self) -> bool {
         matches!(self, Command::Infer(infer) if infer.out.is_none())
     }
@@ -292,7 +295,8 @@ impl Command {
         if let Command::Infer(infer) = self { infer.destination() } else { None }
     }
 
-    /// Returns whether the command has `--out FILE` or `DIR/`, so that a second run replaces its rows.
+    /// Returns whether the command has `--out FILE` or `--out DIR/`. Running such a command again
+    /// does not duplicate rows, as it would on a stream.
     pub(crate) fn writes_table_to_file(&self) -> bool {
         let Command::Infer(InferArguments { out, .. }) = self else { return false };
         // Standard output and pipes need no extension.
@@ -328,7 +332,7 @@ impl Command {
 pub enum ModelsCommand {
     /// Print a model's manifest: its preprocessing, outputs and labels
     Show {
-        /// The name of a model, or anything else that `infer` takes
+        /// The name of a model, or any other MODEL that `infer` accepts
         name: String,
     },
     /// Remove a model
@@ -353,8 +357,8 @@ fn retention(word: &str) -> Result<Retention, &'static str> {
     }
 }
 
-/// Lets the names of files begin with a dash. An optional argument may not, and neither may the
-/// arguments of `infer`, because they would swallow a mistyped option.
+/// Lets positional file names begin with a dash. Optional arguments other than `sdfs` and the
+/// arguments of `infer` are excluded, because they would swallow a mistyped option.
 fn allow_dashes(command: clap::Command) -> clap::Command {
     let is_infer = command.get_name() == "infer";
     command.mut_args(|argument| {

@@ -33,7 +33,7 @@ const GREETING: &str =
 /// How long [`finish_command`] waits. This is ample for `leave` to print its output.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Held while a command runs.
+/// The lock that is held while a command runs, so that [`finish_command`] can wait for it.
 static COMMAND_LOCK: Mutex<()> = Mutex::new(());
 
 /// Why the console exited.

@@ -81,7 +81,7 @@ fn select_matching(
     }
 }
 
-/// Says why a `labels.csv` has no effect, also with `--json`.
+/// Warns if the dataset has a `labels.csv` that yields no labels, even with `--json`.
 fn warn_about_labels(dataset: &LocalDataset) {
     let labels = dataset.directory.join(dlc_source::LABELS_FILE);
     if let Some(error) = &dataset.labels_error {
@@ -187,7 +187,7 @@ pub(crate) fn delete(
     command_output(format!("{} deleted successfully", counted(deleted, "file")), json)
 }
 
-/// `upload_data` has no count, and this argument is not a directory.
+/// The error of `upload_data` for a source that is not a directory and has no COUNT.
 #[derive(Debug, thiserror::Error)]
 #[error("{0} is not a directory: name one, or give a COUNT of files that match this pattern")]
 struct NotADirectory(PathBuf);

@@ -13,7 +13,8 @@ use dlc_util::atomic_file::WriteError;
 
 pub(crate) const EXIT_FAILURE: u8 = 1;
 pub(crate) const EXIT_USAGE: u8 = 2;
-/// The table has error rows or stale rows.
+/// The exit status if the table has error rows or stale rows. A stale row is an earlier result that
+/// was kept because its input could not be read again.
 pub(crate) const EXIT_BAD_ROWS: u8 = 3;
 pub(crate) const EXIT_INTERRUPTED: u8 = 130;
 
@@ -54,7 +55,7 @@ pub trait Failure: Error + Send + Sync + 'static {
     /// Returns the error's category.
     fn kind(&self) -> ErrorKind;
 
-    /// See [`CommandError::exit_status`].
+    /// Returns the exit status of `dlc` for this error: see [`CommandError::exit_status`].
     fn exit_status(&self) -> u8 {
         EXIT_FAILURE
     }

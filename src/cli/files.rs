@@ -37,8 +37,11 @@ fn describe_transfer(version: Version, blob: &Blob) -> Value {
 
 /// Returns the JSON rows of `ls` and `store`.
 pub(crate) fn describe_versions(versions: &[StoredVersion]) -> Vec<Value> {
-    let row = |StoredVersion { version, blob }: &StoredVersion| json!({ "file": blob.name, "version": version, "bytes": blob.bytes });
-    versions.iter().map(row).collect()
+    let mut rows = Vec::new();
+    for StoredVersion { version, blob } in versions {
+        rows.push(json!({ "file": blob.name, "version": version, "bytes": blob.bytes }));
+    }
+    rows
 }
 
 /// `get`: downloads the newest version of a file, or the rows of a job.
@@ -186,12 +189,15 @@ fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
 
 /// Describes each member with a disk or network problem. Every line starts with a line break.
 pub(crate) fn describe_degraded_nodes(under: &UnderReplicated) -> String {
-    let disks = under.disks.iter().map(|(node, disk)| format!("the disk of {node} {disk}"));
-    let slow =
-        under.slow.iter().map(|node| format!("{node} {}", dlc_protocol::types::SLOW_LINK_WARNING));
-    let unreachable = under
-        .unreachable
-        .iter()
-        .map(|(node, addr)| tcp_blocked_message("the coordinator", node, *addr));
-    disks.chain(slow).chain(unreachable).map(|line| format!("\n{line}")).collect()
+    let mut text = String::new();
+    for (node, disk) in &under.disks {
+        text += &format!("\nthe disk of {node} {disk}");
+    }
+    for node in &under.slow {
+        text += &format!("\n{node} {}", dlc_protocol::types::SLOW_LINK_WARNING);
+    }
+    for (node, addr) in &under.unreachable {
+        text += &format!("\n{}", tcp_blocked_message("the coordinator", node, *addr));
+    }
+    text
 }

@@ -17,14 +17,15 @@ use serde_json::json;
 use crate::error::Failure;
 use crate::{Caller, CommandError, CommandOutput, tables};
 
-/// What one node found.
+/// The result of verifying the replicas of one node.
 struct NodeCheck {
     node: NodeId,
     client: Client,
     verified: Verified,
     /// The number of replicas that were found corrupt or missing during the verification.
     corrupt: u64,
-    /// Their versions. There may be fewer: see [`LostReplicas::versions`].
+    /// The file versions of the corrupt or missing replicas. The list may be shorter than
+    /// `corrupt`: see [`LostReplicas::versions`].
     damaged: Vec<StoredVersion>,
 }
 
@@ -104,7 +105,7 @@ fn lost_replicas(client: &mut Client, skip: u64) -> Result<LostReplicas, ClientE
     ask!(client.request(NodeRequest::LostReplicas { skip }), Reply::LostReplicas)
 }
 
-/// Returns the versions that had a corrupt replica, and those that were already without any.
+/// Returns the versions that had a corrupt replica, and the versions that had no replica at all.
 fn assess_damage(
     checks: &mut [NodeCheck],
     under: &UnderReplicated,
@@ -132,7 +133,7 @@ fn assess_damage(
     Ok(damaged)
 }
 
-/// Returns those of `blobs` that the node of `client` holds.
+/// Returns the subset of `blobs` that the node of `client` holds.
 fn held_among(client: &mut Client, blobs: &BTreeSet<BlobId>) -> Result<Vec<BlobId>, ClientError> {
     let shards = blobs.iter().map(|blob| (blob.counter % u64::from(BLOB_SHARDS)) as u8);
     let mut held = Vec::new();
@@ -219,7 +220,8 @@ fn verify(client: &mut Client, bar: &ProgressBar) -> Result<Verified, ClientErro
 /// The damage that makes `fsck` fail.
 #[derive(Debug, thiserror::Error)]
 enum DamageFound {
-    /// `fsck` found this many corrupt replicas, all of versions that have an intact one.
+    /// `fsck` found this many corrupt replicas, but each affected version still has an intact
+    /// replica.
     #[error(
         "{} corrupt or missing. No file is lost: the cluster is repairing the damage from intact \
          replicas, and `under` shows its progress",

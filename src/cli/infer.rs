@@ -42,28 +42,29 @@ const EXECUTION: &str = "Execution";
 pub struct InferArguments {
     /// OWNER/NAME on Hugging Face, a model's directory, or NAME.onnx
     ///
-    /// The directory is one that `save_pretrained` has written. OWNER/NAME@REVISION names a branch
-    /// or a commit, and OWNER/NAME:PATH.onnx a file in the repository. MODEL may also be a model
-    /// that `train` has made, or that `models` lists.
+    /// A directory must have been written by `save_pretrained`. OWNER/NAME@REVISION names a branch
+    /// or a commit, and OWNER/NAME:PATH.onnx names a file in the repository. MODEL may also be a
+    /// model that `train` has made, or that `models` lists.
     model: String,
     /// A directory, a quoted glob, shards, or a list of paths or URLs
     ///
     /// DATASET is a local path or an s3:// address. Shards are .tar or .parquet files. A list is a
-    /// .txt, .csv, .tsv, .jsonl or .parquet file, or - for standard input. Archives and lists may be
-    /// compressed with gzip or zstd.
+    /// .txt, .csv, .tsv, .jsonl or .parquet file, or - for standard input. Archives and lists may
+    /// be compressed with gzip or zstd.
     ///
     /// On a cluster, DATASET may also be a name from `upload_data`, where cat.jpg means the files
     /// cat*.jpg. If the cluster cannot read your images, dlc uploads them first. The limit is 1 GB.
     #[arg(value_parser = arguments::dataset)]
     dataset: String,
-    /// The most images per batch, as with --batch-size
+    /// The maximum batch size; the same as --batch-size
     #[arg(value_parser = positive::<u32>)]
     batch: Option<u32>,
 
     /// Write NAME.parquet, NAME.csv, NAME.jsonl or DIR/
     ///
-    /// DIR/ or s3://BUCKET/PREFIX/ gets a table of Parquet files, and the same command later
-    /// computes only the rows that the table lacks. A pipe, or - for standard output, gets CSV.
+    /// With DIR/ or s3://BUCKET/PREFIX/, dlc writes a table of Parquet files. If you run the
+    /// command again, it computes only the missing rows. To a pipe, or to - for standard output,
+    /// dlc writes CSV.
     ///
     /// With --out, the command needs no cluster. Without it, the command submits the job to a
     /// running cluster, and returns at once.
@@ -77,8 +78,8 @@ pub struct InferArguments {
     report: Option<String>,
     /// Keep the rows in DIR/ whose images are gone
     ///
-    /// Otherwise those rows move to DIR/_removed/. The table keeps this setting, and then accepts
-    /// further datasets.
+    /// Without --append, those rows move to DIR/_removed/. The table remembers this setting, and
+    /// you can then add further datasets to it.
     #[arg(long, requires = "out", help_heading = OUTPUT)]
     append: bool,
     /// Continue DIR/ with another `model`, `dataset` or `size`
@@ -110,7 +111,7 @@ pub struct InferArguments {
     /// In a running cluster, each node has its own device, which `node --device` sets.
     #[arg(long, value_parser = arguments::device, help_heading = EXECUTION)]
     pub(crate) device: Option<String>,
-    /// The most images per batch [default: automatic]
+    /// The maximum batch size [default: automatic]
     #[arg(long, value_name = "N", value_parser = positive::<u32>, conflicts_with = "batch")]
     #[arg(help_heading = EXECUTION)]
     batch_size: Option<u32>,
@@ -127,18 +128,18 @@ pub struct InferArguments {
 }
 
 impl InferArguments {
-    /// Returns the directory or the S3 address below which the dataset is, if it is a path.
+    /// Returns the directory or the S3 address that contains the dataset, if the dataset is a path.
     pub(crate) fn root(&self) -> String {
         if self.dataset == dataset::STDIN { ".".into() } else { dataset::split(&self.dataset).0 }
     }
 
-    /// Returns the absolute path or the address to which the cluster writes parts, if it does.
+    /// Returns the absolute path or the S3 address of `--out DIR/`, or `None` for any other output.
     pub(crate) fn destination(&self) -> Option<String> {
         let out = self.out.as_ref().filter(|out| destination::is_destination(out))?;
         destination::roots(out).ok()?.into_iter().next()
     }
 
-    /// See [`Command::check_usage`](crate::command::Command::check_usage).
+    /// Checks the combinations of arguments that clap cannot check.
     pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
         if let (Some(out), Some(report)) = (&self.out, &self.report)
             && std::path::absolute(out).ok() == std::path::absolute(report).ok()
@@ -167,14 +168,15 @@ impl InferArguments {
         }
     }
 
-    /// Refuses an output that would spoil later runs.
+    /// Refuses output paths that would break later runs: a report inside the table's directory, or
+    /// a table that would be read as the dataset's `labels.csv`.
     fn check_placement(&self) -> Result<(), UsageError> {
         let absolute = |path: &String| std::path::absolute(path).ok();
         let Some(out) = self.out.as_ref().and_then(absolute) else { return Ok(()) };
         if self.report.as_ref().and_then(absolute).is_some_and(|report| report.starts_with(&out)) {
             return Err(UsageError::ReportInTable);
         }
-        // An existing file has its own checks.
+        // `output_file` decides whether an existing file may be replaced.
         if absolute(&self.dataset).is_some_and(|root| root.join("labels.csv") == out)
             && !out.exists()
         {
@@ -221,20 +223,16 @@ pub(crate) fn infer(
     if caller.node == NodeKind::Lasting {
         notice(&format!("submitted job {job}"));
     }
-    wait_and_write(client, job, arguments.limit, output, report, caller).map_err(|error| {
-        match (error, caller.node) {
-            (CommandError::Client(ClientError::Interrupted), NodeKind::Lasting) => {
-                InferError::JobLeftRunning { job, out: out.clone() }.into()
-            }
-            (CommandError::Client(ClientError::Interrupted), NodeKind::Temporary) => {
-                InferError::JobDiscarded.into()
-            }
-            (error, _) => error,
-        }
-    })
+    match wait_and_write(client, job, arguments.limit, output, report, caller) {
+        Err(CommandError::Client(ClientError::Interrupted)) => match caller.node {
+            NodeKind::Lasting => Err(InferError::JobLeftRunning { job, out: out.clone() }.into()),
+            NodeKind::Temporary => Err(InferError::JobDiscarded.into()),
+        },
+        result => result,
+    }
 }
 
-/// Returns whether no node of the cluster may read the dataset, or write to the destination.
+/// Returns whether `error` says that no node may read the dataset, or write to the destination.
 pub fn is_outside_shares(error: &CommandError) -> bool {
     match error {
         CommandError::Client(ClientError::Refused(refusal)) => {
@@ -261,7 +259,8 @@ fn prepare(
     let InferArguments { model, dataset, batch, column, keep, options, weight, .. } = arguments;
     let labels = options.labels.as_deref().map(labels::parse).transpose()?;
     let request = options.request();
-    // A mere name needs no export, so its error can come first, in the order of the arguments.
+    // If both the model and the dataset are wrong, report the model, which is the first argument.
+    // Do so only for a plain name, because other models may need a slow export.
     let is_name = ModelName::resolve(model).is_ok()
         && !registry::is_onnx_path(model)
         && !Path::new(model).exists();
@@ -318,7 +317,8 @@ fn wait_and_write(
     if let Some(report) = report {
         report.write_job(client, job)?;
     }
-    // Python has named a temporary file, which means nothing to its user.
+    // When the Python package runs the command, the path is a temporary file that means nothing to
+    // the user.
     let shown_path = written.path.as_deref().filter(|_| !parent::is_program());
     let mut text = summary::of_file(shown_path, written.bytes, pace);
     if limit.is_some()
@@ -331,7 +331,7 @@ fn wait_and_write(
         notice(&std::mem::take(&mut text));
     }
     if written.path.is_none() {
-        // Nothing may follow the rows.
+        // The rows went to standard output, so nothing else may be printed there.
         json = Value::Null;
     }
     let path = written.path.unwrap_or("the table".into());
@@ -380,7 +380,7 @@ impl Failure for InferError {
 /// A wrong usage that the argument parser cannot detect.
 #[derive(Debug, thiserror::Error)]
 pub enum UsageError {
-    /// `--output` was given this path of a table.
+    /// `--output` was given the path of a table, so the user probably meant `--out`.
     #[error("--output chooses a tensor of the model: to write the table, type `--out {0}`")]
     OutputForOut(String),
     /// `--device` was given, but the nodes of a cluster run the job.
@@ -392,7 +392,7 @@ pub enum UsageError {
     /// The report would replace the table.
     #[error("{0} is given for both --out and --report: name two files")]
     SameOutput(String),
-    /// The report would be a foreign file among the parts.
+    /// The report would be inside the directory of `--out`, which may hold only the table.
     #[error(
         "--report is inside the directory of --out, which may hold only the table: write it \
          beside that"
@@ -404,22 +404,22 @@ pub enum UsageError {
          --out"
     )]
     PredictionsAsTruth,
-    /// `infer --out` names a directory or an S3 address.
+    /// `--out` names a directory or an S3 address that is invalid or lacks a final slash.
     #[error(
         "--out cannot write to {0}: name a directory or s3://BUCKET/PREFIX/ with a final slash, or a \
          local file that ends in .parquet, .jsonl or .csv"
     )]
     InvalidDestination(String),
-    /// This option was given for a table that the command itself must write.
+    /// The named option requires `--out DIR/`, but the output is a single file or a stream.
     #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those")]
     NeedsParts(&'static str),
-    /// A table of parts follows its whole dataset.
+    /// `--limit` was given with `--out DIR/`, whose table must cover the whole dataset.
     #[error(
         "--limit cannot be used with --out DIR/, whose table would lose the rows of all other \
          inputs: try the job with --out NAME.parquet"
     )]
     LimitedParts,
-    /// An output is in another kind of storage.
+    /// The address of an output has an unsupported URL scheme.
     #[error("cannot write the output: {0}")]
     Scheme(#[from] SchemeError),
 }

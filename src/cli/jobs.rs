@@ -56,7 +56,7 @@ pub(crate) fn control(
     command_output(text, json!({ "job": job, "status": status }))
 }
 
-/// `cancel all`.
+/// `cancel all`: cancels every job that has not ended.
 pub(crate) fn cancel_all(client: &mut Client) -> Result<CommandOutput, CommandError> {
     client.change(JobCommand::CancelAll)?;
     await_stored_rows(client, |_| true);
@@ -69,7 +69,7 @@ pub(crate) fn cancel_all(client: &mut Client) -> Result<CommandOutput, CommandEr
 fn await_stored_rows(client: &mut Client, is_awaited: impl Fn(JobId) -> bool) {
     let deadline = Instant::now() + STORING_TIME_MAX;
     let mut counts = BTreeMap::new();
-    // The command has taken effect, so a request that fails here is no failure of the command.
+    // The command has already taken effect, so a failed request here only causes a warning.
     while let Ok(Reply::Jobs(jobs)) = client.request(ReadRequest::Jobs) {
         let mut is_storing = false;
         for JobSummary { info, stats, has_unstored_rows, .. } in jobs {
@@ -103,7 +103,7 @@ fn await_stored_rows(client: &mut Client, is_awaited: impl Fn(JobId) -> bool) {
 pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |JobSummary { info: job, .. }: &JobSummary| {
-        // A partial value could be taken for the final one.
+        // Hide the accuracy of a running job, which could be mistaken for the final accuracy.
         let accuracy = job.accuracy.as_ref().filter(|_| job.status.has_ended());
         json!({
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
@@ -126,9 +126,9 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
     let mut text = tables::from_objects(&rows, &columns);
     for JobSummary { info, .. } in &jobs {
         let verb = if info.status.has_ended() { "has failed" } else { "waits" };
-        text.extend(
-            info.problem.iter().map(|problem| format!("\njob {} {verb}: {problem}", info.job)),
-        );
+        if let Some(problem) = &info.problem {
+            text += &format!("\njob {} {verb}: {problem}", info.job);
+        }
     }
     command_output(text, json)
 }

@@ -75,9 +75,10 @@ pub struct Caller<'a> {
 /// Whether a node outlives the command that uses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeKind {
-    /// It does, and so do its jobs.
+    /// The node and its jobs keep running after the command.
     Lasting,
-    /// It is a [`TemporaryNode`](temporary_node::TemporaryNode), which no later command can use.
+    /// The node is a [`TemporaryNode`](temporary_node::TemporaryNode), which no later command can
+    /// use.
     Temporary,
 }
 

@@ -23,9 +23,9 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 /// What `join` does on a node that belongs to no cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JoinMode {
-    /// It asks the introducer for a cluster.
+    /// The node joins an existing cluster through the introducer.
     Existing,
-    /// It starts a new cluster.
+    /// The node starts a new cluster.
     New,
 }
 

@@ -7,7 +7,8 @@ use clap::error::{ContextKind, ErrorKind};
 use crate::retired;
 use crate::table_output::is_table_path;
 
-/// Returns advice in place of the parser's `error` about `words`, if the mistake is a known mistake.
+/// Returns advice to print instead of clap's `error`, if the command line `words` has a known
+/// mistake.
 pub fn explain(error: &clap::Error, words: &[String]) -> Option<String> {
     if let Some(advice) = retired::explain(error) {
         return Some(advice.into());

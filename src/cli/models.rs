@@ -15,8 +15,8 @@ use crate::{CommandError, CommandOutput, command_output, tables};
 /// What `train` publishes without arguments. Other models are published on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
-/// Publishes the model `only`, or LeNet and ResNet-50. One of these two is skipped if its files are
-/// missing.
+/// Publishes the model `only`, or else LeNet and ResNet-50. A model whose files are missing is
+/// skipped, as long as another model is published.
 pub(crate) fn train(
     client: &mut Client,
     only: Option<&str>,
@@ -94,7 +94,8 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
 
 /// `models show`: prints the manifest of a model, and publishes the model if necessary.
 pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, CommandError> {
-    // A file whose task is unclear needs a manifest most, so it gets the task that always applies.
+    // Users need the manifest most when a model's task cannot be inferred. In that case, retry with
+    // the task `raw`, which every model supports.
     let request = OutputRequest { task: Some(OutputKind::Raw), ..OutputRequest::default() };
     let model = match registry::find(client, name) {
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
@@ -103,7 +104,7 @@ pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, Com
         found => found,
     }?;
     let mut manifest = registry::read_manifest(client, &model)?;
-    // The text is meant for editing, and publishing computes this part again.
+    // The text is meant for editing, so omit `source`, which publishing computes again.
     manifest.source = Default::default();
     let mut text = String::from_utf8_lossy(&manifest.to_bytes()).trim_end().to_string();
     if let ModelOrigin::OnnxFile(path) = &model.model.origin

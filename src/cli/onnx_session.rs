@@ -23,7 +23,7 @@ use crate::frames::{read_frame, write_frame};
 pub struct SessionArguments {
     /// An ONNX file
     model: PathBuf,
-    /// A new file, which gets the model with its external data inlined
+    /// A file to create, for a copy of the model with its external data inlined
     copy: PathBuf,
 }
 

@@ -16,8 +16,9 @@ use dlc_util::{dirs, progress};
 use crate::CommandError;
 use crate::error::Failure;
 
-/// Checks that an output can be written to `path`, but leaves nothing that a scan could find.
-/// `is_output` recognizes an earlier output.
+/// Checks that an output can be written to `path`, and returns the target to write later. Leaves no
+/// file behind, because a listing of the dataset could find it. `is_output` returns whether an
+/// existing file is an earlier output, which may be replaced.
 ///
 /// # Errors
 /// The path is not writable, or names a file of the user's.

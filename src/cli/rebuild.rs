@@ -63,7 +63,8 @@ pub(crate) fn rebuild(
     target.change(CatalogCommand::EndRebuild)?;
     let files = log_state(target)?.files;
     let mut text = format!("Catalog rebuilt: {files} files");
-    // An upload that the log lacks has left files, unless it could skip all of them.
+    // Adopted files may belong to a dataset upload that the log lacks. Such an upload goes
+    // unnoticed only if all its files were already stored.
     if !lost.is_empty() {
         text += "\nThe file lists and labels of datasets are only in the log. If `datasets` lacks \
                  one or shows an older upload, run `upload_data` again: until then, a missing name \

@@ -32,7 +32,7 @@ impl ReportFile {
     /// Writes the report of an ended job.
     ///
     /// # Errors
-    /// Its rows cannot be read, or the file cannot be written.
+    /// The job's rows cannot be read, or the file cannot be written.
     pub(crate) fn write_job(&self, client: &mut Client, job: JobId) -> Result<(), CommandError> {
         let summary = &jobs::results(client, job)?.summary;
         Ok(self.write(&report::render(&mut StoredJob { client, summary }, summary)?)?)
@@ -75,7 +75,7 @@ impl EndedJob for StoredJob<'_> {
 
     fn thumbnail(&mut self, file: &str, side: u32) -> Option<Vec<u8>> {
         if self.summary.spec.temporary_dataset().is_some() {
-            // The upload has ended with the job.
+            // The uploaded images were deleted when the job ended, so read the local original.
             return jobs::local_thumbnail(&self.summary.spec.dataset, file, side);
         }
         jobs::thumbnail(self.client, &self.summary.location, file, side).ok()

@@ -20,8 +20,7 @@ use crate::{Caller, CommandError, CommandOutput, command_output};
 ///
 /// # Errors
 /// The job has not ended, some inputs have no row and `if_incomplete` refuses that, the format is
-/// unknown or cannot hold the rows, or they cannot be read or
-/// written.
+/// unknown or cannot hold the rows, or they cannot be read or written.
 pub(crate) fn results(
     client: &mut Client,
     job: JobId,
@@ -45,7 +44,7 @@ pub(crate) fn results(
     command_output(format!("wrote {} to {path}", terminal::counted(written.rows, "row")), json)
 }
 
-/// `get JOB.csv`: writes the rows of a job, or those so far if it is running.
+/// `get JOB.csv`: writes the rows of a job. For a running job, writes the rows so far.
 pub(crate) fn download_csv(
     client: &mut Client,
     job: JobId,
@@ -66,7 +65,7 @@ pub(crate) fn download_csv(
     command_output(text, json)
 }
 
-/// `get-versions JOB.csv`: an ended job has one version.
+/// `get-versions JOB.csv`: writes the rows of an ended job as version 0, the only version.
 pub(crate) fn download_csv_version(
     client: &mut Client,
     job: JobId,
@@ -135,9 +134,10 @@ pub(crate) fn tail(
     let schema = rows.schema.clone().scalars();
     let model = rows.model.clone();
     let rows = rows.last_rows(count as usize)?;
-    let text = match rows.is_empty() {
-        true => format!("job {job} has no rows yet"),
-        false => csv_without_header(&rows, &schema, &model).map_err(EncodeError)?,
+    let text = if rows.is_empty() {
+        format!("job {job} has no rows yet")
+    } else {
+        csv_without_header(&rows, &schema, &model).map_err(EncodeError)?
     };
     let describe =
         |row: &Row| dlc_table::row_json(&row.file, &row.outcome, row.kept.as_ref(), &schema);

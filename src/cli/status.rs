@@ -31,13 +31,13 @@ const EVENTS_MAX: usize = 100;
 const EVENTS_PRINTED: usize = 5;
 /// Number of ended jobs in the text output.
 const ENDED_PRINTED: usize = 3;
-/// More nodes than this with the same model and device are only counted.
+/// Maximum number of nodes that are named per model and device. Larger groups are only counted.
 const NODES_NAMED: usize = 8;
 
 const MEMBER_COLUMNS: [(&str, &str); 4] =
     [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
 
-/// `status`.
+/// `status`: shows the members, files and jobs once.
 pub(crate) fn show(
     client: &mut Client,
     filter: EventFilter,
@@ -95,13 +95,13 @@ impl Snapshot {
         let health = Health::new(&members, &log.missing_voters, &events);
         events.drain(..events.len().saturating_sub(EVENTS_MAX));
         let has_coordinator = members.iter().any(|member| member.role == Role::Coordinator);
-        let cluster = has_coordinator.then(|| CoordinatorView::fetch(client));
+        let cluster = if has_coordinator { Some(CoordinatorView::fetch(client)?) } else { None };
         Ok(Snapshot {
             node: id.split(':').next().unwrap_or_default().into(),
             members,
             health,
             events,
-            cluster: cluster.transpose()?,
+            cluster,
         })
     }
 
@@ -182,7 +182,8 @@ impl CoordinatorView {
         })
     }
 
-    /// Sums what each node has done for the listed jobs. The growth of these counters is its load.
+    /// Sums each node's images and busy time over the listed jobs. The dashboard derives a node's
+    /// load from the growth of these counters.
     fn work_by_node(&self) -> Vec<Value> {
         let mut sums: BTreeMap<&NodeId, (u64, Duration)> = BTreeMap::new();
         for (node, work) in self.jobs.iter().flat_map(|job| &job.stages.nodes) {
@@ -190,8 +191,11 @@ impl CoordinatorView {
             *images += work.images;
             *busy += work.times.busy();
         }
-        let describe = |(name, (images, busy)): (_, (u64, Duration))| json!({ "name": name, "images": images, "busy_s": busy.as_secs_f64() });
-        sums.into_iter().map(describe).collect()
+        let mut nodes = Vec::new();
+        for (name, (images, busy)) in sums {
+            nodes.push(json!({ "name": name, "images": images, "busy_s": busy.as_secs_f64() }));
+        }
+        nodes
     }
 
     fn describe_late_nodes(&self) -> String {
@@ -210,25 +214,29 @@ impl CoordinatorView {
         for ModelDevice { node, model, device } in &self.devices {
             groups.entry((model, device)).or_default().push(node.as_str());
         }
-        let describe = |((model, device), nodes): (_, Vec<&str>)| match nodes.len() {
-            ..=NODES_NAMED => format!("{model} runs on {device}: {}", nodes.join(", ")),
-            count => format!("{model} runs on {device}: {count} nodes"),
-        };
-        Vec::from_iter(groups.into_iter().map(describe)).join("\n")
+        let mut lines = Vec::new();
+        for ((model, device), nodes) in groups {
+            lines.push(match nodes.len() {
+                ..=NODES_NAMED => format!("{model} runs on {device}: {}", nodes.join(", ")),
+                count => format!("{model} runs on {device}: {count} nodes"),
+            });
+        }
+        lines.join("\n")
     }
 
-    /// Says why jobs wait, and why recent ones have failed.
+    /// Describes why jobs are waiting, and why recent jobs have failed.
     fn describe_problems(&self) -> String {
         let recent = self.jobs.len().saturating_sub(ENDED_PRINTED);
-        let describe = |(position, JobSummary { info, .. }): (usize, &JobSummary)| {
-            let problem = info.problem.as_ref()?;
-            if info.status.has_ended() {
-                return (position >= recent)
-                    .then(|| format!("job {} has failed: {problem}", info.job));
+        let mut lines = Vec::new();
+        for (position, JobSummary { info, .. }) in self.jobs.iter().enumerate() {
+            let Some(problem) = &info.problem else { continue };
+            if !info.status.has_ended() {
+                lines.push(format!("job {} waits: {problem}", info.job));
+            } else if position >= recent {
+                lines.push(format!("job {} has failed: {problem}", info.job));
             }
-            Some(format!("job {} waits: {problem}", info.job))
-        };
-        Vec::from_iter(self.jobs.iter().enumerate().filter_map(describe)).join("\n")
+        }
+        lines.join("\n")
     }
 
     fn describe_files(&self) -> String {
@@ -285,6 +293,8 @@ impl CoordinatorView {
 fn seconds_left(info: &JobInfo, stats: &JobStats) -> Option<u64> {
     let is_running =
         info.status == JobStatus::InProgress && !info.is_listing && stats.rate_10s > 0.0;
-    is_running
-        .then(|| (stats.total.saturating_sub(stats.count) as f64 / stats.rate_10s).ceil() as u64)
+    if !is_running {
+        return None;
+    }
+    Some((stats.total.saturating_sub(stats.count) as f64 / stats.rate_10s).ceil() as u64)
 }

@@ -38,7 +38,7 @@ pub(crate) fn of_file(path: Option<&str>, bytes: u64, pace: Pace) -> String {
     }
 }
 
-/// Says what a job that took this many `seconds` has left in its destination `out`.
+/// Summarizes the table in the directory `out`, after a job that ran for `seconds`.
 pub(crate) fn of_parts(
     JobSummary { info, stats, .. }: &JobSummary,
     out: &str,
@@ -68,8 +68,9 @@ pub(crate) fn of_parts(
     text
 }
 
-/// Extrapolates a trial to a million images. The start of the job and the footer of its table are
-/// left out, because they dominate a trial, and do not grow with the job.
+/// Extrapolates the time and size of a trial with `--limit` to a million images. The job's startup
+/// and the table's footer are left out, because they dominate a trial, and do not grow with the
+/// job.
 pub(crate) fn estimate_million(ended: &JobSummary, written: &WrittenTable) -> Option<String> {
     // Error rows say nothing about the time of the model.
     if ended.stats.errors == ended.stats.count {

@@ -41,8 +41,8 @@ pub(crate) struct TablePath<'a> {
 }
 
 impl<'a> TablePath<'a> {
-    /// Determines the format from the extension. A stream without one gets CSV, or JSON Lines with
-    /// `--json`.
+    /// Classifies `path`, and determines the format from its extension. A stream without an
+    /// extension gets CSV, or JSON Lines with `--json`.
     ///
     /// # Errors
     /// The extension names no format.
@@ -67,7 +67,8 @@ impl<'a> TablePath<'a> {
         Ok(TablePath { path, kind, format })
     }
 
-    /// Fails early where [`TablePath::open`] would fail for every schema that includes `schema`.
+    /// Checks the destination before the model is prepared. `schema` has the columns known so far.
+    /// Fails only if [`TablePath::open`] would fail whatever further columns the model adds.
     ///
     /// # Errors
     /// As for [`TablePath::open`].
@@ -224,11 +225,11 @@ fn unwrap_error(error: io::Error) -> CommandError {
 
 /// A complete table.
 pub(crate) struct WrittenTable {
-    /// `None` if the table went to standard output, where nothing may follow it.
+    /// The table's path. `None` if the table went to standard output, where nothing may follow it.
     pub(crate) path: Option<String>,
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
-    /// The part of the bytes that describes the columns of a Parquet file.
+    /// The size of the Parquet footer, which `bytes` includes. 0 for other formats.
     pub(crate) footer_bytes: u64,
 }
 

@@ -7,7 +7,7 @@ use dlc_client::ErrorKind;
 
 use crate::error::Failure;
 
-/// With less free space than this, in bytes, the node may be unable to store a job's next rows.
+/// The free space, in bytes, below which a node may be unable to store a job's next rows.
 pub(crate) const BYTES_LOW: u64 = 128 << 20;
 
 pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {

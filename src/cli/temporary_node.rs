@@ -1,8 +1,8 @@
 //! The private node that `dlc` starts for a single command when no node is running.
 //!
 //! The node has its own key and data directory in `TMPDIR`, and shares nothing with other commands.
-//! It reads the command's files in place. Under [Slurm](crate::slurm), those of several tasks form
-//! one cluster.
+//! It reads the command's files in place. Under [Slurm](crate::slurm), the nodes of several tasks
+//! form one cluster.
 //!
 //! Whichever process survives removes the directory:
 //!
@@ -38,16 +38,17 @@ use crate::members::{self, JoinMode};
 use crate::temporary_disk::{BYTES_LOW, RowsNotStored, free_bytes};
 use crate::{CommandError, command};
 
-/// The start of a node's warning, which its command passes on.
+/// The start of a node's warning that Landlock is unavailable. A command relays this warning from
+/// the log of its temporary node.
 pub const NO_LANDLOCK: &str = "this kernel has no Landlock";
 /// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
 /// larger model or a large table needs more.
 const BYTES_MIN: u64 = 300 << 20;
-/// With this much free space, in bytes, the node can store a model of 2 GiB.
+/// The free space, in bytes, that suffices to store a model of 2 GiB.
 const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
 /// An unused port. A node that starts its own cluster needs no introducer.
 const NO_INTRODUCER_PORT: u16 = 1;
-/// Settings of a deployed node that a temporary one must not inherit.
+/// The environment variables of a deployed node that a temporary node must not inherit.
 const IGNORED_VARIABLES: [&str; 8] = [
     "DLC_PARENT",
     "DLC_NAME",
@@ -65,13 +66,13 @@ const OWNER_FILE: &str = "owner";
 const STDERR_FILE: &str = "stderr";
 const EXIT_POLLS: usize = 40;
 const EXIT_POLL_PERIOD: Duration = Duration::from_millis(50);
-/// Identifies the running kernel. Containers on one machine have the same one.
+/// The file that identifies the running kernel. All containers on a machine read the same id.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Why a temporary node did not start, or cannot go on.
 #[derive(Debug, thiserror::Error)]
 pub enum TemporaryNodeError {
-    /// This program cannot find itself, and so not the program `node` beside it.
+    /// This program cannot determine its own path, which it needs to find the program `node`.
     #[error("cannot find the program `node` ({0}): mount /proc")]
     NoProcFs(io::Error),
     /// The data directory could not be set up.
@@ -136,8 +137,8 @@ pub enum TemporaryNodeError {
 }
 
 impl TemporaryNodeError {
-    /// Returns the fault of a temporary node that has caused `error`, whose own advice is meant for
-    /// a lasting cluster.
+    /// Returns the failure of a temporary node that explains `error`, if any: the node has died, or
+    /// its disk is full. The advice in `error` itself is meant for a long-running cluster.
     pub fn behind(error: &CommandError) -> Option<TemporaryNodeError> {
         use Refusal::{NoWriteQuorum, TooFewReplicas};
         let is_not_stored = match error {
@@ -169,7 +170,7 @@ pub(crate) struct Invitation {
 }
 
 impl Invitation {
-    /// Invites to the cluster of the client's node.
+    /// Creates an invitation to the cluster of the client's node.
     pub(crate) fn new(client: &Client) -> Invitation {
         Invitation { node: client.addr(), key: *client.keyring().keys()[0].bytes() }
     }
@@ -177,18 +178,18 @@ impl Invitation {
 
 /// The cluster of a temporary node.
 pub(crate) enum Cluster<'a> {
-    /// One of its own, with a new key, that can be joined at this address of the machine.
+    /// A new cluster with a new key, which other nodes can join at this address of the machine.
     New(IpAddr),
-    /// That of another node. It joins in the background.
+    /// The cluster of another temporary node, which this node joins in the background.
     Existing(&'a Invitation),
 }
 
 /// A running node. Dropping it kills the node and removes its data.
 pub struct TemporaryNode {
-    /// Holds the pipe to the node's standard input.
+    /// The node's process, with the pipe to its standard input.
     process: Child,
     directory: NodeDirectory,
-    /// The number of its warnings that the user has seen.
+    /// The number of the node's warnings that have been shown to the user.
     relayed: usize,
     /// Keeps Ctrl-C from ending the process between the node's death and the removal of its
     /// directory. As the last field, it is dropped last.
@@ -207,7 +208,8 @@ impl TemporaryNode {
         TemporaryNode::start_in(&Cluster::New(Ipv4Addr::LOCALHOST.into()), &host_name(), command)
     }
 
-    /// Like [`TemporaryNode::start`], with a choice of the cluster and the node's name.
+    /// Starts a node called `name` in `cluster`, with access to the files of the command `served`.
+    /// Returns the node and a client of it.
     pub(crate) fn start_in(
         cluster: &Cluster,
         name: &NodeId,
@@ -235,7 +237,7 @@ impl TemporaryNode {
         let mut command = node_command(&program.with_file_name("node"), cluster, served);
         command.args(["--name", name.as_str()]).arg("--cluster-key").arg(key_file);
         command.arg("--data-dir").arg(path);
-        // Whoever asks for the debug log must see it, but the file is removed with the node.
+        // Leave a debug log on standard error, because the log file is removed with the node.
         let filter = std::env::var("RUST_LOG").unwrap_or_default().to_lowercase();
         if !filter.contains("debug") && !filter.contains("trace") {
             command.stderr(log.try_clone().map_err(failed)?);
@@ -260,8 +262,8 @@ impl TemporaryNode {
         matches!(self.process.try_wait(), Ok(Some(_)))
     }
 
-    /// A node announces its address before its threads start. If it then fails, it closes its sockets
-    /// shortly before it exits.
+    /// Waits briefly, and returns whether the node has exited. A node that fails after announcing
+    /// its address closes its sockets first, so a request can fail before the exit is visible.
     fn exits_soon(&mut self) -> bool {
         (0..EXIT_POLLS).any(|_| {
             std::thread::sleep(EXIT_POLL_PERIOD);
@@ -269,7 +271,8 @@ impl TemporaryNode {
         })
     }
 
-    /// Nobody reads the log of this node, or can ask it for its `status`.
+    /// Prints the new warnings about the GPU and the sandbox from the node's log. The user can
+    /// neither read that log nor ask this node for its `status`.
     fn relay_warnings(&mut self) {
         let log = fs::read_to_string(self.directory.path.path().join(STDERR_FILE));
         let log = log.unwrap_or_default();
@@ -281,7 +284,7 @@ impl TemporaryNode {
         }
     }
 
-    /// Waits for the node's first line. `None` if the node exits instead.
+    /// Reads the node's address from its first line of output. `None` if the node exits instead.
     fn read_address(&mut self) -> Option<SocketAddr> {
         let line = BufReader::new(self.process.stdout.take()?).lines().next()?.ok()?;
         line.strip_prefix("listening ")?.parse().ok()
@@ -292,15 +295,15 @@ impl Drop for TemporaryNode {
     fn drop(&mut self) {
         self.relay_warnings();
         self.cleanup = Some(Interruptible::begin());
-        // Its command has had the rows of any table stored, and its other data is about to be
-        // removed.
+        // No graceful stop is needed: the command has already had the rows of any table stored, and
+        // the node's other data is about to be removed.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Returns `input` if it is an S3 address, its real path if it is a directory, or else that of its
-/// directory. `None` if it does not exist or cannot be shared.
+/// Returns the value of `--share` that lets a node read `input`: an S3 address unchanged, or the
+/// real path of a directory or of a file's parent. `None` if the path is missing or not UTF-8.
 fn share_of(input: &Path) -> Option<String> {
     if let Some(address) = input.to_str().filter(|input| is_in_bucket(input)) {
         return Some(address.into());
@@ -358,7 +361,8 @@ fn read_reason(mut log: &File) -> String {
 
 /// A private, uniquely named data directory, which is removed on drop.
 struct NodeDirectory {
-    /// Closed first: NFS cannot remove a directory while one of its files is open.
+    /// The locked [`OWNER_FILE`]. This field is dropped first, because NFS cannot remove a
+    /// directory while one of its files is open.
     _owner: File,
     path: TempDir,
 }
@@ -400,6 +404,8 @@ fn remove_abandoned(parent: &Path) {
     }
 }
 
+/// Returns whether `path` is a data directory of this user whose command has died.
+///
 /// A free lock proves that the owner is dead only if the owner ran on this kernel: machines that
 /// share `TMPDIR` may not share their locks.
 fn is_abandoned(path: &Path) -> io::Result<bool> {

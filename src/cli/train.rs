@@ -72,7 +72,7 @@ pub(crate) fn train_probe(
     let started = Instant::now();
     let job = embed(client, &backbone, dataset, caller.node)?;
     let images = read_examples(client, job, &mut expected)?;
-    // Nobody has asked for the embeddings, which would stay on four nodes.
+    // The embeddings are an intermediate result, which would otherwise stay replicated in SDFS.
     files::delete(client, &FileName::for_job_results(job))?;
     let examples = Examples::new(folder, images, &expected)?;
     let evaluation = probe::validate(&examples)?;
@@ -126,7 +126,7 @@ fn embed(
     dataset: Dataset,
     node: NodeKind,
 ) -> Result<JobId, CommandError> {
-    // Nodes apply a head to unit vectors.
+    // Train on unit vectors, because nodes normalize an embedding before they apply the head.
     let task = Some(OutputKind::Embedding);
     let request = OutputRequest { task, is_normalized: true, ..OutputRequest::default() };
     let spec = JobSpec::new(backbone.model.key(), &dataset.name);
@@ -135,7 +135,7 @@ fn embed(
     let job = prepared.submit(client)?;
     let ended = wait::follow(client, job, node);
     if let Err(CommandError::Client(ClientError::Interrupted)) = ended {
-        // Nobody would read its rows.
+        // Cancel the job, because nobody would read its rows.
         client.change(JobCommand::Control { job, control: JobControl::Cancel })?;
     }
     wait::check_completed(&ended?)?;

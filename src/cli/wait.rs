@@ -45,11 +45,11 @@ pub(crate) fn finish(
     command_output(text?, json)
 }
 
-/// Shows the progress of `job` until it has ended, and then what it has left out.
+/// Shows the progress of `job` until it has ended, and then reports its errors and skipped paths.
 ///
 /// # Errors
-/// No node can run its model, no node is reachable, the disk of a temporary node is full, or the
-/// user interrupts.
+/// No node can run the job's model, no node is reachable, the disk of a temporary node is full, or
+/// the user interrupts.
 pub(crate) fn follow(
     client: &mut Client,
     job: JobId,
@@ -61,7 +61,7 @@ pub(crate) fn follow(
     let mut has_named_column = false;
     let ended = jobs::watch(client, job, |latest| {
         if let Some(JobSummary { info, stats, .. }) = latest {
-            // Nobody else will make room for a temporary node, or add another one.
+            // Waiting is pointless on a temporary node: no operator will free space or add a node.
             if node == NodeKind::Temporary && info.problem.is_some() && is_disk_full() {
                 return Err(CommandError::from(RowsNotStored));
             }
@@ -98,8 +98,12 @@ pub(crate) fn follow(
     if let Some(bar) = bar {
         bar.finish_and_clear();
     }
-    describe_column(&ended.info).iter().filter(|_| !has_named_column).for_each(|line| notice(line));
-    describe_account(&ended).iter().for_each(|line| notice(line));
+    if !has_named_column && let Some(line) = describe_column(&ended.info) {
+        notice(&line);
+    }
+    for line in describe_omissions(&ended) {
+        notice(&line);
+    }
     Ok(ended)
 }
 
@@ -127,7 +131,7 @@ fn explain_wait(info: &JobInfo, node: NodeKind) -> Option<String> {
     let problem = info.problem.as_deref()?;
     Some(match node {
         NodeKind::Lasting => format!("job {job} waits: {problem}"),
-        // No other command can reach this node.
+        // Drop the advice to run `status`, because no other command can reach this node.
         NodeKind::Temporary => {
             format!("the job waits: {}", problem.trim_end_matches(": see `status`"))
         }
@@ -159,7 +163,7 @@ pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSu
     json
 }
 
-/// With `--verbose`, says what has limited a job.
+/// Prints the bottleneck of an ended job, if `--verbose` was given.
 pub(crate) fn announce_limit(ended: &JobSummary) {
     if let Some(limit) = stages::describe_limit(&ended.stages.total) {
         detail(&format!("the job was {limit}"));
@@ -211,9 +215,9 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     Ok(text)
 }
 
-/// Returns one line for each cause of error rows, stale rows or skipped paths, below a heading for each
-/// kind, and the notices about removed rows and warnings.
-fn describe_account(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<String> {
+/// Returns one line for each cause of error rows, stale rows or skipped paths, below a heading for
+/// each kind, and the notices about removed rows and warnings.
+fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<String> {
     let job = info.job;
     let Omissions { errors, skipped } = omissions;
     let line = |group: &Group, cause: &str| {
@@ -260,7 +264,8 @@ fn describe_account(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<Stri
     lines
 }
 
-/// Fails if a completed job has left stale rows in its destination `out`.
+/// Fails if a completed job has left outdated rows in its destination `out`: earlier results of
+/// inputs that it could not read, or that are gone but were too many to remove.
 pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
     let Some(run) = ended.info.run() else { return Ok(()) };
     if run.protected > 0 {
@@ -272,7 +277,7 @@ pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandEr
     }
 }
 
-/// How a job has ended, if not with a result for each input.
+/// Why an ended job lacks an up-to-date result for some input.
 #[derive(Debug, thiserror::Error)]
 enum JobError {
     /// The job of `wait` has failed.

@@ -109,7 +109,7 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// Returns its name in JSON.
+    /// Returns the name of this category in JSON.
     pub fn code(self) -> &'static str {
         match self {
             ErrorKind::InvalidInput => "invalid_input",

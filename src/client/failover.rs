@@ -17,9 +17,10 @@ const FORMER_MEMBERS_MAX: usize = 8;
 /// The members that a client can fail over to. The default has none.
 #[derive(Clone, Default)]
 pub struct Failover {
-    /// The other members. Those that have failed come last: in a long run they may return.
+    /// The addresses of the other members. Failed members are kept at the end, because they may
+    /// return during a long command.
     others: VecDeque<SocketAddr>,
-    /// When they were fetched. `None` if they never are.
+    /// When the member list was last fetched. `None` disables refreshing.
     fetched: Option<Instant>,
 }
 
@@ -47,8 +48,8 @@ impl Failover {
 
     /// Runs `action`, which must be safe to retry.
     ///
-    /// Whenever the node is unreachable or no longer a member, `client` is replaced with a client of
-    /// the next one.
+    /// Whenever the node is unreachable or no longer a member, `client` is replaced with a client
+    /// of the next member.
     ///
     /// # Errors
     /// Any other error of `action`, or the last connection error once every member has failed.

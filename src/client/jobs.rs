@@ -34,16 +34,17 @@ use crate::{Client, ClientError, ask, registry};
 /// Bounds of the interval between polls for a job's progress.
 const POLL_PERIOD_MIN: Duration = Duration::from_millis(20);
 const POLL_PERIOD_MAX: Duration = Duration::from_millis(500);
-/// The interval is the time waited so far divided by this, so that a short job ends promptly.
+/// The ratio of the time waited so far to the poll interval. Early polls are thus frequent, and the
+/// end of a short job is noticed promptly.
 const WAIT_PER_POLL_PERIOD: u32 = 50;
 
 /// A job whose columns are known, and that has not been submitted.
 pub struct PreparedJob {
-    /// Its parameters, apart from [`OutputSpec::parameters`].
+    /// The job's specification. [`OutputSpec::parameters`] is filled in at submission.
     pub spec: JobSpec,
     /// The zero-shot labels that replace the model's own.
     zero_shot: Option<LabelSet>,
-    /// Its dataset, if the nodes cannot see that.
+    /// The dataset to upload with the job, if no node can read it in place.
     pub unshared: Option<Unshared>,
 }
 
@@ -56,8 +57,8 @@ pub enum Unshared {
 }
 
 impl PreparedJob {
-    /// Sets [`JobSpec::output`] to what `request` asks of `model`, apart from its kept columns.
-    /// Zero-shot `labels` replace the model's own.
+    /// Prepares a job: derives [`JobSpec::output`] from `request` and `model`, and preserves the
+    /// columns that `spec` copies from the dataset. Zero-shot `labels` replace the model's own.
     ///
     /// # Errors
     /// The model cannot give such rows, or a label is unusable.
@@ -72,7 +73,8 @@ impl PreparedJob {
             parts.labels = labels.as_deref().map(digest_of_labels);
             parts.model = registry::identify(client, model)?;
         }
-        // An ordinary job is accepted even while the model's files cannot be read.
+        // Classification with default options needs no manifest, so such a job is accepted even
+        // while the model's files cannot be read.
         let is_ordinary = labels.is_none()
             && *request == OutputRequest::default()
             && !matches!(model.model.origin, ModelOrigin::Composite(_));
@@ -89,8 +91,8 @@ impl PreparedJob {
         Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot, unshared: None })
     }
 
-    /// Submits the job. An unshared dataset and the head for its zero-shot labels are stored in SDFS
-    /// until it has ended.
+    /// Submits the job. An unshared dataset and the head for its zero-shot labels are stored in
+    /// SDFS until it has ended.
     ///
     /// # Errors
     /// As for [`submit`].
@@ -122,7 +124,7 @@ impl PreparedJob {
     }
 }
 
-/// Returns the rows that `request` asks of a model, and the zero-shot head for `labels`.
+/// Returns the output specification for `request` on a model, and the zero-shot head for `labels`.
 ///
 /// # Errors
 /// The model cannot give such rows, or a label is unusable.
@@ -134,7 +136,7 @@ pub fn choose_rows(
 ) -> Result<(OutputSpec, Option<LabelSet>), ClientError> {
     let origin = manifest.bundle.as_ref().map_or(origin, |bundle| &bundle.first_origin);
     let mut manifest = manifest.clone();
-    // In a chain, the labels belong to the second model.
+    // With `--each-box`, the labels belong to the model that runs on the boxes.
     let (origin, labeled) = match &mut manifest.each_box {
         Some(second) => (&second.origin, &mut second.manifest),
         None => (origin, &mut manifest),
@@ -152,7 +154,8 @@ pub fn choose_rows(
     Ok((resolve_output(request, &manifest)?, zero_shot))
 }
 
-/// Checks the second model by itself, so that an error has its name and not that of the chain.
+/// Checks the model of `--each-box` by itself, so that an error names that model and not the
+/// composite model.
 fn check_second_model(request: &OutputRequest, manifest: &Manifest) -> Result<(), ClientError> {
     postprocess::resolve_for_crops(request, manifest)
         .map_err(|cause| RegistryError::Request { model: manifest.name.clone(), cause })?;
@@ -166,7 +169,8 @@ fn check_second_model(request: &OutputRequest, manifest: &Manifest) -> Result<()
     Ok(())
 }
 
-/// Builds the head that scores `labels` as transformers does. New labels start Python.
+/// Builds the zero-shot head that scores `labels` as transformers does. Labels that are not cached
+/// are embedded in a Python subprocess.
 fn embed_labels(
     origin: &ModelOrigin,
     manifest: &Manifest,
@@ -195,12 +199,14 @@ fn resolve_output(request: &OutputRequest, manifest: &Manifest) -> Result<Output
 }
 
 fn digest_of_labels(labels: &[String]) -> Digest {
-    // Tables of 0.1 have this digest too. A label then had a list of prompts, and an optional group.
+    // Keep the encoding of release 0.1, whose tables record this digest. In that release, a label
+    // had a list of prompts and an optional group.
     let texts = Vec::from_iter(labels.iter().map(|label| (label, vec![label], None::<String>)));
     Digest::of(&dlc_protocol::encode(&texts))
 }
 
-/// Returns the sink of a new run, whose parts the cluster writes to the normalized `root`.
+/// Returns the sink for a new run of `--out DIR/`. The cluster writes the Parquet files to `root`,
+/// which must be normalized.
 pub fn parts_sink(root: String, is_appending: bool, allowed_changes: Vec<TableChange>) -> SinkSpec {
     // The kernel's generator does not fail once the machine has booted.
     let run = RunId(getrandom::u64().expect("the kernel provides random bytes"));
@@ -217,13 +223,14 @@ pub fn submit(client: &mut Client, spec: JobSpec) -> Result<JobId, ClientError> 
     ask!(client.change(JobCommand::from(spec)), Reply::Submitted)
 }
 
-/// Checks that a job over `dataset` would not be refused for its inputs. Whether a path below a
-/// share exists shows only in the job.
+/// Checks that a job over `dataset` would not be refused for its inputs. For a path, checks only
+/// that a node may read it, and not that it exists.
 ///
 /// # Errors
-/// It is neither below a share nor in SDFS, or the request fails.
+/// The dataset is neither in a shared directory nor in SDFS, or the request fails.
 pub fn check_dataset(client: &mut Client, dataset: &str) -> Result<(), ClientError> {
-    // A coordinator stops waiting for the shares of its members a few seconds after its election.
+    // A new coordinator replies `Pending` until its members have reported which directories they
+    // share, but only for a few seconds.
     while let Reply::Pending = client.request(ReadRequest::CheckDataset(dataset.into()))? {
         std::thread::sleep(POLL_PERIOD_MIN);
     }
@@ -264,8 +271,8 @@ pub fn wait(client: &mut Client, job: JobId) -> Result<JobSummary, ClientError> 
     watch(client, job, |_| Ok(()))
 }
 
-/// Like [`wait`], but calls `observe` after each poll of the unfinished job. Its argument is `None`
-/// while there is no coordinator.
+/// Waits for a job like [`wait`], and calls `observe` with the job's state after each poll. The
+/// state is `None` while there is no coordinator.
 ///
 /// # Errors
 /// As for [`wait`], or the first error of `observe`.

@@ -68,7 +68,8 @@ pub use self::error::{ClientError, ErrorKind};
 
 /// Timeout for connecting to a node.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Exceeds the time that a node waits for a coordinator, so that its own refusal arrives first.
+/// Timeout for a node's reply. Exceeds the time that a node waits for a coordinator, so that the
+/// node's own refusal arrives first.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between terminal notices while a reply is overdue.
 const NOTICE_PERIOD: Duration = Duration::from_secs(3);
@@ -83,7 +84,7 @@ pub struct Client {
     handle: Option<RequestHandler>,
     /// A client of another member, used while this client's node cannot reach the coordinator.
     fallback: Option<Box<Client>>,
-    /// Random, so that no two clients share request ids.
+    /// The client's part of each request id. Random, so that no two clients share request ids.
     id: u128,
     sequence: u64,
 }
@@ -188,8 +189,8 @@ impl Client {
         result
     }
 
-    /// Like [`Client::request`]. While the node downloads what the request needs, this waits and shows
-    /// the progress.
+    /// Sends a request for which the node may first have to download a file. Repeats the request
+    /// and shows the progress until that download has finished.
     pub(crate) fn request_fetched(
         &mut self,
         request: ConnectionRequest,
@@ -214,12 +215,13 @@ impl Client {
                 Ok(Reply::Members(members)) => members,
                 _ => Vec::new(),
             };
-        let others = list_members(self).into_iter().filter(|member| member.reachable);
-        let mut others = others.map(|member| Client::new(member.addr, self.keyring().clone()));
-        let knows_coordinator = |other: &mut Client| {
-            list_members(other).iter().any(|member| member.role == Role::Coordinator)
-        };
-        others.find_map(|mut other| knows_coordinator(&mut other).then(|| Box::new(other)))
+        for candidate in list_members(self).into_iter().filter(|member| member.reachable) {
+            let mut other = Client::new(candidate.addr, self.keyring().clone());
+            if list_members(&mut other).iter().any(|member| member.role == Role::Coordinator) {
+                return Some(Box::new(other));
+            }
+        }
+        None
     }
 
     fn request_direct(&mut self, request: &Request) -> Result<Reply, ClientError> {
@@ -232,7 +234,7 @@ impl Client {
         self.exchange(|channel| send_message(channel, request))
     }
 
-    /// Like [`Client::request`], for a state change. Assigns it a new request id.
+    /// Sends a change of the replicated state under a new request id, and waits for the reply.
     ///
     /// # Errors
     /// As for [`Client::request`].

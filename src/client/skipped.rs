@@ -1,4 +1,4 @@
-//! Tells the user what a walk has left out.
+//! Tells the user which paths were skipped while a directory was listed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,7 +24,8 @@ impl SkippedPaths {
         }
     }
 
-    /// Names on stderr the paths that are nearest to the root, where mount points usually are.
+    /// Prints the skipped paths on stderr, grouped by reason. The shallowest paths come first,
+    /// because mount points are usually near the root.
     pub(crate) fn print(self) {
         for (reason, mut paths) in self.by_reason {
             paths.sort_by_cached_key(|path| path.components().count());

@@ -103,14 +103,14 @@ pub fn unlabelled(summary: &ResultSummary, evaluation: &Evaluation) -> u64 {
     summary.rows.saturating_sub(evaluation.labelled())
 }
 
-/// Returns the number of labelled files that the dataset lacked. It is unknown for a job that has
-/// not reached all its inputs.
+/// Returns how many files in `labels.csv` had no image in the dataset. Returns `None` for a job
+/// that is incomplete or has `--limit`.
 pub fn missing(summary: &ResultSummary, evaluation: &Evaluation) -> Option<u64> {
     let has_all_inputs = summary.is_complete && summary.spec.limit.is_none();
     has_all_inputs.then(|| summary.labelled_files.saturating_sub(evaluation.labelled()))
 }
 
-/// Says why the accuracy may not be that of the model on the dataset.
+/// Returns the reasons why the measured accuracy may misrepresent the model on this dataset.
 pub fn warnings(summary: &ResultSummary, evaluation: &Evaluation) -> Vec<String> {
     let mut warnings = Vec::from_iter(incomplete_warning(summary));
     if summary.spec.limit.is_some_and(|limit| limit.get() <= summary.rows) {

@@ -9,7 +9,7 @@ use crate::metrics::TooManyClasses;
 
 /// The rows and the images of a job that has ended.
 pub trait EndedJob {
-    /// Why its rows cannot be read or evaluated.
+    /// Why the job's rows cannot be read or evaluated.
     type Error: From<EvaluationError>;
 
     /// Calls `visit` with each row in order. `action` describes the pass in a progress bar.
@@ -33,7 +33,7 @@ pub enum EvaluationError {
     /// The job was cancelled or has failed before its first row.
     #[error("job {0} ended without any rows, so there is nothing to evaluate: see `job_info`")]
     NoRows(JobId),
-    /// The true labels are hardly classes.
+    /// There are too many distinct true labels for them to be classes.
     #[error(transparent)]
     TooManyClasses(#[from] TooManyClasses),
     /// The rows have no predicted labels.
@@ -44,7 +44,7 @@ pub enum EvaluationError {
     NoPredictions {
         /// The job.
         job: JobId,
-        /// Its model.
+        /// The job's model.
         model: ModelName,
     },
     /// A detection job was given neither true boxes nor a report to write.
@@ -61,10 +61,10 @@ pub enum EvaluationError {
     NoBoxes {
         /// The job.
         job: JobId,
-        /// Its model.
+        /// The job's model.
         model: ModelName,
     },
-    /// The annotations are those of other images.
+    /// The annotations match none of the job's images.
     #[error(
         "no row of job {job} is of an annotated image: it has files such as {row:?}, and the \
          annotations {}. A `file_name` must be the path below the dataset's directory, or end in a \
@@ -74,7 +74,7 @@ pub enum EvaluationError {
     NoAnnotatedRow {
         /// The job.
         job: JobId,
-        /// The `file` of one of its rows.
+        /// The `file` of one of the job's rows, as an example.
         row: String,
         /// The name of an annotated image, or empty if there is none.
         image: String,
@@ -90,29 +90,30 @@ pub enum EvaluationError {
     NoTruth {
         /// The job.
         job: JobId,
-        /// Its dataset.
+        /// The job's dataset.
         dataset: String,
     },
-    /// No row has a true label, and this machine can see why.
+    /// No row has a true label, and the dataset's labels, as this machine reads them, are unusable.
     #[error("job {job} has no true labels: {cause}. Correct it in {root}, and run `infer` again")]
     UnusableLabels {
         /// The job.
         job: JobId,
-        /// The directory that it read in place.
+        /// The directory that the job read in place.
         root: String,
-        /// What is wrong with the labels there.
+        /// What is wrong with the dataset's labels.
         cause: LabelsError,
     },
 }
 
-/// Says that the job has not reached all its inputs, if so.
+/// Returns a warning if the job was cancelled or has failed before it reached all its inputs.
 pub(crate) fn incomplete_warning(summary: &ResultSummary) -> Option<String> {
-    (!summary.is_complete).then(|| {
-        format!(
-            "Job {} was cancelled or has failed. This evaluation covers only its {}, which may \
+    if summary.is_complete {
+        return None;
+    }
+    Some(format!(
+        "Job {} was cancelled or has failed. This evaluation covers only its {}, which may \
              not represent the dataset.",
-            summary.job,
-            counted(summary.rows, "row")
-        )
-    })
+        summary.job,
+        counted(summary.rows, "row")
+    ))
 }

@@ -28,23 +28,23 @@ pub struct TooManyClasses;
 /// What a model returned for one image.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Prediction<'a> {
-    /// Its top label.
+    /// The model's top-1 prediction.
     Label {
         /// The label.
         label: &'a str,
-        /// Its probability, from 0 to 1.
+        /// The label's probability, from 0 to 1.
         confidence: f32,
     },
     /// The image has an error row.
     Error,
 }
 
-/// An image whose predicted label is not its true one.
+/// An image whose predicted label differs from its true label.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mistake {
     /// The image's name.
     pub file: String,
-    /// Its true label.
+    /// The image's true label.
     pub truth: String,
     /// The predicted label.
     pub label: String,
@@ -57,17 +57,17 @@ pub struct Mistake {
 pub struct Class {
     /// The true label.
     pub label: String,
-    /// The number of images that have it.
+    /// The number of images of this class.
     pub support: u64,
-    /// How many of them were classified correctly.
+    /// The number of the class's images that were classified correctly.
     pub correct: u64,
-    /// How many of them have an error row.
+    /// The number of the class's images that have an error row.
     pub errors: u64,
     /// The number of images of any class for which this label was predicted.
     pub predicted: u64,
-    /// The most frequent wrong label of its images, which need not be a true class.
+    /// The most frequent wrong prediction for the class's images, which need not be a true class.
     pub confused_with: Option<String>,
-    /// Its nonzero cells in the confusion matrix, without the last column.
+    /// The nonzero cells of the class's row in the confusion matrix, without the column [`OTHER`].
     cells: Vec<Cell>,
 }
 
@@ -132,8 +132,8 @@ impl Evaluation {
         self.classes.binary_search_by(|class| class.label.as_str().cmp(label)).ok()
     }
 
-    /// Returns the row of one of [`Self::classes`] in the confusion matrix: a count for each class,
-    /// and a last one for all other predictions.
+    /// Returns the row of `class` in the confusion matrix: a count for each of [`Self::classes`],
+    /// and a final count for all other predictions.
     pub fn confusion_row(&self, class: &Class) -> Vec<u64> {
         let mut row = vec![0; self.classes.len()];
         class.cells.iter().for_each(|cell| row[cell.column] = cell.count);
@@ -151,7 +151,7 @@ impl Evaluation {
 
 /// Accumulates an [`Evaluation`], one prediction at a time.
 pub struct Evaluator {
-    /// By true label.
+    /// The prediction counts of each class, by true label.
     tallies: HashMap<String, Tally>,
     /// The distinct predicted labels, numbered in the order of their first occurrence.
     label_ids: HashMap<String, u32>,
@@ -237,9 +237,12 @@ impl Evaluator {
         let classes = tallies.into_iter().map(|(truth, tally)| tally.into_class(truth, &labels));
         let mut classes: Vec<Class> = classes.collect();
         let mut predicted = vec![0; classes.len()];
-        let cells = classes.iter().flat_map(|class| &class.cells);
-        cells.for_each(|cell| predicted[cell.column] += cell.count);
-        classes.iter_mut().zip(predicted).for_each(|(class, count)| class.predicted = count);
+        for cell in classes.iter().flat_map(|class| &class.cells) {
+            predicted[cell.column] += cell.count;
+        }
+        for (class, count) in classes.iter_mut().zip(predicted) {
+            class.predicted = count;
+        }
         Evaluation { classes, mistakes: self.mistakes }
     }
 }

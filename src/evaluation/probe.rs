@@ -96,12 +96,12 @@ fn folds(examples: &Examples) -> Vec<Fold> {
     }
     // Stratify by dealing each class round-robin over the folds.
     let mut dealt: Vec<usize> = (0..classes.len()).collect();
-    let folds = (0..images.len()).map(|image| {
-        let dealt = &mut dealt[examples.class_of(image)];
-        *dealt += 1;
-        *dealt % FOLDS
-    });
-    let folds: Vec<usize> = folds.collect();
+    let mut folds = Vec::with_capacity(images.len());
+    for image in 0..images.len() {
+        let class = examples.class_of(image);
+        dealt[class] += 1;
+        folds.push(dealt[class] % FOLDS);
+    }
     (0..FOLDS).map(|fold| Fold::new(images.len(), |image| folds[image] == fold)).collect()
 }
 

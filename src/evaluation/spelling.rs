@@ -1,14 +1,16 @@
-//! Suggests the label of a model that a true label may be another spelling of.
+//! Makes "did you mean" suggestions for true labels that a model does not know.
 
 use indicatif::HumanCount;
 use unicode_normalization::UnicodeNormalization as _;
 
 /// Maximum number of unknown labels that the text and the report name. `--json` has all.
 const UNKNOWN_LABELS_SHOWN_MAX: usize = 10;
-/// Shorter words that differ in one letter, such as "cat" and "car", are rarely a misspelling.
+/// Minimum length of a word in which a typo is tolerated. Shorter words that differ in one letter,
+/// such as "cat" and "car", are rarely misspellings.
 const MISSPELLING_CHARS_MIN: usize = 5;
 
-/// Lists the first few `labels`, each with the one of `model_labels` that it may be a spelling of.
+/// Lists the first few `labels`, each with a "did you mean" from `model_labels` if there is a
+/// match.
 pub(crate) fn list_labels(labels: &[&str], model_labels: &[String]) -> String {
     let describe = |label: &&str| match similar_label(label, model_labels) {
         Some(similar) => format!("{label:?} (did you mean {similar:?}?)"),
@@ -22,7 +24,7 @@ pub(crate) fn list_labels(labels: &[&str], model_labels: &[String]) -> String {
     list
 }
 
-/// Returns the one of `model_labels` that is probably another spelling of `label`.
+/// Returns the label in `model_labels` that is probably another spelling of `label`.
 pub(crate) fn similar_label<'a>(label: &str, model_labels: &'a [String]) -> Option<&'a str> {
     let folded = fold(label);
     if folded.is_empty() {

@@ -43,7 +43,7 @@ fn summary(rows: usize) -> ResultSummary {
     }
 }
 
-/// `-` is a missing true label, and `!` an error row.
+/// Builds a row. `-` is a missing true label, and `!` an error row.
 fn row(truth: &str, label: &str) -> Row {
     let outcome = match label {
         "!" => Outcome::Error("not an image".into()),

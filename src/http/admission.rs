@@ -37,7 +37,7 @@ pub(crate) struct Slot {
 
 #[derive(Clone, Copy)]
 struct State {
-    /// `None` while the request is being handled.
+    /// When the connection times out. `None` while the request is being handled.
     deadline: Option<Instant>,
     /// Request body bytes received so far.
     body_bytes: u64,

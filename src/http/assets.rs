@@ -25,7 +25,7 @@ macro_rules! assets {
     };
 }
 
-/// Style sheets apply in this order, and `main.js` is the entry point.
+/// All embedded assets. Style sheets apply in this order, and `main.js` is the entry point.
 const ASSETS: &[Asset] = assets![
     "base.css",
     "gallery.css",
@@ -76,7 +76,7 @@ impl Asset {
         } else if self.path.ends_with("/main.js") {
             format!(r#"<script type="module" src="{url}" {integrity}></script>"#)
         } else {
-            // Without it, each level of imports would cost a round trip.
+            // Without a preload, each level of imports would cost a round trip.
             format!(r#"<link rel="modulepreload" href="{url}" {integrity}>"#)
         }
     }

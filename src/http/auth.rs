@@ -6,12 +6,13 @@
 //! | secret | held by | valid |
 //! |---|---|---|
 //! | API token | anyone who can read `token` in a data directory | as long as the cluster key |
-//! | metrics token | anyone who can read `metrics-token` there | the same, for `/metrics` only |
+//! | metrics token | anyone who can read `metrics-token` in a data directory | as long as the cluster key, for `/metrics` only |
 //! | expiring token | anyone who was given the address of `dlc dashboard` | until the time in it, but not to submit work |
 //!
-//! Without a token, local clients have read-only access to metrics and statistics, and others only
-//! to the probes. Jobs always need a token. The dashboard withholds it until
-//! the server has proved that it knows it, by an HMAC challenge-response; see `web/api.js`.
+//! Without a token, local clients have read-only access to metrics and statistics, and remote
+//! clients only to the health checks. `/api/jobs` always needs a token. The dashboard sends its
+//! token only after the server has proved that it knows the token, by an HMAC challenge-response;
+//! see `web/api.js`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -27,11 +28,12 @@ use crate::message::{Method, Request, Response};
 pub(crate) enum Clearance {
     /// No token, on a port that other machines can reach.
     Unauthenticated,
-    /// The metrics token there.
+    /// The metrics token, on a port that other machines can reach.
     Metrics,
     /// No valid token, on a loopback port.
     Local,
-    /// An expiring token.
+    /// An expiring token from `dlc dashboard`, which can view and control jobs, but not submit
+    /// them.
     Viewer,
     /// The API token.
     Api,
@@ -89,7 +91,7 @@ pub(crate) fn authorize(
 ) -> Result<Clearance, Response> {
     let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     let is_read = matches!(request.method, Method::Get | Method::Head);
-    // A kubelet has no secret to send, and needs no encryption for a status.
+    // Health checks need neither a token nor TLS: a kubelet has no secret to send.
     let is_probe = is_read && matches!(path[..], ["healthz" | "livez"]);
     if !connection.is_confidential && !is_probe {
         let reason = "other machines must use https:// instead of http://\n";
@@ -101,7 +103,8 @@ pub(crate) fn authorize(
         ["api", "jobs"] if !is_read => Clearance::Api,
         ["api", "jobs", ..] => Clearance::Viewer,
         _ if !is_read => Clearance::Api,
-        // A browser sends no token for assets and no fragment, and a page withholds it until it has the proof.
+        // These requests cannot carry the token: a browser does not send the URL's fragment, and
+        // the page withholds the token until the server has answered its challenge.
         ["static", ..] | ["dashboard"] | ["api", "proof"] => Clearance::Unauthenticated,
         ["metrics"] => Clearance::Metrics,
         _ => Clearance::Local,
@@ -130,7 +133,7 @@ fn clearance(keyring: &Keyring, request: &Request, connection: ConnectionInfo) -
     }
 }
 
-/// Returns the time that an expiring token claims, unless that has passed.
+/// Returns the expiry in an unverified token, in seconds since 1970, unless that time has passed.
 fn future_expiry(token: &str) -> Option<u64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs();
     token.split_once('_')?.0.parse().ok().filter(|expiry| *expiry > now)

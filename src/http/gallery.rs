@@ -1,4 +1,5 @@
-//! `/api/jobs/ID/gallery` and `/api/jobs/ID/images/ROW`: the latest rows of a job, and their images.
+//! `/api/jobs/ID/gallery` and `/api/jobs/ID/images/ROW`: the latest rows of a job, and their
+//! images.
 //!
 //! A request never names a file. `ROW` identifies a row that the gallery has read from the job's
 //! results, so no other image can be reached.
@@ -21,7 +22,8 @@ use crate::HttpError;
 
 /// The number of jobs whose samples are kept.
 const JOBS_MAX: usize = 8;
-/// A sample is read again after this time, or after [`IDLE_FACTOR`] times as long as reading it took.
+/// Minimum time for which a sample of rows is cached. A sample that was slow to read is cached for
+/// [`IDLE_FACTOR`] times as long as the read took.
 const FRESH_TIME_MIN: Duration = Duration::from_secs(1);
 const IDLE_FACTOR: u32 = 10;
 /// The longer side of an image, in pixels.
@@ -29,9 +31,9 @@ const IMAGE_SIDE: u32 = 400;
 /// The number of images that are read and decoded at once.
 const DECODERS: usize = 3;
 
-/// The samples of the jobs that somebody is viewing.
+/// A cache of the latest rows (a *sample*) of each job that somebody is viewing.
 pub(crate) struct Gallery {
-    /// The request that reads a sample holds its job's lock.
+    /// The cached samples, by job. A request holds the job's lock while it refreshes a sample.
     jobs: SmallLru<JobId, Samples, JOBS_MAX>,
     /// A semaphore: it has one message per busy decoder.
     decoders: (Sender<()>, Receiver<()>),
@@ -40,7 +42,7 @@ pub(crate) struct Gallery {
 #[derive(Default)]
 struct Samples {
     latest: Option<Arc<Sample>>,
-    /// A page may still be loading its images.
+    /// The sample before the latest, kept because a page may still be loading its images.
     previous: Option<Arc<Sample>>,
     fresh_until: Option<Instant>,
 }
@@ -74,7 +76,7 @@ impl Gallery {
         Gallery { jobs: SmallLru::default(), decoders: bounded(DECODERS) }
     }
 
-    /// Returns the distribution of the labels in the job's latest rows, and those that pass `filter`.
+    /// Returns the label distribution of the job's latest rows, and the rows that pass `filter`.
     pub(crate) fn describe(
         &self,
         client: &mut Client,
@@ -87,7 +89,8 @@ impl Gallery {
         Ok(description)
     }
 
-    /// Returns the image of a row as a new JPEG, on which its map is drawn.
+    /// Returns a JPEG thumbnail of a row's image, with any segmentation, matte or depth map drawn
+    /// on it.
     pub(crate) fn image(
         &self,
         client: &mut Client,

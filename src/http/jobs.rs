@@ -28,10 +28,10 @@ use crate::message::{Method, Request};
 
 /// The maximum size of a submission, in bytes.
 pub(crate) const BODY_BYTES_MAX: u64 = 1 << 20;
-/// The maximum length of a dataset's name, which is that of a path.
+/// The maximum length of a dataset's name, in bytes. Equals Linux's limit for a path.
 const DATASET_BYTES_MAX: usize = 4_096;
 
-/// Concurrent requests would each upload the weights of their model.
+/// Serializes the publishing of models, so that concurrent requests do not upload the same weights.
 static PUBLISHING: Mutex<()> = Mutex::new(());
 
 /// Why a request is rejected.
@@ -104,13 +104,13 @@ pub(crate) enum JobRoute {
     Status(JobId),
     Control(JobId, JobControl),
     Gallery(JobId, Filter),
-    /// With the id of a row in the gallery.
+    /// The thumbnail of the gallery's row with this id.
     Image(JobId, String),
     Results(TableRequest),
 }
 
 impl JobRoute {
-    /// Returns `None` if the path is not below `/api/jobs`.
+    /// Parses the route of `request`. Returns `None` if the path is not below `/api/jobs`.
     pub(crate) fn of(request: &Request) -> Result<Option<JobRoute>, HttpError> {
         let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
         let ["api", "jobs", rest @ ..] = &path[..] else {
@@ -175,7 +175,8 @@ impl Fields {
         self.optional(name)?.ok_or(JobsError::MissingField(name))
     }
 
-    /// Pairs `key` with the unread fields. Their order and the spacing of the JSON do not matter.
+    /// Builds an idempotency key from the header value `key` and a digest of the unread fields. The
+    /// order of the fields and the spacing of the JSON do not matter.
     fn identify(&self, key: &[u8]) -> Result<IdempotencyKey, JobsError> {
         if key.is_empty() {
             return Err(JobsError::EmptyKey);
@@ -237,7 +238,8 @@ pub(crate) fn submit(
     if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
         return Err(JobsError::InvalidDataset.into());
     }
-    // The model may be gone by now. Concurrent repetitions are recognized when the log is applied.
+    // Check for a retry before resolving the model, which may have been removed since. Concurrent
+    // retries are deduplicated when the log is applied.
     if let Some(key) = idempotency_key
         && let Some(job) = jobs::find_submitted(client, key)?
     {
@@ -260,8 +262,8 @@ pub(crate) fn submit(
     Ok(json!({ "job": job.submit(client)? }))
 }
 
-/// Looks up a model, and publishes it first if it is built in. A request must not make the node read
-/// a local file or download from Hugging Face.
+/// Looks up a model, and publishes it first if it is built in. A request must not make the node
+/// read a local file or download from Hugging Face.
 fn find_model(client: &mut Client, name: &str) -> Result<PublishedModel, HttpError> {
     match ModelName::resolve(name) {
         Ok(resolved) if !registry::is_onnx_path(name) => {
@@ -312,13 +314,13 @@ fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> 
     Ok(request)
 }
 
-/// `GET /api/jobs`.
+/// `GET /api/jobs`: lists all jobs.
 pub(crate) fn list(client: &mut Client) -> Result<Value, HttpError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     Ok(json!({ "jobs": Vec::from_iter(jobs.iter().map(describe)) }))
 }
 
-/// `GET /api/jobs/ID`.
+/// `GET /api/jobs/ID`: describes one job, with its errors, skipped paths and stage times.
 pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError> {
     match jobs::progress(client, job) {
         // The job would wait forever, which is no fault of this server.
@@ -373,7 +375,7 @@ pub(crate) fn control(
     Ok(json!({ "job": job, "status": status }))
 }
 
-/// `GET /api/jobs/ID/results.FORMAT`.
+/// A parsed request for a job's table: `GET /api/jobs/ID/results.FORMAT`.
 pub(crate) struct TableRequest {
     job: JobId,
     format: TableFormat,

@@ -1,8 +1,8 @@
-//! A node's HTTP server: the dashboard, `/metrics`, the probes and `/api`.
+//! A node's HTTP server: the dashboard, `/metrics`, the health checks and `/api`.
 //!
 //! The server is an ordinary client of its own node, which it reaches through an in-process
-//! [`RequestHandler`](dlc_protocol::client::RequestHandler). Responses are cached for about a second, so
-//! many open dashboards cost the cluster no more than one.
+//! [`RequestHandler`](dlc_protocol::client::RequestHandler). Responses are cached for about a
+//! second, so many open dashboards cost the cluster no more than one.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -57,7 +57,7 @@ pub enum ServerError {
          use --http off"
     )]
     Listen {
-        /// The requested address, or the first default one.
+        /// The requested address, or the first default address.
         addr: SocketAddr,
         /// The operating system's error.
         source: io::Error,
@@ -73,11 +73,12 @@ pub enum ServerError {
     Start(#[source] io::Error),
 }
 
-/// Starts the web server for the node that `client` is connected to. It runs until the process exits.
+/// Starts the web server for the node that `client` is connected to. It runs until the process
+/// exits.
 ///
-/// It listens on `listen_addr`, or by default on the first free loopback port from 6080. It uses
-/// TLS unless that is a loopback address. On the wildcard address, URLs and the certificate have
-/// `external_ip`, this machine's address as other machines see it.
+/// The server listens on `listen_addr`, or by default on the first free loopback port from 6080. It
+/// uses TLS unless the address is a loopback address. On the wildcard address, URLs and the
+/// certificate use `external_ip`, this machine's address as other machines see it.
 ///
 /// # Errors
 ///
@@ -100,8 +101,12 @@ pub fn start(
     if addr.ip().is_unspecified() {
         addr.set_ip(external_ip.unwrap_or(LOCALHOST));
     }
-    let (tls, fingerprint) =
-        (!is_loopback).then(|| self_signed_tls(addr.ip())).transpose()?.unzip();
+    let (tls, fingerprint) = if is_loopback {
+        (None, None)
+    } else {
+        let (tls, fingerprint) = self_signed_tls(addr.ip())?;
+        (Some(tls), Some(fingerprint))
+    };
     server::start(listener, tls, client, commands).map_err(ServerError::Start)?;
     Ok(DashboardAddress { addr, fingerprint })
 }
@@ -113,7 +118,8 @@ fn bind_first_free() -> io::Result<TcpListener> {
     listeners.find(Result::is_ok).unwrap_or_else(|| bind(HTTP_PORT))
 }
 
-/// Returns the dashboard's URL, followed by instructions for remote access if it is not on loopback.
+/// Returns the dashboard's URL, followed by instructions for remote access if it is not on
+/// loopback.
 pub fn banner(address: &DashboardAddress) -> String {
     let url = address.url();
     match &address.fingerprint {

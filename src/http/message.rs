@@ -100,7 +100,7 @@ impl Response {
         Response::new(200, content_type, "").head_with(&headers)
     }
 
-    /// `framing` is the header that says where the body ends.
+    /// Formats the status line and headers. `framing` has the header that says where the body ends.
     fn head_with(&self, framing: &str) -> String {
         let Response { status, content_type, import_map_hash, .. } = self;
         let reason = match status {

@@ -19,25 +19,26 @@ pub(crate) struct NodeSnapshot {
     pub(crate) stored_bytes: u64,
     /// Number of members that the node considers alive.
     pub(crate) alive_members: usize,
-    /// Number of members that it suspects.
+    /// Number of members that the node suspects of having failed.
     pub(crate) suspect_members: usize,
-    /// Whether it knows a coordinator.
+    /// Whether the node knows a coordinator.
     pub(crate) has_coordinator: bool,
-    /// Whether it is the coordinator.
+    /// Whether the node is the coordinator.
     pub(crate) is_coordinator: bool,
-    /// The Raft term of the newest entry in its log.
+    /// The Raft term of the newest entry in the node's log.
     pub(crate) term: u64,
-    /// Only the coordinator has it, so that each series exists once.
+    /// The cluster-wide state. Only the coordinator reports it, so that each series exists once.
     pub(crate) cluster: Option<ClusterSnapshot>,
 }
 
 impl NodeSnapshot {
-    /// A node reports every counter, so the value is never NaN in practice.
+    /// Returns the value of `counter`, or NaN if it is missing. In practice a node reports all
+    /// counters.
     fn count(&self, counter: Counter) -> f64 {
         self.counters.get(&counter).map_or(f64::NAN, |value| *value as f64)
     }
 
-    /// Converts a counter of microseconds.
+    /// Returns the value of a microsecond counter in seconds.
     fn seconds(&self, counter: Counter) -> f64 {
         self.count(counter) / 1e6
     }

@@ -54,7 +54,7 @@ impl Routes {
                 Response::json(status, &json)
             }),
             ["metrics"] => self.cached(key, |client| self.metrics(client)),
-            // The reason may name nodes and their addresses.
+            // Hide the reason from remote clients, because it may name nodes and their addresses.
             ["healthz"] => match self.cached(key, health) {
                 response if response.status == 200 || clearance >= Clearance::Local => response,
                 _ => Response::text(503, "not ready: `dlc status` says why\n"),
@@ -116,8 +116,11 @@ impl Routes {
             members => members?,
         };
         let is_member = !members.is_empty();
-        let log = is_member.then(|| ask!(client.request(NodeRequest::LogState), Reply::LogState));
-        let log = log.transpose()?;
+        let log = if is_member {
+            Some(ask!(client.request(NodeRequest::LogState), Reply::LogState)?)
+        } else {
+            None
+        };
         let coordinator = members.iter().find(|member| member.role == Role::Coordinator);
         let is_coordinator = match coordinator {
             Some(known) => {
@@ -136,7 +139,7 @@ impl Routes {
             has_coordinator: coordinator.is_some(),
             is_coordinator,
             term: log.map_or(0, |log| log.last_term.0),
-            cluster: can_read.then(|| collect_cluster_metrics(client).ok()).flatten(),
+            cluster: if can_read { collect_cluster_metrics(client).ok() } else { None },
         })
     }
 
@@ -155,7 +158,8 @@ impl Routes {
     }
 }
 
-/// Fails if this node has just been deposed. Its successor then has these metrics.
+/// Reads the cluster-wide metrics on the coordinator. May fail if this node has just been deposed,
+/// in which case its successor exports them.
 fn collect_cluster_metrics(client: &mut Client) -> Result<ClusterSnapshot, ClientError> {
     let files = ask!(client.request(ReadRequest::UnderReplicated), Reply::UnderReplicated)?;
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;

@@ -28,22 +28,22 @@ const LINGER_TIME: Duration = Duration::from_millis(500);
 /// The first byte of a TLS connection: the record type `handshake`.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Describes `/api/jobs`.
+/// The OpenAPI description of `/api/jobs`.
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// What is sent for a request.
+/// The response to a request, either buffered or streamed.
 enum Answer {
     Buffered(Response),
-    /// A table, which may not fit into memory.
+    /// A job's table, which is streamed because it may not fit into memory.
     Table(TableRequest),
 }
 
 struct Server {
-    /// `None` if the server listens on loopback only.
+    /// The TLS configuration. `None` if the server listens on loopback only.
     tls: Option<Arc<ServerConfig>>,
     /// The read-only endpoints.
     routes: Routes,
-    /// Each request clones it.
+    /// A client of this node, which each request clones.
     client: Client,
     gallery: Gallery,
     slots: Slots,
@@ -249,7 +249,8 @@ impl Server {
     }
 }
 
-/// Limits the time of each write, but not the time that producing the next one takes.
+/// A writer that restarts the connection's timeout before each write, so that the time the server
+/// needs to produce data does not count against the client.
 struct StallLimited<'a, W> {
     stream: &'a mut W,
     slot: &'a Slot,

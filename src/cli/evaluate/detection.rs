@@ -43,7 +43,7 @@ pub(super) fn compare(
     command_output(text, to_json(summary, &comparison))
 }
 
-/// Counts the boxes of the job, without true ones.
+/// Reports how many boxes a detection job has found, for use when there is no ground truth.
 ///
 /// # Errors
 /// The rows are unreadable.
@@ -64,7 +64,7 @@ pub(super) fn survey(
     command_output([vec![headline], warnings, vec![advice]].concat().join("\n"), json)
 }
 
-/// Renders the AP of each class, or of the weakest ones if there are many.
+/// Renders the average precision (AP) of each class, or of the weakest classes if there are many.
 fn class_table(classes: &[ClassPrecision]) -> String {
     let mut shown = Vec::from_iter(classes);
     let mut title = String::new();
@@ -80,7 +80,8 @@ fn class_table(classes: &[ClassPrecision]) -> String {
     title + &tables::table(&["Class", "Support", "AP", "AP50"], rows)
 }
 
-/// Widens a number without the digits that would turn 0.3 into 0.30000001192092896.
+/// Converts an `f32` to `f64` through decimal text, so that 0.3 does not become
+/// 0.30000001192092896.
 fn decimal(number: f32) -> Option<f64> {
     number.to_string().parse().ok()
 }

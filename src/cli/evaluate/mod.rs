@@ -49,17 +49,21 @@ pub(crate) fn evaluate(
     if let Some(report) = &report {
         report.write_job(stored.client, job)?;
     }
-    // Without ground truth, a report still shows the results.
-    match (classification::evaluate(stored, summary)?, report) {
-        (Some(evaluation), _) => describe(summary, &evaluation, caller),
-        (None, Some(_)) if is_detection => detection::survey(stored, summary),
-        (None, None) if is_detection => Err(EvaluationError::NoAnnotations(job).into()),
-        (None, Some(_)) => {
-            let text = format!("No accuracy: {}", classification::explain_absence(summary));
-            command_output(text, json!({ "job": job, "labelled": 0, "accuracy": null }))
-        }
-        (None, None) => Err(classification::explain_absence(summary).into()),
+    if let Some(evaluation) = classification::evaluate(stored, summary)? {
+        return describe(summary, &evaluation, caller);
     }
+    // Without ground truth, the command succeeds only if it has written a report of the results.
+    if report.is_none() {
+        if is_detection {
+            return Err(EvaluationError::NoAnnotations(job).into());
+        }
+        return Err(classification::explain_absence(summary).into());
+    }
+    if is_detection {
+        return detection::survey(stored, summary);
+    }
+    let text = format!("No accuracy: {}", classification::explain_absence(summary));
+    command_output(text, json!({ "job": job, "labelled": 0, "accuracy": null }))
 }
 
 fn describe(
@@ -98,8 +102,8 @@ pub(crate) fn mistake_json(Mistake { file, truth, label, confidence }: &Mistake)
     json!({ "file": file, "truth": truth, "label": label, "confidence": confidence })
 }
 
-/// Prints the `--json` object. The matrix is streamed, because that of 10,000 classes would take
-/// gigabytes as a [`Value`].
+/// Prints the `--json` object. The confusion matrix is streamed, because with 10,000 classes it
+/// would take gigabytes as a [`Value`].
 fn print_json(
     summary: &ResultSummary,
     evaluation: &Evaluation,

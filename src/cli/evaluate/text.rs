@@ -9,10 +9,10 @@ use crate::tables;
 /// Maximum number of classes in the table and in the confusion matrix.
 const CLASSES_SHOWN_MAX: usize = 20;
 const MISTAKES_SHOWN_MAX: usize = 10;
-/// Longer labels are cut in tables.
+/// Maximum length of a label in a table, in characters. Longer labels are truncated.
 pub(super) const LABEL_CHARS_MAX: usize = 20;
 
-/// Renders the metrics of each class, or of the weakest ones if there are many.
+/// Renders the metrics of each class, or of the weakest classes if there are many.
 pub(crate) fn class_table(evaluation: &Evaluation) -> String {
     let count = evaluation.classes.len();
     let is_cut = count > CLASSES_SHOWN_MAX;
@@ -49,7 +49,8 @@ pub(super) fn matrix(evaluation: &Evaluation) -> String {
     }
 }
 
-/// Shortens the column titles until the matrix fits `width`. They are in the order of the rows.
+/// Renders the confusion matrix within `width` characters, or returns `None` if it cannot fit.
+/// Column titles are shortened as needed, because the row titles repeat them in the same order.
 fn fit_matrix(evaluation: &Evaluation, width: usize) -> Option<String> {
     if evaluation.classes.len() > CLASSES_SHOWN_MAX {
         return None;
@@ -79,14 +80,15 @@ pub(crate) fn mistakes<'a>(
     title: &str,
     mistakes: impl IntoIterator<Item = &'a Mistake>,
 ) -> Option<String> {
-    let line = |Mistake { file, truth, label, confidence }: &Mistake| {
+    let mut lines = String::new();
+    for Mistake { file, truth, label, confidence } in mistakes.into_iter().take(MISTAKES_SHOWN_MAX)
+    {
         let file = dlc_protocol::address::redact(file);
         let line =
             format!("{file}: {truth}, predicted {label} ({})", percent(f64::from(*confidence)));
-        format!("\n  {}", single_line(&line))
-    };
-    let lines: String = mistakes.into_iter().take(MISTAKES_SHOWN_MAX).map(line).collect();
-    (!lines.is_empty()).then(|| format!("{title}:{lines}"))
+        lines += &format!("\n  {}", single_line(&line));
+    }
+    if lines.is_empty() { None } else { Some(format!("{title}:{lines}")) }
 }
 
 fn single_line(text: &str) -> String {

@@ -1,11 +1,13 @@
-//! Resolves the DATASET of `infer`, and checks it before the model is prepared. It is, in order:
+//! Resolves the DATASET of `infer`, and checks it before the model is prepared. The first of these
+//! interpretations that applies wins:
 //!
 //! 1. `-` for a list on standard input, an `s3://` address, or a path that begins with `/`, `./` or `../`;
 //! 2. an uploaded dataset;
 //! 3. a pattern that matches SDFS files;
 //! 4. an existing local path, or a glob below an existing directory.
 //!
-//! A local list or local images that no node shares are uploaded with the job.
+//! A node *shares* a directory if it may read the files there in place (`node --share`). A local
+//! list or local images that no node shares are uploaded with the job.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read};
@@ -34,68 +36,69 @@ pub(super) const STDIN: &str = "-";
 /// Why a local path cannot be the dataset of a job. Paths are as the user typed them.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalDatasetError {
-    /// It is missing or inaccessible.
+    /// The directory is missing or inaccessible.
     #[error("cannot open the directory {path}: {cause}")]
     Open {
-        /// The path.
+        /// The path as the user typed it.
         path: String,
         /// The underlying error.
         cause: io::Error,
     },
-    /// It is a file of an unknown kind.
+    /// The path names a file of an unsupported format.
     #[error(
         "{0} is a file, but no image, and no .tar, .parquet, .csv, .tsv, .jsonl or .txt file: name \
          one of these"
     )]
     File(String),
-    /// It is the address of another kind of storage.
+    /// The address has an unsupported URL scheme.
     #[error("cannot read the dataset: {0}")]
     Scheme(#[from] SchemeError),
-    /// It cannot be listed, or has no entries.
+    /// The directory cannot be listed, or has no entries.
     #[error(transparent)]
     Root(#[from] RootError),
-    /// Its table of true labels is unusable.
+    /// The dataset's table of true labels is unusable.
     #[error(transparent)]
     Labels(#[from] dlc_source::LabelsError),
-    /// It has entries, but neither images nor shards.
+    /// The directory has entries, but neither images nor shards.
     #[error("there are no images in {0}: name a directory that has images or shards, or a list")]
     NoImages(String),
-    /// It is a glob or the name of a shard, and there is no such file.
+    /// No file matches the glob or the name of the shard.
     #[error("no file matches {0}")]
     NoMatch(String),
-    /// It is a list that no node shares, and cannot be read.
+    /// A list that must be uploaded cannot be read.
     #[error("cannot read the list {0}: {1}")]
     ReadList(String, io::Error),
-    /// It is a list that no node shares, and is too large.
+    /// A list that must be uploaded exceeds the size limit.
     #[error(
         "the list {0} exceeds {limit} MiB, so the nodes must read it in place: put it below a share",
         limit = UPLOADED_BYTES_MAX >> 20
     )]
     TooLargeToUpload(String),
-    /// It is a list that no node shares, and a link to a file that need not be a list.
+    /// A list that must be uploaded is a symbolic link that leaves its directory, and so could
+    /// expose any file of the user's.
     #[error(
         "the list {0} is a symbolic link that leaves its directory, so it is not uploaded: name its \
          target, if that is the list that you mean"
     )]
     LinkedList(String),
-    /// It is standard input, which is a terminal.
+    /// The dataset is `-`, but standard input is a terminal.
     #[error(
         "the dataset - is a list on standard input: pipe one path or address per line into `dlc`"
     )]
     TerminalList,
-    /// Its absolute path cannot be sent to the nodes.
+    /// The absolute path is not valid UTF-8, so it cannot be sent to the nodes.
     #[error("the path {0:?} is not valid UTF-8: rename the directory, or move the images")]
     NotUtf8(PathBuf),
-    /// It exists, but the nodes of the cluster may not read it.
+    /// The directory exists, but the nodes of the cluster may not read it.
     #[error(
         "no live node shares {absolute}: restart the nodes that can read it with `--share {}`. \
          Images, but not shards, can also be stored as a dataset with `upload_data {}`",
         quote(.absolute), quote(.path)
     )]
     NotShared {
-        /// The path.
+        /// The path as the user typed it.
         path: String,
-        /// Its absolute path.
+        /// The absolute path of the directory.
         absolute: String,
     },
 }
@@ -112,16 +115,17 @@ fn quote(word: &str) -> String {
 
 /// The dataset of a job.
 pub(crate) struct Dataset {
-    /// Its name or its absolute path.
+    /// The dataset's name, absolute path or S3 address.
     pub(crate) name: String,
-    /// Its content, if that must be uploaded.
+    /// The list or the images to upload with the job, if no node can read them in place.
     pub(crate) unshared: Option<Unshared>,
 }
 
-/// Finds the `dataset` of a job with this `sink`. `selection` has its columns and its limit.
+/// Resolves the argument `dataset` for a job that writes to `sink`. `selection` holds the values of
+/// `--column`, `--keep` and `--limit`.
 ///
 /// # Errors
-/// It names no inputs that the nodes may read, or a request fails.
+/// `dataset` names no inputs that the nodes may read, or a request fails.
 pub(crate) fn resolve(
     client: &mut Client,
     dataset: &str,
@@ -146,7 +150,8 @@ pub(crate) fn resolve(
         if (format.is_text_list() || format == Format::Parquet) && Path::new(dataset).is_file() {
             return Ok(read_list(dataset, &selection)?);
         }
-        // A table of parts follows its dataset from run to run, so that must outlive the job.
+        // Do not upload images for `--out DIR/`: later runs compare the table with its dataset, but
+        // an upload is deleted when its job ends.
         if format == Format::Images && *sink == SinkSpec::Sdfs {
             return list_images(dataset, absolute, &selection);
         }
@@ -154,15 +159,15 @@ pub(crate) fn resolve(
     Ok(Dataset { name: name?, unshared: None })
 }
 
-/// Returns the format of the local `dataset`, which is `selection` below `directory`. Fails if its job
-/// would be refused.
+/// Returns the format of the local `dataset`, which is `selection` below `directory`. Fails if its
+/// job would be refused.
 fn examine(
     dataset: &str,
     directory: &str,
     selection: &Selection,
 ) -> Result<Format, LocalDatasetError> {
     let source = Source::local(directory.as_ref(), selection.clone())?.detect_format()?;
-    // The job says what a glob has matched in vain.
+    // If a glob matches no inputs, the job itself reports what the glob did match.
     if !source.has_inputs()? && selection.glob.is_none() {
         return Err(LocalDatasetError::NoImages(dataset.into()));
     }
@@ -177,7 +182,8 @@ fn list_images(
 ) -> Result<Dataset, CommandError> {
     let name = join_glob(directory, selection.glob.as_deref());
     let images = TemporaryDataset::list(directory, selection).map_err(ClientError::from)?;
-    if let Ok(Err(error)) = Root::local(directory.as_ref()).map(|root| Labels::load(Arc::new(root)))
+    if let Ok(root) = Root::local(directory.as_ref())
+        && let Err(error) = Labels::load(Arc::new(root))
     {
         progress::notice(&format!("warning: the images get no true labels: {error}"));
     }
@@ -202,7 +208,7 @@ fn read_list(path: &str, selection: &Selection) -> Result<Dataset, LocalDatasetE
     uploaded(&directory, name.as_deref(), list)
 }
 
-/// Reads lines or a Parquet file, as if that were in the working directory.
+/// Reads a text or Parquet list from standard input, as if it were a file in the working directory.
 fn read_stdin(selection: &Selection) -> Result<Dataset, LocalDatasetError> {
     if io::stdin().is_terminal() {
         return Err(LocalDatasetError::TerminalList);
@@ -225,11 +231,11 @@ fn read_limited(
     Ok(list)
 }
 
-/// Reads a list. If it is plain text with one entry per line, what is beyond the limit stays unread.
+/// Reads the bytes of a list. Plain text with one entry per line is read only up to `--limit`.
 fn read_entries(file: impl Read, selection: &Selection) -> io::Result<Vec<u8>> {
     let mut file = BufReader::new(file);
     let mut list = Vec::new();
-    // Standard input has no name.
+    // Standard input has no file name and hence no glob. Assume that it has lines.
     let has_lines =
         selection.glob.is_none() || matches!(selection.format(), Format::Lines | Format::JsonLines);
     let mut entries = 0;
@@ -274,7 +280,9 @@ fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<Strin
             result => return Ok(result.map(|()| dataset.into())?),
         }
     }
-    if let Some((text, Err(cause))) = glob.map(|text| (text, Glob::new(text))) {
+    if let Some(text) = glob
+        && let Err(cause) = Glob::new(text)
+    {
         return Err(LocalDatasetError::Root(RootError::Glob(text.into(), cause)).into());
     }
     if is_in_bucket(dataset) {
@@ -315,8 +323,8 @@ pub(super) fn split(dataset: &str) -> (String, Option<String>) {
     (if directory.is_empty() { ".".into() } else { directory }, glob)
 }
 
-/// Returns a glob that matches only the image `name`, such as `cat.pn[g]`. The nodes would take a path
-/// without a wildcard for a directory.
+/// Returns a glob that matches only the image `name`, such as `cat.pn[g]`. The nodes would take a
+/// path without a wildcard for a directory.
 fn glob_of(name: &str) -> String {
     let mut glob = join_glob(name, None);
     let last = glob.pop().expect("the name has an extension");
@@ -324,11 +332,10 @@ fn glob_of(name: &str) -> String {
 }
 
 fn has_match(directory: &str, glob: Option<&str>) -> bool {
-    let list = || {
-        let root: Arc<dyn Store> = Arc::new(Root::local(directory.as_ref()).ok()?);
-        root.list(None, Some(Glob::new(glob?).ok()?)).ok()?.next()
-    };
-    list().is_some()
+    let Ok(root) = Root::local(directory.as_ref()) else { return false };
+    let Some(Ok(glob)) = glob.map(Glob::new) else { return false };
+    let root: Arc<dyn Store> = Arc::new(root);
+    root.list(None, Some(glob)).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 fn exists(path: &str) -> bool {
@@ -336,8 +343,8 @@ fn exists(path: &str) -> bool {
     Path::new(path).symlink_metadata().is_ok()
 }
 
-/// Returns `glob` below an absolute path of the directory that is shared. It prefers one that keeps the
-/// symbolic links, because they may lead elsewhere on the nodes.
+/// Joins `glob` to an absolute form of the directory `path` that a node may read. Prefers the form
+/// that keeps symbolic links, because they may lead elsewhere on the nodes.
 fn resolve_shared(
     client: &mut Client,
     path: &str,
@@ -363,7 +370,8 @@ fn resolve_shared(
     Err(LocalDatasetError::NotShared { path: path.into(), absolute: real }.into())
 }
 
-/// Returns `None` for a path with `..`, whose meaning depends on the links before it.
+/// Makes `path` absolute without resolving symbolic links. Returns `None` for a path with `..`,
+/// whose meaning depends on the links before it.
 fn absolute_with_links(path: &str) -> Option<String> {
     let absolute = std::path::absolute(path).ok()?;
     if absolute.components().any(|component| component == Component::ParentDir) {

@@ -1,4 +1,5 @@
-//! `infer --out DIR/`: the cluster writes the rows as Parquet parts.
+//! `infer --out DIR/`: the cluster writes the rows to a *destination*, which is a directory or a
+//! prefix in a bucket, as Parquet files (*parts*).
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,8 +17,8 @@ use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::report::ReportFile;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, summary, wait};
 
-/// How long `--detach` waits to learn whether the destination is refused. That includes seeing the
-/// lease of another job renewed.
+/// How long `--detach` waits to learn whether the destination is refused. This is long enough to
+/// see another job renew its lease on the destination.
 const OPENING_TIME_MAX: Duration = Duration::from_secs(8);
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
@@ -26,8 +27,8 @@ pub(super) fn is_destination(out: &str) -> bool {
     out.ends_with('/') || is_in_bucket(out)
 }
 
-/// Returns the absolute forms of `out`. The first keeps its symbolic links if possible, because they
-/// may lead elsewhere on the nodes.
+/// Returns the absolute forms of `out`. The first keeps its symbolic links if possible, because
+/// they may lead elsewhere on the nodes.
 pub(super) fn roots(out: &str) -> Result<Vec<String>, UsageError> {
     let invalid = || UsageError::InvalidDestination(out.into());
     if is_in_bucket(out) {
@@ -56,7 +57,8 @@ pub(super) fn resolve(client: &mut Client, out: &str) -> Result<String, CommandE
     Err(ClientError::Refused(Refusal::NotWritable(roots[0].clone())).into())
 }
 
-/// Returns once the destination of `job` is accepted, or takes long to decide about.
+/// Waits until `job` has opened its destination, for at most [`OPENING_TIME_MAX`]. A timeout is not
+/// an error.
 pub(super) fn await_opening(client: &mut Client, job: JobId) -> Result<(), CommandError> {
     let deadline = Instant::now() + OPENING_TIME_MAX;
     loop {
@@ -66,18 +68,16 @@ pub(super) fn await_opening(client: &mut Client, job: JobId) -> Result<(), Comma
             return Ok(());
         }
         if Instant::now() >= deadline {
-            latest
-                .info
-                .problem
-                .iter()
-                .for_each(|problem| notice(&format!("job {job} waits: {problem}")));
+            if let Some(problem) = &latest.info.problem {
+                notice(&format!("job {job} waits: {problem}"));
+            }
             return Ok(());
         }
         std::thread::sleep(POLL_PERIOD);
     }
 }
 
-/// Shows the progress of `job`, and then what its destination `out` has.
+/// Shows the progress of `job` until it ends, and then summarizes the table in `out`.
 pub(super) fn wait_for_parts(
     client: &mut Client,
     job: JobId,
@@ -103,7 +103,8 @@ pub(super) fn wait_for_parts(
     json["seconds"] = seconds.into();
     if let Err(error) = wait::check_completed(&ended) {
         if caller.node == NodeKind::Temporary {
-            // The writer releases its lease, so that the next run need not wait.
+            // Keep the node alive until it has released its lease on the table, so that the next
+            // run need not wait for the lease to expire.
             let _ = jobs::await_summary(client, job);
         }
         return wait::finish(Err(error), json, caller);
@@ -111,12 +112,11 @@ pub(super) fn wait_for_parts(
     if let Some(report) = report {
         report.write_job(client, job)?;
     }
-    let verdict = match (wait::check_stale(&ended, out), ended.stats.errors) {
-        (Ok(()), errors @ 1..) => {
-            Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into())
-        }
-        (verdict, _) => verdict,
-    };
+    let errors = ended.stats.errors;
+    let mut verdict = wait::check_stale(&ended, out);
+    if verdict.is_ok() && errors > 0 {
+        verdict = Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into());
+    }
     let text = summary::of_parts(&ended, out, seconds);
     // In these cases the text does not reach the user on standard output.
     if verdict.is_err() || parent::is_program() {
@@ -125,7 +125,8 @@ pub(super) fn wait_for_parts(
     wait::finish(verdict.map(|()| text), json, caller)
 }
 
-/// Ends the job of a temporary node. If that fails, the next run only has more to do.
+/// Cancels the job of a temporary node, and waits until its rows are written. Errors are ignored,
+/// because the next run computes any missing rows.
 fn cancel(client: &mut Client, job: JobId) {
     let _ = client.change(JobCommand::Control { job, control: JobControl::Cancel });
     let _ = jobs::await_summary(client, job);

@@ -5,7 +5,8 @@
 //! | `dlc models pack` | the driver, once | resolves and tries a model, and writes it with its options to one file |
 //! | `dlc predict` | each worker | receives that file, and then turns batches of images into rows |
 //!
-//! Python does not look into the file. `src/python/dlc/_subprocess.py` is the other end of the socket.
+//! Python does not look into the file. `src/python/dlc/_subprocess.py` is the other end of the
+//! socket.
 
 mod pack;
 mod package;

@@ -1,4 +1,5 @@
-//! `models pack`: does all that needs the hub, Python or a cluster, so that workers need none of them.
+//! `models pack`: writes a model and its options to one file, so that the workers of a
+//! `dlc.Predictor` need neither Hugging Face, nor the exporter, nor a cluster.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -21,9 +22,9 @@ use crate::{CommandError, CommandOutput, command_output, labels};
 /// The arguments of `models pack`.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct PackArguments {
-    /// Anything that `infer` takes
+    /// Any MODEL that `infer` accepts
     model: String,
-    /// A new file
+    /// The file to create
     file: PathBuf,
     #[command(flatten)]
     options: InferenceOptions,
@@ -39,7 +40,8 @@ enum NotImported {
 }
 
 impl PackArguments {
-    /// Packs models that need no node. Returns `None` if only a node can resolve one of their names.
+    /// Packs models that need no node. Returns `None` if only a node can resolve one of their
+    /// names.
     pub fn pack_imported(&self) -> Option<Result<CommandOutput, CommandError>> {
         let names = self.options.models(&self.model);
         let found = names.find(&self.options.request(), |name, _, request| {
@@ -63,7 +65,8 @@ impl PackArguments {
         self.pack(found?)
     }
 
-    /// The JSON has the file's `digest`, and its `schema` as an empty Arrow stream in Base64.
+    /// Tests the models, and writes them to the package file. The returned JSON has the file's
+    /// `digest`, and the `schema` of the rows as an empty Arrow stream in Base64.
     fn pack(&self, models: JobModels<ModelCopy>) -> Result<CommandOutput, CommandError> {
         let ModelCopy { manifest, weights, origin } = models.into_copy()?;
         let labels = self.options.labels.as_deref().map(labels::parse).transpose()?;
@@ -87,8 +90,8 @@ impl PackArguments {
     }
 }
 
-/// Runs the model once, so that a broken one fails here and not in each worker. Returns
-/// [`Package::embedding_length`].
+/// Loads the model, so that a broken model fails here and not in each worker. Returns
+/// [`Package::embedding_length`], for which it may run the model on a gray image.
 fn try_model(package: &Package) -> Result<Option<u32>, PredictorError> {
     let Package { manifest, spec, weights, .. } = package;
     let failed = |cause| PredictorError::Model(manifest.name.clone(), cause);

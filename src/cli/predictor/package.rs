@@ -16,7 +16,8 @@ use crate::frames::{read_frame, write_frame};
 pub(super) struct Package {
     pub(super) manifest: Manifest,
     pub(super) spec: RowSpec,
-    /// `None` if the rows have no embeddings, or their length depends on the image.
+    /// The length of each embedding. `None` if the rows have no embeddings, or if the length
+    /// depends on the image.
     pub(super) embedding_length: Option<u32>,
     pub(super) weights: Vec<u8>,
 }

@@ -1,12 +1,12 @@
 //! `dlc predict`: computes rows for its parent, over the socket that is its standard input.
 //!
-//! The parent sends a [`Package`], and then requests. A request is a frame with one letter per image,
-//! and a frame for each of those. The response is one frame with an Arrow stream.
+//! The parent sends a [`Package`], and then requests. A request is a frame with one letter per
+//! image, and a frame for each of those. The response is one frame with an Arrow stream.
 //!
 //! | letter | its frame |
 //! |---|---|
 //! | `b` | an encoded image |
-//! | `p` | the absolute path of one |
+//! | `p` | the absolute path of an image |
 //! | `e` | the text of its error row |
 
 use std::collections::BTreeSet;
@@ -30,20 +30,21 @@ use crate::CommandError;
 use crate::arguments::positive;
 use crate::frames::{read_frame, write_frame};
 
-/// Engines keep their workers after a job, so it frees the model's memory and GPU after this time.
+/// How long the process waits for a request before it exits. Data processing engines keep their
+/// workers after a job, which would otherwise hold the model's memory and GPU forever.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(600);
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The arguments of `dlc predict`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ServeArguments {
-    /// As for `node`
+    /// The number of compute threads, as in `node --threads`
     #[arg(long, env = "DLC_THREADS", value_parser = positive::<usize>)]
     threads: Option<usize>,
-    /// As for `node`
+    /// The device that runs the model, as in `node --device`
     #[arg(long, env = "DLC_DEVICE", default_value = "auto")]
     device: Device,
-    /// Decode the first request in sandboxes, because it has ended the previous process
+    /// Decode the first request in sandboxes, because it crashed the previous process
     #[arg(long)]
     isolated: bool,
 }
@@ -93,7 +94,7 @@ fn serve(device: Device) -> Result<(), PredictorError> {
 fn has_request(input: &mut BufReader<&UnixStream>) -> bool {
     loop {
         match input.fill_buf() {
-            // A read with a timeout fails so when the process is stopped and continued.
+            // A read with a timeout fails with EINTR when the process is stopped and continued.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             result => return result.is_ok_and(|bytes| !bytes.is_empty()),
         }
@@ -119,9 +120,9 @@ fn read_request(input: &mut impl io::Read) -> io::Result<Vec<Image>> {
 #[derive(Clone)]
 enum Image {
     Encoded(Arc<Vec<u8>>),
-    /// Below `/`.
+    /// The path of an image file, relative to `/`.
     Path(RelativePath),
-    /// With the reason.
+    /// An image that the parent could not supply, with the text of its error row.
     Missing(String),
 }
 

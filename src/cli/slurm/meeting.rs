@@ -1,17 +1,18 @@
-//! The private directory in which the tasks with one command find each other.
+//! The *meeting*: a private directory in which the Slurm tasks that run the same command find each
+//! other and elect a leader.
 //!
 //! | file | means |
 //! |---|---|
 //! | `task-RANK` | This task has come. |
-//! | `leader-TERM` | The address of the leader's lifelines. Each takeover begins a new term. |
-//! | `invitation-TERM` | The address and the key of its cluster. |
+//! | `leader-TERM` | The address at which workers watch the leader. Each takeover begins a new term. |
+//! | `invitation-TERM` | The address and the key of the leader's cluster. |
 //! | `ended` | The command has ended, and the files of all terms are removed. |
 //!
 //! The directory is removed once the command has ended and every task of the step has come. Until
 //! then, its empty files keep a latecomer from running the command again.
 //!
-//! It may be on NFS. So it needs no locks, and is always listed before a file is opened, because a
-//! client caches that a name does not exist.
+//! The directory may be on NFS. This module therefore uses no locks, and always lists the directory
+//! before it opens a file, because an NFS client caches failed lookups.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -30,16 +31,17 @@ use super::{SlurmError, Task};
 use crate::temporary_node::Invitation;
 
 const ENDED: &str = "ended";
-/// Other meetings remove the directory of one that has not changed for this long.
+/// How long a meeting's directory may stay unchanged before another meeting's leader removes it.
 const STALE_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Attempts to enter a directory that other tasks create and remove meanwhile.
+/// Maximum number of attempts to enter a meeting, whose directory other tasks may remove meanwhile.
 const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum State {
     /// Nobody leads yet.
     Open,
-    /// This is the latest leader, which may be dead.
+    /// A task has become the leader of `term`, the latest term, and listens at `lifeline`. That
+    /// task may have died since.
     Led {
         term: u32,
         lifeline: SocketAddr,
@@ -55,7 +57,7 @@ pub(super) struct Meeting {
     task: Task,
 }
 
-/// Lists a directory. One that is gone has no names.
+/// Lists the names in a directory. Returns an empty set if the directory no longer exists.
 fn names(directory: &Path) -> io::Result<BTreeSet<String>> {
     let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
     match fs::read_dir(directory).and_then(|entries| entries.map(name).collect()) {
@@ -68,7 +70,7 @@ fn is_gone(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
 }
 
-/// Returns the numbers of the names `PREFIXNUMBER`.
+/// Returns the number in each name that consists of `prefix` and a number.
 fn numbers(names: &BTreeSet<String>, prefix: &str) -> BTreeSet<u32> {
     names.iter().filter_map(|name| name.strip_prefix(prefix)?.parse().ok()).collect()
 }
@@ -93,7 +95,8 @@ impl Meeting {
 
     pub(super) fn state(&self) -> Result<State, SlurmError> {
         let names = names(&self.directory).map_err(|cause| self.error(cause))?;
-        // Without this task's file, the directory is that of a later run of the same command.
+        // If this task's file is missing, the directory was removed, or belongs to a later run of
+        // the same command.
         if names.contains(ENDED) || !numbers(&names, "task-").contains(&self.task.rank) {
             return Ok(State::Ended);
         }
@@ -104,14 +107,15 @@ impl Meeting {
         Ok(lifeline.map_or(State::Ended, |lifeline| State::Led { term, lifeline }))
     }
 
-    /// Returns whether this task has become the leader of `term`.
+    /// Tries to become the leader of `term`, and returns whether this task has succeeded.
     pub(super) fn claim(&self, term: u32, lifeline: SocketAddr) -> Result<bool, SlurmError> {
         match self.create(&format!("leader-{term}"), &lifeline) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists || is_gone(&error) => Ok(false),
             Err(error) => Err(self.error(error)),
             Ok(()) => {
                 self.remove_stale_meetings();
-                // The file was also free if a whole command has run since this task looked.
+                // Creating the file also succeeds if another leader has run the whole command and
+                // cleaned up since this task read the state.
                 Ok(self.state()? != State::Ended)
             }
         }
@@ -127,8 +131,8 @@ impl Meeting {
         if names.contains(&name) { self.read(&name) } else { Ok(None) }
     }
 
-    /// Records that the command has ended, and removes the keys. What fails here is removed later
-    /// as stale, and the key of a cluster that has ended opens nothing.
+    /// Records that the command has ended, and removes the cluster keys. Errors are ignored: a
+    /// later meeting removes stale files, and the key of a cluster that has ended is useless.
     pub(super) fn end(&self) {
         if self.state().is_ok_and(|state| state != State::Ended) {
             let _ = File::create(self.directory.join(ENDED));
@@ -145,7 +149,7 @@ impl Meeting {
         for name in names.iter().filter(|name| *name != ENDED && !name.starts_with("task-")) {
             let _ = fs::remove_file(self.directory.join(name));
         }
-        // Renaming it first keeps a task from entering it while it is half empty.
+        // Rename the directory first, so that no task enters it while it is half deleted.
         let removed = self.directory.with_added_extension("removed");
         if numbers(&names, "task-").len() >= self.task.count as usize
             && fs::rename(&self.directory, &removed).is_ok()
@@ -163,9 +167,9 @@ impl Meeting {
         Ok(file.persist_noclobber(self.directory.join(name)).map(drop)?)
     }
 
-    /// Returns `None` if the file has been removed.
+    /// Parses the meeting's JSON file `name`. Returns `None` if the file has been removed.
     fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, SlurmError> {
-        // The parser's message could quote a part of the key.
+        // Discard the parser's message, which could quote a part of the cluster key.
         let parse =
             |bytes: Vec<u8>| serde_json::from_slice(&bytes).or(Err(ErrorKind::InvalidData.into()));
         match fs::read(self.directory.join(name)).and_then(parse) {
@@ -175,7 +179,8 @@ impl Meeting {
         }
     }
 
-    /// Removes the meetings of this job from before it was requeued, and all old ones.
+    /// Removes the meetings of this job from before it was requeued, and all meetings older than
+    /// [`STALE_AFTER`].
     fn remove_stale_meetings(&self) {
         for name in names(&self.parent).unwrap_or_default() {
             let rest = name.strip_prefix(&format!("job-{}-", self.task.job));

@@ -1,11 +1,12 @@
-//! Runs one command on all tasks of a Slurm job step, as in `srun -N8 dlc infer MODEL DIR --out T/`.
+//! Runs one command on all tasks of a Slurm job step, as in `srun -N8 dlc infer MODEL DIR --out
+//! T/`.
 //!
 //! The tasks with the same command meet in a directory ([`meeting`]). One becomes the *leader*: it
 //! starts a cluster and runs the command at once. The others add a node each, as they come.
 //!
-//! A worker holds a silent TCP connection to the leader, its *lifeline*, which breaks however the
-//! leader ends. If the command is unfinished then, a worker takes over and runs it again. Only a table
-//! of parts keeps the rows so far.
+//! Each other task, a *worker*, holds an idle TCP connection to the leader, its *lifeline*, which
+//! breaks when the leader exits for any reason. If the command is unfinished then, a worker takes
+//! over and runs it again. The rows so far survive only with `--out DIR/`.
 
 mod meeting;
 
@@ -29,12 +30,13 @@ use crate::temporary_node::{Cluster, Invitation, TemporaryNode, TemporaryNodeErr
 
 /// How long an interrupted worker waits for its leader to end.
 const CLOSING_GRACE: Duration = Duration::from_secs(5);
-/// How long the other tasks leave the command to task 0, whose output users expect.
+/// How long the other tasks wait for task 0 to become the leader. Users expect the output there.
 const FIRST_TASK_GRACE: Duration = Duration::from_secs(2);
 /// Interval between looks at the meeting directory, and between checks for a signal.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A lifeline to a machine that has lost power breaks after ten such intervals.
+/// The TCP keepalive interval of the connection to the leader. If the leader's machine loses power,
+/// the connection breaks after ten intervals.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The meeting that this process leads. It is global, because a signal must be able to end it.
@@ -106,13 +108,13 @@ impl Drop for Leadership {
     }
 }
 
-/// What the leader runs the command with.
+/// The resources of the Slurm task that runs the command.
 pub struct Leader {
-    /// Must be dropped before the node.
+    /// The right to run the command. Must be dropped before the node.
     pub leadership: Leadership,
     /// This task's node.
     pub node: TemporaryNode,
-    /// A client of it.
+    /// A client of this task's node.
     pub client: Client,
 }
 
@@ -128,10 +130,11 @@ fn variable<T: std::str::FromStr>(name: &str) -> Option<T> {
 }
 
 impl Task {
-    /// Returns `None` unless `srun` has started this process together with others.
+    /// Reads this task's identity from Slurm's environment variables. Returns `None` unless `srun`
+    /// has started this process together with others.
     pub fn current() -> Option<Task> {
         let count = variable("SLURM_STEP_NUM_TASKS").or_else(|| variable("SLURM_NTASKS"));
-        // A batch script has the other variables too.
+        // The step id tells `srun` from a batch script, which has the other variables too.
         let step: String = variable("SLURM_STEP_ID").or_else(|| variable("SLURM_STEPID"))?;
         let cluster: Option<String> = variable("SLURM_CLUSTER_NAME");
         let arguments: Vec<_> = std::env::args_os().skip(1).collect();
@@ -145,18 +148,19 @@ impl Task {
         })
     }
 
-    /// Meets the other tasks. Returns at once on the one that must run `command`. The others work
-    /// until it has ended, and get `None`.
+    /// Elects a leader among the tasks of the step. The leader, which must run `command`, returns
+    /// at once. The other tasks each run a node until the command has ended, and then get `None`.
     ///
     /// # Errors
-    /// See [`SlurmError`]. A worker whose node fails only says so, as Slurm would fail the step.
+    /// See [`SlurmError`]. A worker whose node fails only prints a notice, because an error would
+    /// make Slurm fail the step.
     pub fn take_part(&self, command: &Command) -> Result<Option<Leader>, SlurmError> {
         let parent = dirs::cache_dir("slurm").ok_or(SlurmError::NoCache)?;
         let meeting = Meeting::attend(&parent, self)?;
         let interruptible = Interruptible::begin();
         let grace = if self.rank == 0 { Duration::ZERO } else { FIRST_TASK_GRACE };
         let arrived = Instant::now();
-        // The terms before this one have lost their leaders.
+        // The lowest term whose leader is not known to be dead.
         let mut term = 0;
         loop {
             interruptible.check().map_err(|_| SlurmError::Interrupted)?;
@@ -183,7 +187,8 @@ impl Task {
         Ok(None)
     }
 
-    /// Returns `None` if another task has claimed `term` first.
+    /// Becomes the leader of `term`, starts a cluster, and invites the other tasks. Returns `None`
+    /// if another task has claimed `term` first.
     fn lead(
         &self,
         meeting: &Meeting,
@@ -212,7 +217,8 @@ impl Task {
         Ok(Some(Leader { leadership, node, client }))
     }
 
-    /// Returns `None` if this task cannot help.
+    /// Opens the connection by which this task detects the leader's exit. Returns `None` if the
+    /// leader is unreachable.
     fn connect(
         &self,
         meeting: &Meeting,
@@ -247,7 +253,8 @@ impl Task {
         let mut node = None;
         while is_intact(&mut lifeline) {
             if interruptible.check().is_err() {
-                // Only a table outlives the step.
+                // Storing the node's rows is useful only with `--out DIR/`, which outlives the
+                // step.
                 if let Some((_, client)) = &mut node
                     && command.destination().is_some()
                 {
@@ -278,7 +285,7 @@ impl Task {
         ));
     }
 
-    /// Several tasks may run on one machine.
+    /// Returns the name of this task's node. Includes the rank, because tasks may share a machine.
     fn node_name(&self) -> NodeId {
         let host = host_name();
         let name = format!("{:.50}-{}", host.as_str(), self.rank);
@@ -301,13 +308,14 @@ fn store_rows(client: &mut Client, lifeline: &mut TcpStream) {
     while is_intact(lifeline) && Instant::now() < deadline {}
 }
 
-/// Returns the address at which the other tasks reach this machine: that of its host name, or else
-/// the one that leads to `srun`, or else that of the default route.
+/// Returns the address at which the other tasks reach this machine. In order of preference, this is
+/// the source address of the route to its own host name, of the route to `srun`, or of the default
+/// route.
 fn reachable_ip() -> IpAddr {
     let mut named: Vec<SocketAddr> =
         (host_name().as_str(), 9).to_socket_addrs().into_iter().flatten().collect();
     named.sort_by_key(SocketAddr::is_ipv6);
-    // The second one is reserved for documentation, so only a default route matches it.
+    // 192.0.2.1 is reserved for documentation, so only a default route matches it.
     let others = [variable("SLURM_LAUNCH_NODE_IPADDR"), Some(IpAddr::from([192, 0, 2, 1]))];
     let others = others.into_iter().flatten().map(|ip| SocketAddr::new(ip, 9));
     let mut sources = named.into_iter().chain(others).filter_map(source_ip_for);

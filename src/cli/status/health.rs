@@ -19,7 +19,7 @@ enum Departure {
     Left,
 }
 
-/// A node that is no member any more.
+/// A node that is no longer a member.
 #[derive(Serialize)]
 pub(super) struct DepartedMember {
     name: String,
@@ -31,12 +31,12 @@ pub(super) struct Health {
     pub(super) departed: Vec<DepartedMember>,
     /// Whether a majority of the voters remains if any one node fails now.
     pub(super) survives_failure: bool,
-    /// The number of members that are no workers, and so may get a vote.
+    /// The number of members without `--worker`, which may become Raft voters.
     possible_voters: usize,
 }
 
 impl Health {
-    /// `events` are the lines of the node's history, oldest first.
+    /// Assesses the cluster's health. `events` are the lines of the node's history, oldest first.
     pub(super) fn new(
         members: &[MemberInfo],
         missing_voters: &[NodeId],
@@ -65,7 +65,8 @@ impl Health {
         }
     }
 
-    /// Returns one line for the failed members, and one line for the stopped members, if there are any.
+    /// Returns one line for the failed members, and one line for the stopped members, if there are
+    /// any.
     pub(super) fn describe_departures(&self) -> String {
         let mut lines = Vec::new();
         for (state, title) in [(Departure::Failed, "Failed"), (Departure::Stopped, "Stopped")] {
@@ -90,13 +91,14 @@ impl Health {
     }
 }
 
-/// Returns how each node has gone most recently. The history is stored as text, in lines such as
-/// `2027-01-01 12:00:00.000 UTC n3 was removed: …`, which `dlc_membership::Event` words.
+/// Returns the latest departure of each node within [`DEPARTURE_SHOWN`]. `events` are lines such as
+/// `2027-01-01 12:00:00.000 UTC n3 was removed: …`, whose wording comes from
+/// `dlc_membership::Event`.
 fn find_departures(events: &[String]) -> BTreeMap<&str, Departure> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let oldest = WallTime(now.saturating_sub(DEPARTURE_SHOWN).as_millis() as u64).format_datetime();
     let mut departures = BTreeMap::new();
-    // Such times sort like their texts.
+    // Each line starts with a timestamp, so text order is chronological order.
     for line in events.iter().filter(|line| **line >= oldest) {
         let Some((_, event)) = line.split_once(" UTC ") else { continue };
         let Some((name, change)) = event.split_once(' ') else { continue };

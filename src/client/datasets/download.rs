@@ -24,11 +24,11 @@ use crate::{Client, ClientError};
 /// Where the ground-truth labels are after a [`download`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LabelsFile {
-    /// There are none, or the names of the subdirectories give them.
+    /// The dataset has no labels, or the names of its subdirectories are the labels.
     NotNeeded,
-    /// In this `labels.csv`.
+    /// The labels are in this `labels.csv`.
     Written(PathBuf),
-    /// Nowhere, because this `labels.csv` exists with other content.
+    /// The labels were not saved, because this `labels.csv` exists with other content.
     Occupied(PathBuf),
 }
 
@@ -48,7 +48,7 @@ pub fn download(
     let mut count = 0;
     let mut page = Cursor::Start.read(client, dataset)?;
     while !page.files.is_empty() {
-        // The stored form of a job's results is no table.
+        // Skip the result files of jobs, which are stored in an internal format.
         page.files.retain(|entry| entry.located.file.blob.name.role() == FileRole::User);
         count += page.files.len();
         bar.inc_length(page.files.len() as u64);
@@ -65,7 +65,7 @@ pub fn download(
     labels.save(directory)
 }
 
-/// Downloads the files of `page`, and returns the position of the next one.
+/// Downloads the files of `page`, and returns the position of the next page.
 fn download_page(
     client: &mut Client,
     dataset: &str,
@@ -113,7 +113,7 @@ fn save_all(
     let paths = prepare_paths(directory, &page.prefix, &files)?;
     let dialer = client.dialer();
     let save = |(files, paths)| transfer::save_each(dialer, files, paths, bar);
-    // For small files, local file system calls take longer than the transfer.
+    // Use several threads: for small files, file system calls take longer than the transfer.
     let chunk_size = files.len().div_ceil(rayon::current_num_threads()).max(1);
     let chunks = files.par_chunks(chunk_size).zip(paths.par_chunks(chunk_size));
     let results: Vec<Vec<_>> = chunks.map(save).collect::<Result<_, _>>()?;
@@ -170,11 +170,11 @@ fn create_directory(path: &Path) -> Result<(), DatasetDownloadError> {
     }
 }
 
-/// The `labels.csv` of the files so far.
+/// Builds the `labels.csv` of a dataset while its files are downloaded.
 struct LabelTable {
     rows: csv::Writer<Vec<u8>>,
     has_labels: bool,
-    /// Whether each file's label is the subdirectory that it is below.
+    /// Whether each file's label equals the name of its top-level subdirectory.
     matches_subdirectories: bool,
 }
 
@@ -211,7 +211,7 @@ impl LabelTable {
 /// Why a dataset cannot be saved in a local directory.
 #[derive(Debug, thiserror::Error)]
 enum DatasetDownloadError {
-    /// This pattern matches no file of a user.
+    /// The pattern matches only files that dlc has created itself, such as the results of jobs.
     #[error("{0:?} matches only the results of jobs: `results JOB FILE` downloads those")]
     OnlyResults(String),
     /// The destination cannot be created.

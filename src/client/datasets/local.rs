@@ -21,25 +21,25 @@ use dlc_source::{
 use crate::error::{ErrorKind, OperationError};
 use crate::skipped::SkippedPaths;
 
-/// The local files that [`upload`](super::upload()) makes a dataset. There is at least one.
+/// The local files that [`upload`](super::upload()) stores as a dataset. Never empty.
 #[derive(Debug)]
 pub struct LocalDataset {
     /// The dataset's name.
     pub name: FileName,
     /// The directory that the files are below.
     pub directory: PathBuf,
-    /// Why the `labels.csv` in that directory is not used, if it is unusable.
+    /// Why the dataset's `labels.csv` is ignored, if that file is unusable.
     pub labels_error: Option<LabelsError>,
-    /// The number of files in that `labels.csv` that the directory lacks.
+    /// The number of files that the dataset's `labels.csv` lists, but that its directory lacks.
     pub(super) absent_files: u64,
-    /// What the SDFS names have before the relative paths: `NAME/`, or nothing.
+    /// The prefix that turns a relative path into an SDFS name: `NAME/`, or an empty string.
     pub(super) prefix: String,
     pub(super) files: Vec<LocalFile>,
 }
 
 #[derive(Debug)]
 pub(super) struct LocalFile {
-    /// Its name in SDFS.
+    /// The file's name in SDFS.
     pub(super) name: FileName,
     pub(super) truth: Option<String>,
 }
@@ -172,8 +172,8 @@ fn is_link_to_other_content(path: &Path) -> bool {
     read.is_ok() && matches!(Format::detect(&header), Err(ImageError::NotAnImage))
 }
 
-/// Counts the files in the table of `labels` that are not below `directory`. Those that a pattern
-/// or a limit has kept out of the `selected` ones are not absent.
+/// Counts the files that `labels` lists, but that do not exist below `directory`. A file that a
+/// pattern or a limit has kept out of `selected` does not count as absent.
 fn count_absent(
     directory: &Path,
     labels: &Labels,
@@ -192,20 +192,25 @@ fn count_absent(
     Ok(labels.table_length().saturating_sub(present.max(labelled)))
 }
 
-/// Returns the name of `directory`, also if it is given as `.`. The root directory has none.
+/// Returns the name of `directory`, even if it is given as `.`. Empty for the root directory.
 fn last_component(directory: &Path) -> OsString {
     let name = |path: &Path| path.file_name().map(OsString::from);
     name(directory).or_else(|| name(&directory.canonicalize().ok()?)).unwrap_or_default()
 }
 
-/// Rejects the names that `infer` would take for a directory or an address, and those of jobs.
+/// Parses the name of a dataset. Rejects names that `infer` would mistake for a path or an address,
+/// and reserved names, such as the result file of a job.
 fn parse_name(text: &OsStr) -> Result<FileName, DatasetError> {
-    let name = text.to_str().map(|name| name.trim_end_matches('/'));
-    let name = name.filter(|name| !name.starts_with('/') && !name.contains("://"));
-    let name = name.filter(|name| name.split('/').all(|part| !matches!(part, "." | "..")));
-    let name = name.and_then(|name| FileName::new(name).ok());
-    let name = name.filter(|name| name.role() == FileRole::User);
-    name.ok_or_else(|| DatasetError::InvalidName(text.into()))
+    let invalid = || DatasetError::InvalidName(text.into());
+    let name = text.to_str().ok_or_else(invalid)?.trim_end_matches('/');
+    let has_dot_component = name.split('/').any(|part| matches!(part, "." | ".."));
+    if name.starts_with('/') || name.contains("://") || has_dot_component {
+        return Err(invalid());
+    }
+    match FileName::new(name) {
+        Ok(name) if name.role() == FileRole::User => Ok(name),
+        _ => Err(invalid()),
+    }
 }
 
 fn sdfs_name(prefix: &str, path: &RelativePath) -> Option<FileName> {
@@ -228,17 +233,21 @@ fn find_matching(
         }
     }
     names.sort_by(|a, b| compare_natural(a.as_bytes(), b.as_bytes()));
-    let candidate = |name: OsString| {
+    let mut candidates = Vec::new();
+    for name in names {
+        if candidates.len() == limit {
+            break;
+        }
         let error = match std::fs::metadata(directory.join(&name)) {
-            Ok(metadata) if metadata.is_dir() => return None,
-            Ok(metadata) => (!metadata.is_file()).then_some(FileError::NotRegular),
+            Ok(metadata) if metadata.is_dir() => continue,
+            Ok(metadata) if metadata.is_file() => None,
+            Ok(_) => Some(FileError::NotRegular),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Some(FileError::Missing),
             // The upload reports why it cannot open the file.
             Err(_) => None,
         };
-        Some(Candidate { path: RelativePath(name.as_bytes().into()), error })
-    };
-    let candidates: Vec<Candidate> = names.into_iter().filter_map(candidate).take(limit).collect();
+        candidates.push(Candidate { path: RelativePath(name.as_bytes().into()), error });
+    }
     if candidates.is_empty() {
         return Err(DatasetError::NoFiles { path: directory.into(), glob: pattern.to_string() });
     }
@@ -292,9 +301,9 @@ pub enum DatasetError {
         list(.files)
     )]
     UnusableFiles {
-        /// The directory that they are below.
+        /// The dataset's directory.
         directory: PathBuf,
-        /// All of them.
+        /// Every unusable file, with the reason.
         files: Vec<UnusableFile>,
     },
 }
@@ -320,7 +329,7 @@ pub enum UnusableFile {
     /// The file or directory cannot be examined.
     #[error("{path:?}: {cause}")]
     Unreadable {
-        /// Its path below the dataset's directory.
+        /// The path, relative to the dataset's directory.
         path: RelativePath,
         /// The underlying error.
         cause: FileError,

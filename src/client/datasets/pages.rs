@@ -21,12 +21,12 @@ pub(super) enum Cursor {
     },
 }
 
-/// Consecutive files of a dataset. There are none after the last file.
+/// Consecutive files of a dataset. An empty page marks the end of the list.
 pub(super) struct Page {
-    /// What the SDFS names have before the relative paths.
+    /// The prefix to remove from an SDFS name to get the file's relative path.
     pub(super) prefix: String,
     pub(super) files: Vec<DatasetFile>,
-    /// Reads this page again, with the current locations of its files.
+    /// The cursor that reads this page again, with the current locations of its files.
     pub(super) again: Cursor,
     pub(super) next: Cursor,
 }

@@ -1,7 +1,7 @@
 //! Uploads local images for one job, as a [temporary dataset](dlc_protocol::datasets).
 //!
-//! They are listed and read by the code that reads a share, so the job gets the same rows. A file
-//! that is not an image gets its error row without being sent.
+//! The images are listed and read by the same code with which a node reads them in place, so the
+//! job gets the same rows. A file that is not an image gets an error row without being sent.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -24,13 +24,13 @@ use super::upload::{NewFile, append};
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
-/// More than this is not uploaded unasked, since every run would send it again.
+/// Maximum total size of the images that are uploaded implicitly. Every run sends them again.
 const BYTES_MAX: u64 = 1_000_000_000;
 
 /// Why local images cannot be uploaded for a job.
 #[derive(Debug, thiserror::Error)]
 pub enum TemporaryDatasetError {
-    /// Their directory cannot be listed.
+    /// The directory of the images cannot be listed.
     #[error(transparent)]
     Root(#[from] RootError),
     /// The selected images in this directory exceed the limit.
@@ -60,7 +60,7 @@ impl OperationError for TemporaryDatasetError {
 
 /// The local images that a job will read, before they are uploaded.
 pub struct TemporaryDataset {
-    /// The unique name under which the job finds them.
+    /// The unique dataset name under which the job finds the images.
     pub(crate) name: FileName,
     source: Source,
     files: Vec<ListedFile>,
@@ -110,8 +110,8 @@ impl TemporaryDataset {
         self.files.is_empty()
     }
 
-    /// Uploads the images, and calls `submit`, whose job then keeps them until it ends. After an
-    /// error they expire.
+    /// Uploads the images, and calls `submit` to create their job. The cluster keeps the images
+    /// until that job ends. After an error, the images expire.
     pub(crate) fn upload_for(
         &self,
         client: &mut Client,
@@ -126,7 +126,8 @@ impl TemporaryDataset {
         ));
         let _renewals = keep_renewing(client.clone(), self.name.clone());
         match self.upload(client).and_then(|()| submit(client)) {
-            // This is how a put, a step of the draft and a submission find the dataset gone.
+            // A put, a dataset command and a submission, respectively, get these refusals once the
+            // dataset has expired.
             Err(ClientError::Refused(
                 Refusal::Reserved(_)
                 | Refusal::Dataset(DatasetRefusal::Superseded(_))
@@ -153,13 +154,15 @@ impl TemporaryDataset {
         client.change(DatasetCommand::Commit { upload, total, labelled_files, skipped }).map(drop)
     }
 
-    /// Reads a whole file before its batch is sent, so that a failure costs only its own row.
+    /// Reads the image at `index` into memory, so that a read error cannot fail its whole batch. An
+    /// unreadable file becomes an empty placeholder that carries the error.
     fn read(&self, index: usize) -> NewFile {
         let ListedFile { key, truth, locator, .. } = self.files[index].clone();
         let read = locator.and_then(|locator| {
             let content =
                 self.source.read(&[locator]).remove(0).map_err(|error| error.to_string())?;
-            // A link in a stranger's dataset may lead to any of the user's files.
+            // Upload only images: a link in an untrusted dataset may lead to any of the user's
+            // files.
             dlc_image::Format::detect(&content).map_err(|error| error.to_string())?;
             Ok(content)
         });
@@ -176,8 +179,8 @@ impl TemporaryDataset {
     }
 }
 
-/// Renews `dataset` until the result is dropped. That needs a thread, because reading or sending one
-/// file can take any time.
+/// Keeps `dataset` from expiring until the returned guard is dropped. The renewals run on their own
+/// thread, because reading or sending one file can take arbitrarily long.
 fn keep_renewing(mut client: Client, dataset: FileName) -> Sender<()> {
     let (guard, dropped) = bounded(0);
     std::thread::spawn(move || {

@@ -48,7 +48,8 @@ pub fn upload(
 ) -> Result<UploadReport, ClientError> {
     let upload = DatasetUpload { name: dataset.name.clone(), id: client.next_request_id() };
     let is_prefixed = !dataset.prefix.is_empty();
-    // The draft precedes the files, so that no job takes a part of them for a pattern's matches.
+    // Register the unfinished dataset before storing its files. Otherwise a job could take its name
+    // for a pattern, and run on only the files stored so far.
     client.change(DatasetCommand::Begin { upload: upload.clone(), is_prefixed })?;
     let pattern = if is_prefixed { &dataset.prefix } else { dataset.name.as_str() };
     let stored = find_stored(client, pattern)?;
@@ -73,7 +74,8 @@ pub(super) struct NewFile {
     pub(super) original: Option<Original>,
 }
 
-/// Fills the draft of `upload` with `files`, and puts those that are not `stored` yet.
+/// Appends `files` to the unfinished dataset of `upload`, in batches. Sends only the files that are
+/// not in `stored` with the same content.
 pub(super) fn append(
     client: &mut Client,
     upload: &DatasetUpload,
@@ -96,7 +98,8 @@ pub(super) fn append(
         offset += count;
         bar.inc(count as u64);
     }
-    // The node logs the commit, on its console to the terminal that shows the bar.
+    // Clear the bar before the commit, which a node logs to the same terminal if this is its
+    // console.
     bar.finish_and_clear();
     Ok(report)
 }
@@ -120,14 +123,15 @@ fn find_stored(client: &mut Client, pattern: &str) -> Result<HashMap<FileName, B
 struct Batch {
     /// Each file, and its blob if SDFS already has it.
     files: Vec<(NewFile, Option<BlobId>)>,
-    /// The files without a blob.
+    /// The files that SDFS lacks, which must be sent.
     missing: Vec<(FileName, Content)>,
-    /// Their total size.
+    /// The total size of the files that must be sent.
     bytes: u64,
 }
 
 impl Batch {
-    /// Takes `files` until those to send have `bytes_max` bytes.
+    /// Takes the next batch from `files`. The batch ends when it has [`PUT_FILES_MAX`] files, or at
+    /// least `bytes_max` bytes to send.
     fn read(
         files: impl Iterator<Item = Result<NewFile, ClientError>>,
         stored: &HashMap<FileName, Blob>,
@@ -166,10 +170,14 @@ impl Batch {
         };
         report.replaced += versions.iter().filter(|located| located.version > Version(0)).count();
         let mut blobs = versions.iter().map(|located| located.file.blob.id);
-        let entry = |(NewFile { truth, original, .. }, stored): (NewFile, Option<BlobId>)| {
-            Some(DatasetEntry { blob: stored.or_else(|| blobs.next())?, truth, original })
-        };
-        let entries: Option<Vec<DatasetEntry>> = self.files.into_iter().map(entry).collect();
-        entries.ok_or_else(|| client.unexpected())
+        let mut entries = Vec::new();
+        for (NewFile { truth, original, .. }, stored) in self.files {
+            // The new blobs are in the order of the files that were missing.
+            let Some(blob) = stored.or_else(|| blobs.next()) else {
+                return Err(client.unexpected());
+            };
+            entries.push(DatasetEntry { blob, truth, original });
+        }
+        Ok(entries)
     }
 }

@@ -21,10 +21,10 @@ pub enum ResultsError {
     Incomplete {
         /// The job.
         job: JobId,
-        /// The number of rows that it has.
+        /// The number of rows that the job has.
         rows: u64,
     },
-    /// Some parts of an ended job have no live replica.
+    /// Some result files (parts) of an ended job have no live replica.
     #[error(
         "no live node has {lost} of the {rows} rows of job {job}: start the nodes that are down, or \
          run the job again. `--partial` (over HTTP, `?partial=true`) writes the other rows"
@@ -32,9 +32,9 @@ pub enum ResultsError {
     RowsLost {
         /// The job.
         job: JobId,
-        /// The number of rows in those parts.
+        /// The number of rows that have no live replica.
         lost: u64,
-        /// The number of all its rows.
+        /// The job's total number of rows.
         rows: u64,
     },
     /// The job never existed, or its results were deleted.
@@ -48,22 +48,22 @@ pub enum ResultsError {
     /// A file of a job cannot be decoded.
     #[error("cannot read {0}: {1}")]
     InvalidFile(FileName, FormatError),
-    /// The parts that are merged do not fit into memory, or into the temporary directory.
+    /// A temporary file for sorting the rows could not be written or read.
     #[error(
         "cannot use a temporary file to put the rows in order ({0}): make room, or set TMPDIR to \
          another directory"
     )]
     TemporaryFile(std::io::Error),
-    /// The parts of a job do not add up.
+    /// The number of stored rows differs from the number in the job's summary.
     #[error(
         "SDFS has {found} of the {expected} rows of job {job}: the others were deleted or lost"
     )]
     RowsMissing {
         /// The job.
         job: JobId,
-        /// The number of rows in its parts.
+        /// The number of rows that were read.
         found: u64,
-        /// The number that it had when it ended.
+        /// The number of rows that the job had when it ended.
         expected: u64,
     },
 }

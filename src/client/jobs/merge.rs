@@ -1,7 +1,8 @@
 //! Merges sorted runs of rows into input order, in bounded memory (an external merge sort).
 //!
-//! The parts of all workers interleave, so a reader needs about one part of each worker at a time.
-//! The runs that do not fit into memory wait in temporary files.
+//! Each worker writes its rows to its own files (*parts*), whose inputs interleave, so a reader
+//! needs about one part of each worker at a time. Runs that do not fit into memory are spilled to
+//! temporary files.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -11,10 +12,10 @@ use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write as _};
 use dlc_protocol::results::Row;
 use dlc_protocol::{decode_large, encode};
 
-/// A run stays in memory if the other runs there have less than this many bytes.
+/// The memory budget of a merge. Once the runs in memory reach it, new runs are spilled to disk.
 const MEMORY_BYTES: usize = 128 << 20;
 
-/// The unread rows of some runs.
+/// A k-way merge of sorted runs of rows.
 pub(super) struct Merge {
     /// The next row of each run, with the rest of that run, by the index of the row.
     runs: BTreeMap<u32, (Row, Run)>,
@@ -25,7 +26,8 @@ pub(super) struct Merge {
 
 enum Run {
     InMemory(std::vec::IntoIter<Row>),
-    /// The file has this many rows, each after its size.
+    /// A run that was spilled to disk. The file has `count` unread rows, each prefixed with its
+    /// size.
     InFile {
         file: BufReader<File>,
         count: usize,
@@ -62,7 +64,8 @@ impl Merge {
 
     fn queue(&mut self, mut run: Run) -> io::Result<()> {
         while let Some(row) = self.read(&mut run)? {
-            // A running job may seal a row while it is read, so that two runs have the row.
+            // Skip duplicates. A running job may move a row into a part while this client reads, so
+            // that two runs have the row.
             if let Entry::Vacant(entry) = self.runs.entry(row.index) {
                 entry.insert((row, run));
                 break;

@@ -1,4 +1,5 @@
-//! Reads the parts of a job through the nodes that may write to its destination.
+//! Reads the *parts* (Parquet files) of a job with `--out DIR/`, through the nodes that may write
+//! to that destination.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -17,26 +18,26 @@ use super::POLL_PERIOD_MIN;
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, registry};
 
-/// How many nodes are asked for the commit of a table.
+/// Maximum number of nodes that are asked which model commits a table has recorded.
 const ASKED_NODES_MAX: usize = 3;
 
 /// Returns the addresses of the members that may write to the destination `root`.
 ///
 /// # Errors
-/// There is none, or the request fails.
+/// No member may write there, or the request fails.
 pub fn find_writers(client: &mut Client, root: &str) -> Result<Vec<SocketAddr>, ClientError> {
     loop {
         match client.request(ReadRequest::Writers(root.into()))? {
             Reply::Writers(addresses) => return Ok(addresses),
-            // A coordinator stops waiting for its members a few seconds after its election.
+            // A new coordinator waits for its members' reports, but only for a few seconds.
             Reply::Pending => std::thread::sleep(POLL_PERIOD_MIN),
             _ => return Err(client.unexpected()),
         }
     }
 }
 
-/// Finds the `models` of a job, and returns the one published model that runs them all. If `sink` is
-/// an existing table, a hub name means the commit with which that table was computed.
+/// Finds the `models` of a job, and returns the one published model that runs them all. If `sink`
+/// is an existing table, a hub name means the commit with which that table was computed.
 ///
 /// # Errors
 /// As for [`registry::find_for`], or the models cannot be joined.
@@ -76,18 +77,19 @@ fn recorded_commits(
     Ok(Vec::new())
 }
 
-/// The unread parts of a job.
+/// A reader of the Parquet files (parts) in a job's destination.
 pub(super) struct Parts {
     job: JobId,
     root: String,
-    /// The first one is used until it fails.
+    /// The nodes that can read the destination. The first node is used until it fails.
     nodes: VecDeque<Client>,
-    /// Oldest first.
+    /// The parts that have not been read yet, oldest first.
     pub(super) files: VecDeque<PartFile>,
 }
 
 impl Parts {
-    /// Lists the parts in `root`. If the job has ended, they must be its `table`.
+    /// Lists the parts in `root`. For an ended job, fails unless the parts still match `table`, the
+    /// summary that the job has recorded.
     pub(super) fn list(
         client: &mut Client,
         job: JobId,
@@ -98,13 +100,13 @@ impl Parts {
         let connect = |addr| Client::new(addr, client.keyring().clone());
         let nodes = addresses.into_iter().map(connect).collect();
         let mut parts = Parts { job, root: root.into(), nodes, files: VecDeque::new() };
-        let replaced = || PartError::Replaced { job, root: root.into() };
         let files = parts.ask_any(|node| {
             let files =
                 ask!(node.request(ConnectionRequest::ListParts(root.into())), Reply::Parts)?;
-            let is_same =
-                table.is_none_or(|table| table.fingerprint == PartFile::fingerprint(&files));
-            if is_same { Ok(files) } else { Err(replaced().into()) }
+            if table.is_some_and(|table| table.fingerprint != PartFile::fingerprint(&files)) {
+                return Err(PartError::Replaced { job, root: root.into() }.into());
+            }
+            Ok(files)
         })?;
         Ok(Parts { files: files.into(), ..parts })
     }
@@ -124,7 +126,8 @@ impl Parts {
         decode(&format!("{root}/{}", part.name), content, output)
     }
 
-    /// Tries the nodes in turn, because one may be down or have another directory.
+    /// Runs `action` on each node in turn until it succeeds. A node may be down, or may see a
+    /// different directory at the same path.
     fn ask_any<T>(
         &mut self,
         mut action: impl FnMut(&mut Client) -> Result<T, ClientError>,
@@ -180,10 +183,10 @@ enum PartError {
     Replaced {
         /// The job.
         job: JobId,
-        /// Its destination.
+        /// The job's destination.
         root: String,
     },
-    /// A part gives no rows.
+    /// A part is damaged or cannot be decoded.
     #[error("{path} {fault}: delete it, and run the job again")]
     Unreadable {
         /// The path, the address or the SDFS name of the part.
@@ -193,13 +196,13 @@ enum PartError {
     },
 }
 
-/// What is wrong with a part. Each message follows its path.
+/// What is wrong with a part. Each message completes a sentence that starts with the part's path.
 #[derive(Debug, thiserror::Error)]
 enum PartFault {
     /// The part is not as it was written.
     #[error("is damaged, because {0}")]
     Damaged(#[from] DamagedPart),
-    /// The part is intact, but is no table of its job.
+    /// The part is intact, but does not decode as a table with the job's columns.
     #[error("cannot be decoded ({0})")]
     Undecodable(#[from] dlc_table::DecodeError),
 }

@@ -15,14 +15,14 @@ use crate::{Client, ClientError, ask};
 
 /// Interval between polls while the coordinator stores a job's last rows, or loads their names.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// How long to wait for that.
+/// How long to wait for the coordinator to store a job's last rows, or to load their names.
 const POLL_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The results of an ended job.
 pub struct JobResults<'a> {
-    /// What the rows are.
+    /// The job's specification, row count and completeness.
     pub summary: ResultSummary,
-    /// They end with an error if any is missing.
+    /// An iterator over the rows, which ends with an error if any row is missing.
     pub rows: Rows<'a>,
 }
 
@@ -69,26 +69,32 @@ pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, Client
     let summary = ResultSummary::from_stored(&read_file(client, &name)?)
         .map_err(|cause| ResultsError::InvalidFile(name, cause))?;
     let spec = &summary.spec;
-    let written = if summary.table.is_some() { spec.parts() } else { None };
-    let parts = written
-        .map(|written| Parts::list(client, job, &written.root, summary.table.as_ref()))
-        .transpose()?;
+    let mut parts = None;
+    if let Some(table) = &summary.table
+        && let Some(written) = spec.parts()
+    {
+        parts = Some(Parts::list(client, job, &written.root, Some(table))?);
+    }
     let mut rows = Rows::new(client, job, spec.model.clone(), &spec.output, parts)?;
     rows.location = Some(summary.location.clone());
     rows.expected = Some(summary.rows);
     Ok(JobResults { rows, summary })
 }
 
-/// Waits until an ended job has stored its last rows. A cancelled one has ended for its user a moment
-/// before that.
+/// Waits until an ended job has stored its last rows and its summary. A cancelled job is reported
+/// as ended shortly before that.
 ///
 /// # Errors
 /// The job is running or unknown, it takes too long, or the request fails.
 pub fn await_summary(client: &mut Client, job: JobId) -> Result<(), ClientError> {
-    poll(job, || match is_stored(client, job)? {
-        true => Ok(Some(())),
-        false if super::progress(client, job)?.info.status.has_ended() => Ok(None),
-        false => Err(ResultsError::NotEnded(job).into()),
+    poll(job, || {
+        if is_stored(client, job)? {
+            return Ok(Some(()));
+        }
+        if !super::progress(client, job)?.info.status.has_ended() {
+            return Err(ResultsError::NotEnded(job).into());
+        }
+        Ok(None)
     })
 }
 
@@ -101,7 +107,8 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
         return Ok(results(client, job)?.rows);
     }
     let JobSummary { info, location, .. } = super::progress(client, job)?;
-    // Listing them first means that a row may be missed, but is rarely shown twice.
+    // List the table's parts before asking the workers. A row that is written in between may be
+    // missed, but rows are rarely shown twice.
     let opened = info.parts.as_ref().filter(|(_, progress)| progress.is_open);
     let parts = opened.map(|(spec, _)| Parts::list(client, job, &spec.root, None)).transpose()?;
     // The logged rows are read before the parts in SDFS are listed, to which they may move
@@ -133,7 +140,7 @@ fn logged_rows(client: &mut Client, job: JobId) -> Result<Vec<Row>, ClientError>
     }
 }
 
-/// Returns whether `job` has written its result file, as opposed to being yet to write it.
+/// Returns whether `job` has already stored its summary, the SDFS file `JOB.csv`.
 fn is_stored(client: &mut Client, job: JobId) -> Result<bool, ClientError> {
     let name = FileName::for_job_results(job);
     match client.request(ReadRequest::Locate { name, max_versions: 1 }) {

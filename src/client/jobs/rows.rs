@@ -1,4 +1,5 @@
-//! Streams the rows of a job from its parts, and from the workers that have not written theirs yet.
+//! Streams the rows of a job from its *parts* (the Parquet files in SDFS or in `--out DIR/`), and
+//! from the workers that still hold unwritten rows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -19,23 +20,24 @@ use super::parts::{Parts, decode};
 use crate::failover::Failover;
 use crate::{Client, ClientError, ask, transfer};
 
-/// How many rows are searched for an embedding, and held in memory meanwhile.
+/// Maximum number of rows that are read ahead, and kept in memory, to find the first embedding.
 const PEEKED_ROWS_MAX: usize = 1_000_000;
 /// How long to wait for each reply of a worker.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The rows of a job in input order. A part is read only when its first row is due.
+/// An iterator over the rows of a job, in input order. Each result file (part) is downloaded only
+/// when its first row is needed.
 ///
-/// If the job has a destination, these are all rows of its table, numbered in the order of the
-/// parts.
+/// For a job with `--out DIR/`, the iterator returns all rows of that table, numbered in the order
+/// of the parts.
 pub struct Rows<'a> {
     /// The model that computed the rows.
     pub model: ModelKey,
     /// The columns of the rows.
     pub schema: Schema,
-    /// What the job has asked for.
+    /// The job's task and output options.
     pub output: OutputSpec,
-    /// Where the files of the rows are, if that is known.
+    /// Where the input images of the rows are, if that is known.
     pub location: Option<FileLocation>,
     /// The number of rows that the summary of an ended job promises.
     pub(super) expected: Option<u64>,
@@ -85,7 +87,8 @@ impl<'a> Rows<'a> {
         })
     }
 
-    /// Adds the rows of a running job that are `logged`, or on their `holders`.
+    /// Adds the rows of a running job that are in no part yet: the `logged` rows from the Raft log,
+    /// and the rows on the workers in `holders`, which are fetched later.
     pub(super) fn add_unsealed(
         &mut self,
         logged: Vec<Row>,
@@ -95,7 +98,8 @@ impl<'a> Rows<'a> {
         Ok(self.merge.add(logged).map_err(ResultsError::TemporaryFile)?)
     }
 
-    /// Returns the columns of their table, whose embeddings have the length of the first one.
+    /// Returns the schema for writing these rows as a table. Reads ahead to the first embedding, if
+    /// any, to learn the length of the embeddings.
     ///
     /// # Errors
     /// A part has no readable replica, or no node is reachable.
@@ -115,7 +119,7 @@ impl<'a> Rows<'a> {
         Ok(schema)
     }
 
-    /// Returns whether their job had ended, and stored all of them.
+    /// Returns whether the job had ended and stored all its rows when they were opened.
     pub fn is_final(&self) -> bool {
         self.expected.is_some()
     }
@@ -160,7 +164,7 @@ impl<'a> Rows<'a> {
         Ok(dropped.map(|(span, _)| u64::from(span.rows)).sum())
     }
 
-    /// Reads at least the last `count` of the rows that workers hold, unless that has happened.
+    /// Fetches at least the last `count` of the rows that workers hold. Later calls do nothing.
     fn read_holders(&mut self, count: usize) -> Result<(), ClientError> {
         if self.holders.is_empty() {
             return Ok(());

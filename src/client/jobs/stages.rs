@@ -1,4 +1,4 @@
-//! Says where the time of a job has gone.
+//! Reports how long a job has spent in each pipeline stage, and which stage was the bottleneck.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::stages::{JobStages, NodeWork, Stage, StageTimes};
@@ -15,8 +15,8 @@ pub fn describe_limit(times: &StageTimes) -> Option<String> {
     Some(format!("limited by {stage}: the {device} was {percent:.0} % busy"))
 }
 
-/// Adds `stages`, `limited_by` and `nodes` to the JSON object of a job with this `output`. A job with
-/// extra models also gets `models`, with the seconds of inference for each column.
+/// Adds `stages`, `limited_by` and `nodes` to the JSON object of a job with this `output`. A job
+/// with extra models also gets `models`, with the seconds of inference for each column.
 pub fn add_to_json(job: &mut Value, stages: &JobStages, output: &OutputSpec) {
     add_times(job, &stages.total);
     if !output.also.is_empty() {

@@ -1,4 +1,4 @@
-//! Shows the image of a row.
+//! Creates a thumbnail of the input image of a row.
 
 use std::path::{Component, Path};
 
@@ -11,12 +11,12 @@ use dlc_protocol::types::{FileName, FileRole};
 
 use crate::{Client, ClientError, ask, transfer};
 
-/// Returns the image that now has the name `file` at `location`, as a new JPEG whose longer side has
-/// `side` pixels. It is decoded in a sandbox, so the calling program must start with
+/// Returns the image that now has the name `file` at `location`, as a new JPEG whose longer side
+/// has `side` pixels. It is decoded in a sandbox, so the calling program must start with
 /// `dlc_inference::run_if_sandboxed`.
 ///
 /// # Errors
-/// It is gone or cannot be decoded, or no node can read it.
+/// The image is gone or cannot be decoded, or no node can read it.
 pub fn thumbnail(
     client: &mut Client,
     location: &FileLocation,
@@ -29,8 +29,9 @@ pub fn thumbnail(
     }
 }
 
-/// Like [`thumbnail`], for the `dataset` on this machine from which a job's images were uploaded. A
-/// server must not call it, because it reads outside the shares.
+/// Creates a JPEG thumbnail of `file` in the local `dataset` from which a job's images were
+/// uploaded. A server must not call this function, because it reads outside the directories of
+/// `--share`.
 pub fn local_thumbnail(dataset: &str, file: &str, side: u32) -> Option<Vec<u8>> {
     let (root, _) = split_root(dataset)?;
     let is_below = Path::new(file).components().all(|part| matches!(part, Component::Normal(_)));
@@ -65,7 +66,8 @@ fn of_stored_file(client: &mut Client, name: &str, side: u32) -> Result<Vec<u8>,
     isolated::thumbnail(&image, side).map_err(|error| failed(error.to_string()))
 }
 
-/// Asks the client's node, and then the other members until one has the share.
+/// Requests the thumbnail of a file that is read in place. Asks the client's node first, and then
+/// the other members, until a node has access to the file.
 fn of_shared_file(
     client: &mut Client,
     location: &SharedLocation,
@@ -83,8 +85,11 @@ fn of_shared_file(
         return own;
     }
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
-    let others = members.iter().filter(|member| member.reachable);
-    let mut results =
-        others.map(|member| ask(&mut Client::new(member.addr, client.keyring().clone())));
-    results.find(is_final).unwrap_or(own)
+    for member in members.iter().filter(|member| member.reachable) {
+        let result = ask(&mut Client::new(member.addr, client.keyring().clone()));
+        if is_final(&result) {
+            return result;
+        }
+    }
+    own
 }

@@ -9,7 +9,8 @@ use dlc_util::terminal::notice;
 use super::{import, published, read_manifest};
 use crate::{Client, ClientError};
 
-/// Finds the newest commit. If the hub does not answer, the published or cached model stands in.
+/// Returns the model at the newest commit of `repository`, and publishes it if necessary. If the
+/// hub does not answer, falls back to the published or cached model.
 pub(super) fn find_newest(
     client: &mut Client,
     repository: Repository,
@@ -30,8 +31,10 @@ pub(super) fn find_newest(
     }
 }
 
-/// Without a commit, which a mirror may not name, nothing shows that a published model is current,
-/// so the files are downloaded each time.
+/// Returns the published model with the commit of `snapshot`, or else imports and publishes it.
+///
+/// A mirror may not report the commit. Nothing then shows that a published model is current, so the
+/// files are downloaded each time.
 pub(super) fn find_snapshot(
     client: &mut Client,
     snapshot: &Snapshot,

@@ -1,9 +1,9 @@
 //! Joins the models of one job into a single *composite* model.
 //!
-//! `--each-box` makes a *chain* of a detector and a second model. `--also` makes a *bundle* of a first
-//! model, which may be a chain, and of extra models. The composite manifest contains the other
-//! manifests, and its weights file is all files in a row. So the cluster stores, loads and schedules a
-//! composite model like any other model.
+//! `--each-box` makes a *chain* of a detector and a second model. `--also` makes a *bundle* of a
+//! first model, which may be a chain, and of extra models. The composite manifest contains the
+//! other manifests, and its weights file is the concatenation of all weights files. So the cluster
+//! stores, loads and schedules a composite model like any other model.
 
 use dlc_import::identity;
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest, SecondModel};
@@ -16,7 +16,7 @@ use super::stored::ModelContent;
 use super::{IfTaken, ModelCopy, RegistryError, identify, publish, published, read_manifest};
 use crate::{Client, ClientError, transfer};
 
-/// The models of one job. `M` is their names at first, and then the models that were found.
+/// The models of one job. `M` is a model's name before resolution, and the model itself afterwards.
 pub struct JobModels<M> {
     /// The model to which the options of the job belong.
     pub first: M,
@@ -34,13 +34,13 @@ struct Member {
 }
 
 impl<M> JobModels<M> {
-    /// Iterates over the models in the order of their weights.
+    /// Iterates over the models in the order in which their weights are concatenated.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &M> {
         let extras = self.also.iter().map(|(_, model)| model);
         std::iter::once(&self.first).chain(&self.each_box).chain(extras)
     }
 
-    /// Converts each model, in the order of their weights.
+    /// Converts each model, in the order in which their weights are concatenated.
     fn try_map<T, E>(
         &self,
         mut convert: impl FnMut(&M, ModelSlot) -> Result<T, E>,
@@ -57,7 +57,8 @@ impl<M> JobModels<M> {
 }
 
 impl JobModels<String> {
-    /// Calls `find` with the name and the slot of each model, and the part of `request` that concerns it.
+    /// Calls `find` with the name and the slot of each model, and the part of `request` that
+    /// concerns it.
     ///
     /// # Errors
     /// The name of a column is unusable, or `find` fails.
@@ -66,7 +67,7 @@ impl JobModels<String> {
         request: &OutputRequest,
         mut find: impl FnMut(&str, &ModelSlot, &OutputRequest) -> Result<T, E>,
     ) -> Result<JobModels<T>, E> {
-        // Finding a model can take minutes, so what needs no model is checked first.
+        // Finding a model can take minutes, so check the column names first.
         let columns = Vec::from_iter(self.also.iter().map(|(column, _)| column.as_str()));
         extras::check_names(&columns, &[])
             .map_err(|error| ClientError::from(RegistryError::Column(error)))?;
@@ -81,7 +82,8 @@ impl JobModels<String> {
 }
 
 impl JobModels<PublishedModel> {
-    /// Returns the one model that runs them all, and publishes it unless the cluster has it already.
+    /// Returns the composite model that runs all the job's models, and publishes it if necessary. A
+    /// single model is returned unchanged.
     ///
     /// # Errors
     /// The models cannot be joined, or their files cannot be read or stored.
@@ -104,7 +106,8 @@ impl JobModels<PublishedModel> {
         publish(client, &manifest, ModelContent::new(weights, "onnx"), origin, IfTaken::Replace)
     }
 
-    /// Each set of versions gets its own name, so a composite model only ever replaces an equal one.
+    /// Returns a name for the composite model. The name includes the digest of the `joined`
+    /// manifest, so publishing only ever replaces an identical model.
     fn name(&self, joined: &Manifest) -> Result<ModelName, ClientError> {
         let digest = Digest::of(&joined.to_bytes()).to_string();
         let names = Vec::from_iter(self.iter().map(|entry| entry.model.name.as_str()));
@@ -119,7 +122,8 @@ impl JobModels<PublishedModel> {
 fn read_member(client: &mut Client, model: &PublishedModel) -> Result<Member, ClientError> {
     let mut manifest = read_manifest(client, model)?;
     manifest.source = identify(client, model)?;
-    // A composite manifest already has the right digest, which covers only its first model's weights.
+    // A composite manifest already has the right digest, which covers only its first model's
+    // weights.
     if !manifest.is_composite() {
         manifest.digest = Some(model.weights.blob.digest.to_string());
     }
@@ -128,7 +132,8 @@ fn read_member(client: &mut Client, model: &PublishedModel) -> Result<Member, Cl
 }
 
 impl JobModels<ModelCopy> {
-    /// Returns the one model that runs them all.
+    /// Joins the job's models into a composite model in memory. A single model is returned
+    /// unchanged.
     ///
     /// # Errors
     /// The models cannot be joined.
@@ -151,7 +156,8 @@ impl JobModels<ModelCopy> {
 }
 
 impl JobModels<Member> {
-    /// Returns the manifest and the origin of the composite model, which has the first model's name.
+    /// Returns the manifest and the origin of the composite model, which has the first model's
+    /// name.
     fn join(self) -> Result<(Manifest, ModelOrigin), RegistryError> {
         let Member { mut manifest, origin: first_origin, weights_bytes: mut offset } = self.first;
         if manifest.bundle.is_some() {

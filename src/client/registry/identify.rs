@@ -1,4 +1,5 @@
-//! Finds the [`identity`] by which tables know a published model.
+//! Computes the [`identity`] of a published model, which a table records to detect a change of
+//! model.
 
 use dlc_import::{ImportError, identity};
 use dlc_model::manifest::Architecture;

@@ -31,7 +31,7 @@ pub(super) fn publish_imported(
 ) -> Result<PublishedModel, ClientError> {
     let notice = model.notice.take();
     let published = publish_under_free_name(client, model, display_name)?;
-    // The settings of a model that does not run would only distract from its error.
+    // Print the notice about the model's settings only on success: it would distract from an error.
     if let Some(notice) = notice {
         terminal::notice(&notice);
     }
@@ -70,7 +70,9 @@ fn publish_under_free_name(
             if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
                 return Ok(existing.clone());
             }
-            // The options of one job must not change the model for the others.
+            // The same weights from the same origin have a new manifest, so the files beside them
+            // have changed. Replace the model, unless this job's options chose the settings: those
+            // must not change the model for other jobs.
             let has_new_companions = existing.weights.blob.digest == weights
                 && existing.model.origin == origin
                 && !is_chosen;

@@ -35,7 +35,7 @@ pub(crate) fn publish(
     if let Some(problem) = model.problem {
         return Err(LocalModelError::IncompleteModel { name: name.clone(), problem }.into());
     }
-    // A copied manifest may describe other weights.
+    // Discard the recorded identity, because the manifest may be a copy from another model.
     let manifest = Manifest { source: Default::default(), ..read_manifest(client, name)? };
     let weights = read_local(client, &manifest.weights)?;
     let weights = ModelContent::new(weights, manifest.architecture.extension());
@@ -46,7 +46,7 @@ pub(crate) fn publish(
 /// Reads the manifest of a model in the node's model directory.
 ///
 /// # Errors
-/// It is missing or invalid, or the request fails.
+/// The manifest is missing or invalid, or the request fails.
 fn read_manifest(client: &mut Client, name: &ModelName) -> Result<Manifest, ClientError> {
     let file = name.file("toml");
     let manifest = Manifest::parse(&read_local(client, &file)?, &file.to_string());

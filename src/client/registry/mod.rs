@@ -59,8 +59,8 @@ pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError
 
 /// Resolves a `--model` argument, and publishes the model if this is its first use.
 ///
-/// `name` is what [`dlc_import::resolve()`] takes, or the name of a model: a published one, a probe
-/// that this user has trained, or one in the node's model directory.
+/// `name` is anything that [`dlc_import::resolve()`] accepts, or the name of a published model, of
+/// a probe that this user has trained, or of a model in the node's model directory.
 ///
 /// # Errors
 /// [`Refusal::UnknownModel`], with the available names, if nothing matches, and
@@ -70,7 +70,8 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
     find_for(client, name, &OutputRequest::default())
 }
 
-/// Like [`find`]. If the model is imported, and its files leave its task open, `request` decides.
+/// Resolves and publishes a model like [`find`]. If the model is imported and its files do not
+/// determine its task, `request` chooses the task.
 ///
 /// # Errors
 /// As for [`find`].
@@ -82,8 +83,9 @@ pub fn find_for(
     find_pinned(client, name, request, None)
 }
 
-/// Like [`find_for`], for a table that has `recorded` a commit for this model. The name of that
-/// repository without a revision stands for the commit, and a notice says if the hub has a newer one.
+/// Resolves and publishes a model like [`find_for`], but pins it to the commit that a table has
+/// `recorded`, if `name` is that repository without a revision. A notice says if the hub has a
+/// newer commit.
 ///
 /// # Errors
 /// As for [`find`].
@@ -124,7 +126,8 @@ pub fn find_pinned(
     Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
 }
 
-/// Like [`find`], but never takes `name` for a file or a repository, as a server must not.
+/// Resolves and publishes a model by its name alone. Unlike [`find`], never treats `name` as a path
+/// or a repository, so a server can call it with untrusted input.
 ///
 /// # Errors
 /// [`Refusal::UnknownModel`] if no model has that name. Publishing can fail too.
@@ -138,7 +141,8 @@ pub fn find_by_name(client: &mut Client, name: &ModelName) -> Result<PublishedMo
     }
 }
 
-/// Returns the request that gives a file the task and the output of `manifest` again.
+/// Returns the request that makes a new import choose the same task and output tensor as
+/// `manifest`.
 fn choice_of(manifest: &Manifest) -> OutputRequest {
     let output = match manifest.task {
         OutputKind::Classification | OutputKind::MultiLabel => manifest.output(Role::Scores),
@@ -256,7 +260,7 @@ pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> 
 /// Downloads and parses the manifest of a published model.
 ///
 /// # Errors
-/// It has no readable replica, or is invalid.
+/// The manifest has no readable replica, or is invalid.
 pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Manifest, ClientError> {
     let name = model.manifest.blob.name.as_str();
     let manifest = Manifest::parse(&transfer::read(client, &model.manifest)?, name);
@@ -265,16 +269,17 @@ pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Mani
 
 /// The files of a model, in memory.
 pub struct ModelCopy {
-    /// What it computes.
+    /// The model's preprocessing, outputs and labels.
     pub manifest: Manifest,
-    /// The content of its weights file.
+    /// The content of the weights file.
     pub weights: Vec<u8>,
-    /// Where it has come from.
+    /// Where the model comes from.
     pub origin: ModelOrigin,
 }
 
 impl ModelCopy {
-    /// Imports what [`dlc_import::resolve()`] takes, without a node. Returns `None` for other names.
+    /// Imports a model without a node. Returns `None` if [`dlc_import::resolve()`] does not
+    /// recognize `name`.
     ///
     /// # Errors
     /// The model cannot be downloaded, read or exported.
@@ -304,8 +309,8 @@ impl ModelCopy {
     }
 }
 
-/// Stores a file that a job needs, and calls `submit` with it. It remains for as long as an
-/// unfinished job refers to it.
+/// Stores `bytes` in SDFS, and calls `submit` with a reference to the file. The cluster keeps the
+/// file for as long as an unfinished job refers to it.
 ///
 /// # Errors
 /// The file cannot be stored, or `submit` fails.
@@ -400,7 +405,7 @@ pub enum RegistryError {
     Request {
         /// The model.
         model: ModelName,
-        /// What it lacks.
+        /// Why the model cannot satisfy the request.
         cause: RequestError,
     },
     /// The table cannot have the columns of `--also` or `--metadata`.

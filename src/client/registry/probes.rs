@@ -13,12 +13,12 @@ use super::{IMAGENET, IfTaken, RegistryError, saved_probes};
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
-/// With ten examples per class, its probe is right on 93 % of the flowers, and the probe of
-/// [`IMAGENET`] on 78 %.
+/// The backbone of a linear probe if the user names none. With ten examples per class, it reaches
+/// 93 % accuracy on the flowers dataset, where [`IMAGENET`] reaches 78 %.
 const DEFAULT_BACKBONE: &str = "facebook/dinov2-small";
 
-/// Finds the backbone for a new probe `name`: the model that `backbone` names, or DINOv2. A probe
-/// stands for its own backbone.
+/// Finds the backbone for a new linear probe `name`: the model that `backbone` names, or DINOv2. If
+/// that model is itself a probe, the new probe shares its backbone.
 ///
 /// # Errors
 /// A model that is not a probe has this name, or the backbone is not available.
@@ -43,7 +43,7 @@ pub fn find_backbone(
     Ok(found)
 }
 
-/// Finds a model whose embeddings are wanted.
+/// Resolves the model `name`, and checks that it can produce embeddings.
 pub(super) fn find_embedding_model(
     client: &mut Client,
     name: &str,

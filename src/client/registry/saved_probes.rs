@@ -71,15 +71,16 @@ pub(crate) fn delete(name: &ModelName) -> Result<bool, ClientError> {
 
 /// Lists the names of the saved probes.
 pub fn names() -> Vec<ModelName> {
-    let entries = directory().map(std::fs::read_dir).into_iter().flatten();
-    let files = entries.flatten().flatten().map(|entry| entry.file_name());
+    let Some(directory) = directory() else { return Vec::new() };
+    let Ok(entries) = std::fs::read_dir(directory) else { return Vec::new() };
+    let files = entries.flatten().map(|entry| entry.file_name());
     files.filter_map(|file| ModelName::new(file.to_str()?.strip_suffix(".toml")?).ok()).collect()
 }
 
 /// Publishes the probe `name` if this user has trained it.
 ///
 /// # Errors
-/// Its manifest is invalid, its backbone has changed or is missing, or publishing fails.
+/// The probe's manifest is invalid, its backbone has changed or is missing, or publishing fails.
 pub(crate) fn publish(
     client: &mut Client,
     name: &ModelName,
@@ -100,7 +101,8 @@ pub(crate) fn publish(
     super::publish(client, &manifest, weights, origin, IfTaken::Replace).map(Some)
 }
 
-/// Says so if this user has trained the probe again, on another cluster or a private node.
+/// Warns if a published probe differs from this user's saved probe of the same name, as happens
+/// after training again on another cluster or a private node.
 pub(super) fn warn_if_different(PublishedModel { model, manifest, .. }: &PublishedModel) {
     let name = &model.name;
     if let ModelOrigin::LinearProbe { .. } = model.origin
@@ -131,7 +133,8 @@ fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedB
             probe.name
         ));
     })?;
-    // Another release converts the same checkpoint to another file, with the same outputs.
+    // Compare the checkpoints too, because another release of dlc may export the same checkpoint to
+    // a different file with the same outputs.
     let source = super::read_manifest(client, &found)?.source;
     let is_same_checkpoint = !source.aspects.is_empty() && source.aspects == probe.source.aspects;
     Ok((is_same_checkpoint || matches(&found.weights)).then_some(found.weights))

@@ -60,8 +60,8 @@ impl ModelContent {
     }
 }
 
-/// Runs `work`, which may store and use these `files`. They remain afterwards only if a published
-/// model or an unfinished job needs them.
+/// Runs `work` while the cluster protects the SDFS `files` from garbage collection. Afterwards, the
+/// files remain only if a published model or an unfinished job needs them.
 pub(super) fn during_publication<T>(
     client: &mut Client,
     files: Vec<FileName>,

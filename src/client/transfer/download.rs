@@ -19,15 +19,15 @@ use crate::{Client, ClientError};
 
 /// Attempts to locate and read a file. Replicas move, so a later lookup may return better holders.
 pub(crate) const LOCATE_ATTEMPTS_MAX: u32 = 3;
-/// Delay between these attempts.
+/// Delay between attempts to locate and read a file.
 pub(crate) const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Which catalog a lookup reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// The coordinator's, which has every acknowledged version.
+    /// The coordinator's catalog, which has every acknowledged version.
     Linearizable,
-    /// The node's own, which needs no coordinator but may miss newer versions.
+    /// The node's own catalog, which needs no coordinator but may lack newer versions.
     Stale,
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, C
     Err(DownloadError::NoIntactReplica(file.blob.name.clone()).into())
 }
 
-/// Downloads each of `files` to the corresponding one of `paths`, over shared connections.
+/// Downloads each of `files` to the path at the same index of `paths`, over shared connections.
 ///
 /// Each file appears as soon as it is complete, and advances `bar`. Returns a result per file.
 ///
@@ -114,15 +114,15 @@ pub(crate) fn save_each(
 
 /// When the files of a [`FileSink`] get their final names.
 enum Commit {
-    /// When the caller commits them.
+    /// The files get their names when the caller commits them.
     Deferred,
-    /// As soon as each is complete.
+    /// Each file gets its name as soon as it is complete, and advances the bar `completed`.
     Immediate { completed: ProgressBar },
 }
 
 /// A [`PullSink`] that writes each blob to a local file atomically.
 struct FileSink {
-    /// One for each blob.
+    /// The local file for each blob.
     targets: Vec<AtomicFile>,
     commit: Commit,
     current_file: Option<File>,

@@ -93,7 +93,7 @@ impl Content {
         let mut buffer = vec![0; CHUNK_MAX.min(length as usize + 1)];
         let mut hasher = blake3::Hasher::new();
         while hasher.count() < length {
-            // A slow `sink` is not the file's fault.
+            // Watch only the read for stalls, so that a slow `sink` is not blamed on the file.
             let watch = progress::watch(path);
             let count = file.read(&mut buffer).map_err(read_error)?;
             drop(watch);
@@ -174,8 +174,13 @@ pub fn put(
                     std::thread::spawn(move || task.run(&dialer, &bar));
                 }
                 UploadOutput::Done(result) => {
-                    let result = result.map_err(|refusal| with_target_error(refusal, target_error));
-                    return match local_error.map_or(result, Err)? {
+                    // A local read error has aborted the upload, so it is the real cause.
+                    if let Some(error) = local_error {
+                        return Err(error);
+                    }
+                    let reply =
+                        result.map_err(|refusal| with_target_error(refusal, target_error))?;
+                    return match reply {
                         Reply::Located(versions) => Ok(versions),
                         _ => Err(client.unexpected()),
                     };
@@ -329,7 +334,7 @@ pub enum UploadError {
     /// Too few replicas were written, because their nodes failed.
     #[error("{refusal}. The last error was: {last_error}")]
     TargetsFailed {
-        /// Says how many replicas were written.
+        /// The refusal, which says how many replicas were written.
         refusal: Refusal,
         /// The last failed node's name and diagnostic.
         last_error: String,

@@ -18,17 +18,17 @@ use super::matching::{Rectangle, TrueBox};
 pub struct AnnotationsError {
     /// The file.
     pub path: PathBuf,
-    /// What is wrong with it.
+    /// What is wrong with the file.
     pub cause: AnnotationsProblem,
 }
 
 /// What is wrong with a file of annotations.
 #[derive(Debug, thiserror::Error)]
 pub enum AnnotationsProblem {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error(transparent)]
     Unreadable(#[from] io::Error),
-    /// It is not JSON, or lacks a field.
+    /// The file is not JSON, or lacks a required field.
     #[error(
         "{0}. Give a JSON file in the COCO format, with `images` (id, file_name), `categories` \
          (id, name) and `annotations` (image_id, category_id, bbox)"
@@ -37,9 +37,9 @@ pub enum AnnotationsProblem {
     /// Two images or two categories have the same id, or two images the same file name.
     #[error("two {list} have the {field} {value}: make it unique")]
     Duplicate {
-        /// `images` or `categories`.
+        /// The list that has the duplicate: `images` or `categories`.
         list: &'static str,
-        /// `id` or `file_name`.
+        /// The field whose value is repeated: `id` or `file_name`.
         field: &'static str,
         /// The repeated value.
         value: String,
@@ -54,7 +54,7 @@ pub enum AnnotationsProblem {
 pub struct Annotations {
     /// The sorted names of the categories. Categories with the same name are one class.
     pub(super) classes: Vec<String>,
-    /// In the order of their ids, which breaks ties between equally confident detections.
+    /// The images, sorted by id. This order breaks ties between equally confident detections.
     pub(super) images: Vec<AnnotatedImage>,
     /// The number of boxes whose image or category the file does not list. They are ignored.
     pub orphans: u64,
@@ -65,7 +65,7 @@ pub(super) struct AnnotatedImage {
     pub(super) file: String,
     /// The width and height in pixels, if the file has them.
     pub(super) size: Option<[f64; 2]>,
-    /// In the order of the file.
+    /// The image's true boxes, in the order of the annotation file.
     pub(super) boxes: Vec<TrueBox>,
 }
 
@@ -127,7 +127,7 @@ enum Flag {
 }
 
 impl Annotations {
-    /// Reads a COCO file. A box without `area` gets that of its rectangle.
+    /// Reads a COCO file. If an annotation has no `area`, the area of its box is used.
     ///
     /// # Errors
     /// The file is unreadable, malformed or contradicts itself.
@@ -138,9 +138,12 @@ impl Annotations {
 
     pub(super) fn parse(json: impl Read) -> Result<Annotations, AnnotationsProblem> {
         let CocoFile { images, categories, annotations } =
-            serde_json::from_reader(BufReader::new(json)).map_err(|error| match error.is_io() {
-                true => AnnotationsProblem::Unreadable(error.into()),
-                false => AnnotationsProblem::Malformed(error),
+            serde_json::from_reader(BufReader::new(json)).map_err(|error| {
+                if error.is_io() {
+                    AnnotationsProblem::Unreadable(error.into())
+                } else {
+                    AnnotationsProblem::Malformed(error)
+                }
             })?;
         let names: BTreeSet<&String> = categories.iter().map(|category| &category.name).collect();
         let classes: Vec<String> = names.into_iter().cloned().collect();

@@ -55,12 +55,12 @@ pub fn details(comparison: &Comparison) -> Vec<String> {
     ]
 }
 
-/// Returns the number of true boxes that count.
+/// Returns the number of true boxes in the evaluated images, without crowd regions.
 pub fn objects(comparison: &Comparison) -> u64 {
     comparison.classes.iter().map(|class| class.support).sum()
 }
 
-/// Says why the mAP may not be that of the model on the dataset.
+/// Returns the reasons why the measured mAP may misrepresent the model on this dataset.
 pub fn warnings(
     summary: &ResultSummary,
     annotations: &Annotations,

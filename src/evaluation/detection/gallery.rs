@@ -7,7 +7,7 @@ use super::matching::{AREA_RANGES, Matcher, Rectangle, TrueBox, Verdict, iou_thr
 
 /// The number of images in a gallery.
 const IMAGES_MAX: usize = 48;
-/// The number of detections of an image that are drawn, and of its true boxes.
+/// Maximum number of detections that are drawn per image. The same limit applies to true boxes.
 const BOXES_MAX: usize = 300;
 
 /// What a drawn box is. Boxes match if they have the same class and an IoU of at least 0.5.
@@ -17,11 +17,11 @@ pub enum BoxKind {
     Detected,
     /// A detection that matches a true box.
     Correct,
-    /// A detection that matches none.
+    /// A detection that matches no true box: a false positive.
     Wrong,
     /// A true box that a drawn detection matches.
     Found,
-    /// A true box that none matches.
+    /// A true box that no drawn detection matches: a false negative.
     Missed,
     /// A region with a crowd of objects.
     Crowd,
@@ -30,22 +30,22 @@ pub enum BoxKind {
 /// A detection or a true box.
 #[derive(Clone, Debug)]
 pub struct DrawnBox {
-    /// How it compares with the other boxes.
+    /// Whether the box is a detection or a true box, and whether it has a match.
     pub kind: BoxKind,
-    /// Its class.
+    /// The name of the box's class.
     pub label: String,
-    /// From 0 to 1, or `None` for a true box.
+    /// The detection's confidence from 0 to 1, or `None` for a true box.
     pub confidence: Option<f32>,
-    /// Where it is.
+    /// The box's position and size, in pixels of the image.
     pub rectangle: Rectangle,
     /// The mask, the keypoints or the corners of a detection.
     pub detail: Option<BoxDetail>,
-    /// The label and the confidence that a second model has given it.
+    /// The label and the confidence that the model of `--each-box` has given the box.
     pub crop: Option<(String, f32)>,
 }
 
 impl DrawnBox {
-    /// Returns its label, with the confidence of a detection.
+    /// Returns the text to draw at the box: its label, and the confidence of a detection.
     pub fn caption(&self) -> String {
         match (&self.crop, self.confidence) {
             (Some((label, confidence)), _) => format!("{}: {label} {confidence:.2}", self.label),
@@ -58,18 +58,19 @@ impl DrawnBox {
 /// An image with its boxes.
 #[derive(Clone, Debug)]
 pub struct DrawnImage {
-    /// The `file` of its row.
+    /// The image's name, from the column `file`.
     pub file: String,
-    /// Its width in pixels.
+    /// The image's width in pixels.
     pub width: u32,
-    /// Its height in pixels.
+    /// The image's height in pixels.
     pub height: u32,
     /// The detections, most confident first, and then the true boxes.
     pub boxes: Vec<DrawnBox>,
 }
 
 impl DrawnImage {
-    /// Keeps the detections of at least `confidence_min`, which must be sorted by confidence.
+    /// Creates an image with the boxes whose confidence is at least `confidence_min`. `detections`
+    /// must be sorted by descending confidence.
     pub(super) fn new(file: &str, detections: &Detections, confidence_min: f32) -> DrawnImage {
         let draw = |detection: &Detection| DrawnBox {
             kind: BoxKind::Detected,
@@ -84,7 +85,7 @@ impl DrawnImage {
         DrawnImage { file: file.into(), width: detections.width, height: detections.height, boxes }
     }
 
-    /// Judges the detections, and adds the true boxes.
+    /// Marks the detections as correct or wrong, and adds the true boxes as found or missed.
     pub(super) fn compare(&mut self, truths: &[TrueBox], annotations: &Annotations) {
         let mut is_found = vec![false; truths.len()];
         let class_of = |drawn: &DrawnBox| annotations.class(&drawn.label);
@@ -113,36 +114,42 @@ impl DrawnImage {
                 };
             }
         }
-        let draw = |(truth, is_found): (&TrueBox, bool)| DrawnBox {
-            kind: match is_found {
-                _ if truth.is_crowd => BoxKind::Crowd,
-                true => BoxKind::Found,
-                false => BoxKind::Missed,
-            },
-            label: annotations.classes[truth.class].clone(),
-            confidence: None,
-            rectangle: truth.rectangle,
-            detail: None,
-            crop: None,
-        };
-        self.boxes.extend(truths.iter().zip(is_found).take(BOXES_MAX).map(draw));
+        for (truth, is_found) in truths.iter().zip(is_found).take(BOXES_MAX) {
+            let kind = if truth.is_crowd {
+                BoxKind::Crowd
+            } else if is_found {
+                BoxKind::Found
+            } else {
+                BoxKind::Missed
+            };
+            self.boxes.push(DrawnBox {
+                kind,
+                label: annotations.classes[truth.class].clone(),
+                confidence: None,
+                rectangle: truth.rectangle,
+                detail: None,
+                crop: None,
+            });
+        }
     }
 
-    /// Returns the number of its boxes of this `kind`.
+    /// Returns the number of the image's boxes of this `kind`.
     pub fn count(&self, kind: BoxKind) -> usize {
         self.boxes.iter().filter(|drawn| drawn.kind == kind).count()
     }
 
-    /// Images with more mistakes come first, and then those that have a box.
+    /// Returns the key by which a gallery ranks images: the number of mistakes, and then whether
+    /// the image has any box.
     fn priority(&self) -> (usize, bool) {
         (self.count(BoxKind::Wrong) + self.count(BoxKind::Missed), !self.boxes.is_empty())
     }
 }
 
-/// A bounded selection of images: those with the most mistakes, and otherwise the first with a box.
+/// A bounded selection of images to draw. Prefers images with many mistakes, then images with any
+/// box, and then earlier images.
 #[derive(Clone, Debug, Default)]
 pub struct Gallery {
-    /// The worst image comes first.
+    /// The selected images, with the most mistakes first.
     pub images: Vec<DrawnImage>,
 }
 

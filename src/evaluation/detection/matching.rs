@@ -8,7 +8,8 @@ pub(super) const IOU_THRESHOLDS: usize = 10;
 pub(super) const AREA_RANGES: [RangeInclusive<f64>; 4] =
     [0.0..=1e10, 0.0..=32.0 * 32.0, 32.0 * 32.0..=96.0 * 96.0, 96.0 * 96.0..=1e10];
 
-/// Returns an IoU threshold, rounded as by `numpy.linspace`, which decides about an IoU on it.
+/// Returns the IoU threshold with this index. Rounds exactly as `numpy.linspace` does, so that an
+/// IoU right on the threshold counts as it does in pycocotools.
 pub(super) fn iou_threshold(index: usize) -> f64 {
     index as f64 * ((0.95 - 0.5) / (IOU_THRESHOLDS - 1) as f64) + 0.5
 }
@@ -60,24 +61,28 @@ impl TrueBox {
         !self.is_crowd && areas.contains(&self.area)
     }
 
-    /// Returns the IoU, or for a crowd the share of `detection` that lies inside it.
+    /// Returns the IoU with `detection`. For a crowd region, returns the fraction of `detection`
+    /// that lies inside the region.
     fn overlap(&self, detection: &Rectangle) -> f64 {
         let intersection = self.rectangle.intersection(detection);
-        match self.is_crowd {
-            _ if intersection == 0.0 => 0.0,
-            true => intersection / detection.area(),
-            false => intersection / (detection.area() + self.rectangle.area() - intersection),
+        // Avoid dividing 0 by 0 for an empty box.
+        if intersection == 0.0 {
+            return 0.0;
         }
+        if self.is_crowd {
+            return intersection / detection.area();
+        }
+        intersection / (detection.area() + self.rectangle.area() - intersection)
     }
 }
 
 /// How a detection counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It has found the true box with this index.
+    /// The detection matches the true box with this index.
     TruePositive(usize),
     FalsePositive,
-    /// It is in a crowd, or concerns an object of another size.
+    /// The detection is in a crowd region, or concerns an object outside the evaluated size range.
     Ignored,
 }
 
@@ -95,7 +100,8 @@ struct Candidates {
 }
 
 impl<'a> Matcher<'a> {
-    /// `detections` must be in the order of descending confidence.
+    /// Computes the overlaps between `truths` and `detections`, which must be sorted by descending
+    /// confidence.
     pub(super) fn new(
         truths: &'a [TrueBox],
         detections: impl Iterator<Item = Rectangle>,
@@ -108,27 +114,30 @@ impl<'a> Matcher<'a> {
         Matcher { truths, detections: detections.map(find_candidates).collect() }
     }
 
-    /// Returns the verdict of each detection. In turn, each takes the free box that it overlaps
-    /// most, and the last of several such boxes. Required boxes come before all others, and a crowd
-    /// always stays free.
+    /// Returns the verdict of each detection, by greedy matching.
+    ///
+    /// In order of confidence, each detection takes the unmatched true box that it overlaps most,
+    /// and the last box in a tie. Boxes that count for `areas` are preferred to all others. A crowd
+    /// region can match any number of detections.
     pub(super) fn judge(&self, iou_min: f64, areas: &RangeInclusive<f64>) -> Vec<Verdict> {
         let is_required = |truth: usize| self.truths[truth].is_required(areas);
         let mut is_taken = vec![false; self.truths.len()];
-        let judge_next = |Candidates { area, overlaps }: &Candidates| {
+        let mut verdicts = Vec::with_capacity(self.detections.len());
+        for Candidates { area, overlaps } in &self.detections {
             let free = overlaps.iter().filter(|(truth, iou)| *iou >= iou_min && !is_taken[*truth]);
             let best = free.max_by(|(left, left_iou), (right, right_iou)| {
                 is_required(*left).cmp(&is_required(*right)).then(left_iou.total_cmp(right_iou))
             });
-            let Some(&(truth, _)) = best else {
-                return if areas.contains(area) {
-                    Verdict::FalsePositive
-                } else {
-                    Verdict::Ignored
-                };
+            let verdict = match best {
+                Some(&(truth, _)) => {
+                    is_taken[truth] = !self.truths[truth].is_crowd;
+                    if is_required(truth) { Verdict::TruePositive(truth) } else { Verdict::Ignored }
+                }
+                None if areas.contains(area) => Verdict::FalsePositive,
+                None => Verdict::Ignored,
             };
-            is_taken[truth] = !self.truths[truth].is_crowd;
-            if is_required(truth) { Verdict::TruePositive(truth) } else { Verdict::Ignored }
-        };
-        self.detections.iter().map(judge_next).collect()
+            verdicts.push(verdict);
+        }
+        verdicts
     }
 }

@@ -27,17 +27,19 @@ use self::pairing::{Pair, Pairing};
 use self::precision::{ClassAccumulator, Precisions, ScoredBox};
 use crate::job::{EndedJob, EvaluationError};
 
-/// A job with a higher threshold lacks boxes that would raise its mAP noticeably.
+/// The highest `--threshold` that is suitable for measuring mAP. A job with a higher threshold
+/// lacks boxes that would raise its mAP noticeably.
 pub const THRESHOLD_MAX: f32 = 0.05;
-/// Most boxes of a job up to [`THRESHOLD_MAX`] are noise, so they are drawn from this confidence.
+/// The minimum confidence of drawn boxes if the job's threshold is at most [`THRESHOLD_MAX`]. Most
+/// boxes of such a job are noise.
 const CONFIDENT: f32 = 0.5;
 
 /// Counts the rows or images of one kind.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tally {
-    /// How many there are.
+    /// The number of rows or images.
     pub count: u64,
-    /// The name of the first one.
+    /// The file name of the first row or image.
     pub example: String,
 }
 
@@ -55,28 +57,28 @@ impl Tally {
 pub struct Metrics {
     /// The mean over the classes and the IoU thresholds 0.50, 0.55, … 0.95.
     pub map: Option<f64>,
-    /// At the IoU threshold 0.50.
+    /// The mAP at the IoU threshold 0.50.
     pub map50: Option<f64>,
-    /// At the IoU threshold 0.75.
+    /// The mAP at the IoU threshold 0.75.
     pub map75: Option<f64>,
-    /// Like `map`, for objects of up to 32² pixels.
+    /// The mAP for objects of up to 32² pixels.
     pub small: Option<f64>,
-    /// From 32² to 96² pixels.
+    /// The mAP for objects of 32² to 96² pixels.
     pub medium: Option<f64>,
-    /// From 96² pixels.
+    /// The mAP for objects of at least 96² pixels.
     pub large: Option<f64>,
 }
 
 /// The results for a class that has true boxes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClassPrecision {
-    /// Its name.
+    /// The name of the class.
     pub label: String,
-    /// The number of its true boxes in the evaluated images, without crowds.
+    /// The number of the class's true boxes in the evaluated images, without crowd regions.
     pub support: u64,
-    /// Its average precision from 0 to 1, as the mean over the IoU thresholds.
+    /// The average precision from 0 to 1, as the mean over the IoU thresholds.
     pub ap: f64,
-    /// At the IoU threshold 0.50.
+    /// The average precision at the IoU threshold 0.50.
     pub ap50: f64,
 }
 
@@ -91,22 +93,22 @@ pub struct Mismatches {
     pub ambiguous: Tally,
     /// Error rows of annotated images. They count as images without detections.
     pub errors: Tally,
-    /// Images whose size is not the annotated one. They count as they are.
+    /// Images whose size differs from the annotated size. They are evaluated without rescaling.
     pub resized: Tally,
-    /// The number of boxes of each predicted label that is no category. They do not count.
+    /// The number of boxes of each predicted label that the annotations lack. They do not count.
     pub foreign_labels: BTreeMap<String, u64>,
 }
 
-/// How well the boxes of a job match the true ones.
+/// How well the boxes of a job match the ground truth.
 #[derive(Clone, Debug)]
 pub struct Comparison {
     /// The number of annotated images that have a row.
     pub images: u64,
-    /// The number of their detections.
+    /// The number of detections in the evaluated images.
     pub detections: u64,
     /// The means over the classes.
     pub metrics: Metrics,
-    /// Sorted by name.
+    /// The results of each class that has true boxes, sorted by name.
     pub classes: Vec<ClassPrecision>,
     /// What was left out, or may be wrong.
     pub mismatches: Mismatches,
@@ -117,11 +119,11 @@ pub struct Comparison {
 /// What a job has detected, regardless of any annotations.
 #[derive(Clone, Debug, Default)]
 pub struct Overview {
-    /// The number of boxes with each label, from [`drawn_confidence_min`].
+    /// The number of boxes per label with a confidence of at least [`drawn_confidence_min`].
     pub boxes: BTreeMap<String, u64>,
     /// The error rows.
     pub errors: Tally,
-    /// The first images that have such a box.
+    /// The first images of the job, preferring images with a box to draw.
     pub gallery: Gallery,
 }
 
@@ -130,15 +132,16 @@ pub fn threshold(summary: &ResultSummary) -> f32 {
     summary.spec.output.threshold.unwrap_or_default()
 }
 
-/// Returns the confidence from which a [`Gallery`] shows the boxes of the job.
+/// Returns the minimum confidence of the boxes that a [`Gallery`] shows for the job.
 pub fn drawn_confidence_min(summary: &ResultSummary) -> f32 {
-    Some(threshold(summary)).filter(|threshold| *threshold > THRESHOLD_MAX).unwrap_or(CONFIDENT)
+    let threshold = threshold(summary);
+    if threshold > THRESHOLD_MAX { threshold } else { CONFIDENT }
 }
 
 /// Counts the boxes of an ended detection job, and selects images to draw.
 ///
 /// # Errors
-/// Its rows cannot be read.
+/// The job's rows cannot be read.
 pub fn survey<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<Overview, J::Error> {
     let confidence_min = drawn_confidence_min(summary);
     let mut overview = Overview::default();
@@ -208,7 +211,7 @@ struct Evaluator<'a> {
     annotations: &'a Annotations,
     pairing: Pairing<'a>,
     drawn_confidence_min: f32,
-    /// For each annotated image.
+    /// Whether each annotated image has been matched with a row.
     has_row: Vec<bool>,
     classes: Vec<ClassAccumulator>,
     detections: u64,
@@ -230,7 +233,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Adds a row, whose `detections` are as from [`sorted_detections`].
+    /// Adds a row. `detections` is sorted by descending confidence, or is `None` for an error row.
     fn add(&mut self, file: &str, detections: Option<&Detections>) {
         let index = match self.pairing.find(file) {
             Pair::Image(index) if !self.has_row[index] => index,
@@ -301,7 +304,8 @@ impl<'a> Evaluator<'a> {
 }
 
 impl Metrics {
-    /// Takes the precisions of the classes that have true boxes, for each of [`AREA_RANGES`].
+    /// Averages over the classes. For each of [`AREA_RANGES`], the argument has the precisions of
+    /// the classes with true boxes in that range.
     fn new([all, small, medium, large]: &[Vec<Precisions>; AREA_RANGES.len()]) -> Metrics {
         let mean = |classes: &[Precisions], select: fn(&Precisions) -> f64| {
             let sum: f64 = classes.iter().map(select).sum();

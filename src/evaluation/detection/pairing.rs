@@ -5,18 +5,18 @@ use std::collections::HashMap;
 
 use super::annotations::Annotations;
 
-/// What the annotations have for a row.
+/// The result of looking up a row's file in the annotations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pair {
-    /// The image with this index.
+    /// The row belongs to the annotated image with this index.
     Image(usize),
-    /// Its base name, but that does not identify one image.
+    /// Only the base name matches, and several rows or images have that base name.
     Ambiguous,
     Nothing,
 }
 
-/// The annotated images and the rows with one base name.
-struct Namesakes {
+/// The numbers of annotated images and of rows that share one base name.
+struct BaseNameCounts {
     first_image: usize,
     images: u64,
     rows: u64,
@@ -25,7 +25,7 @@ struct Namesakes {
 /// An index of the annotated images by name.
 pub(super) struct Pairing<'a> {
     by_path: HashMap<&'a str, usize>,
-    by_base_name: HashMap<&'a str, Namesakes>,
+    by_base_name: HashMap<&'a str, BaseNameCounts>,
 }
 
 impl<'a> Pairing<'a> {
@@ -34,7 +34,7 @@ impl<'a> Pairing<'a> {
         let mut by_base_name = HashMap::new();
         for (index, image) in annotations.images.iter().enumerate() {
             by_path.insert(image.file.as_str(), index);
-            let first = Namesakes { first_image: index, images: 0, rows: 0 };
+            let first = BaseNameCounts { first_image: index, images: 0, rows: 0 };
             by_base_name.entry(base_name(&image.file)).or_insert(first).images += 1;
         }
         Pairing { by_path, by_base_name }
@@ -42,8 +42,8 @@ impl<'a> Pairing<'a> {
 
     /// Records the `file` of a row. All rows must be recorded before the first [`Pairing::find`].
     pub(super) fn record(&mut self, file: &str) {
-        if let Some(namesakes) = self.by_base_name.get_mut(base_name(file)) {
-            namesakes.rows += 1;
+        if let Some(counts) = self.by_base_name.get_mut(base_name(file)) {
+            counts.rows += 1;
         }
     }
 
@@ -52,14 +52,14 @@ impl<'a> Pairing<'a> {
             return Pair::Image(*image);
         }
         match self.by_base_name.get(base_name(file)) {
-            Some(Namesakes { first_image, images: 1, rows: 1 }) => Pair::Image(*first_image),
+            Some(BaseNameCounts { first_image, images: 1, rows: 1 }) => Pair::Image(*first_image),
             Some(_) => Pair::Ambiguous,
             None => Pair::Nothing,
         }
     }
 }
 
-/// Annotation tools on Windows write backslashes.
+/// Returns the last component of `path`. Accepts the backslashes of annotation tools on Windows.
 fn base_name(path: &str) -> &str {
     path.rsplit(['/', '\\']).next().unwrap_or(path)
 }

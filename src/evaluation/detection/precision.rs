@@ -4,7 +4,8 @@ use super::matching::{
     AREA_RANGES, IOU_THRESHOLDS, Matcher, Rectangle, TrueBox, Verdict, iou_threshold,
 };
 
-/// Only this many detections of an image and class count: the most confident ones.
+/// Maximum number of detections that count per image and class, most confident first (COCO's
+/// `maxDets`).
 const DETECTIONS_MAX: usize = 100;
 /// Precision is sampled at the recalls 0, 0.01, … 1.
 const RECALL_POINTS: usize = 101;
@@ -16,15 +17,15 @@ pub(super) struct ScoredBox {
     pub(super) rectangle: Rectangle,
 }
 
-/// What remains of a detection once it is judged: 24 bytes.
+/// A detection after matching, reduced to the 24 bytes that the precision-recall curve needs.
 #[derive(Clone, Copy)]
 struct JudgedBox {
     confidence: f32,
-    /// The index of its image in the annotations.
+    /// The index of the detection's image in the annotations.
     image: u32,
-    /// For each range of areas, one bit per IoU threshold.
+    /// Whether the detection is a true positive: for each area range, one bit per IoU threshold.
     true_positive: [u16; AREA_RANGES.len()],
-    /// Likewise.
+    /// Whether the detection is a false positive: for each area range, one bit per IoU threshold.
     false_positive: [u16; AREA_RANGES.len()],
 }
 
@@ -96,12 +97,13 @@ impl ClassAccumulator {
                 precisions.push((precisions.len() + 1) as f64 / counted as f64);
             }
         }
-        // The interpolated precision at a recall is the best one at that recall or a higher one.
+        // The interpolated precision at a recall is the maximum precision at that recall or above.
         let recall = |found: usize| found as f64 / self.support[range] as f64;
         let mut best = 0.0f64;
         let mut sum = 0.0;
         for point in (0..RECALL_POINTS).rev() {
-            // Rounded as by `numpy.linspace`, which decides about a recall on the point.
+            // Round exactly as `numpy.linspace` does, so that a recall right on the point counts as
+            // it does in pycocotools.
             let recall_min = point as f64 * (1.0 / (RECALL_POINTS - 1) as f64);
             while recall(precisions.len()) >= recall_min
                 && let Some(precision) = precisions.pop()

@@ -52,8 +52,8 @@ fn assert_agrees(comparison: &Comparison, expected: &Value) {
     }
 }
 
-/// Has a crowd, a tie between images, an overlap and an area on a threshold, a mask that is smaller
-/// than its box, an error row, and a correct detection after a hundred others.
+/// Evaluates an example with a crowd, a tie between images, an overlap and an area on a threshold,
+/// a mask smaller than its box, an error row, and a correct detection after a hundred others.
 fn example() -> Comparison {
     let truth = |image: u8, category: u8, bbox: [u16; 4], area: u16, is_crowd: u8| {
         json!({

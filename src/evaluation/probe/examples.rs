@@ -1,6 +1,7 @@
 //! The labelled images from which a probe learns.
 //!
-//! Their classes are the true labels of any job, so `evaluate` later compares the same names.
+//! The classes are the same true labels that any job over the dataset gets, so `evaluate` later
+//! compares the same names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,37 +43,38 @@ enum Problem {
 
 /// An image with its ground truth.
 pub struct Example {
-    /// The `file` of its row.
+    /// The image's name, from the column `file`.
     pub file: String,
-    /// Its true label.
+    /// The image's true label.
     pub truth: String,
-    /// A unit vector. It is empty while only the layout of a dataset is checked.
+    /// The image's embedding, of unit length. Empty while only the layout of a dataset is checked.
     pub embedding: Vec<f32>,
 }
 
 impl Example {
-    /// Returns what the image is used for.
+    /// Returns the image's split, training or test, from the name of its top-level directory.
     pub fn split(&self) -> Split {
         match self.file.split_once('/') {
-            // A class may have a name such as "test tube".
+            // A directory that names the class is not a split, even with a name such as "test
+            // tube".
             Some((first, _)) if first != self.truth => Split::of(first).unwrap_or(Split::Training),
             _ => Split::Training,
         }
     }
 }
 
-/// Images that are enough to train a probe.
+/// Labelled images that have been checked to be sufficient for training a linear probe.
 #[non_exhaustive]
 pub struct Examples {
     /// The distinct true labels, sorted.
     pub classes: Vec<String>,
-    /// Their embeddings have the same length.
+    /// The labelled images. All their embeddings have the same length.
     pub images: Vec<Example>,
 }
 
 impl Examples {
-    /// Finds the classes of `images`. They must include the `expected` ones, whose images may all
-    /// have been unusable. `dataset` names them in errors.
+    /// Finds and validates the classes of `images`. Each `expected` class needs enough images too,
+    /// so a class whose images were all unusable is reported. `dataset` appears in error messages.
     ///
     /// # Errors
     /// There are fewer than two classes, or one has an invalid name or too few training images.
@@ -103,7 +105,8 @@ fn find_classes(images: &[Example], expected: &BTreeSet<String>) -> Result<Vec<S
     if classes.len() < 2 {
         return Err(Problem::TooFewClasses(classes));
     }
-    // Beside `unsorted/`, the splits count as classes. A probe would learn to tell them apart.
+    // Beside a directory such as `unsorted/`, the directories `train/` and `test/` are taken for
+    // classes. Refuse that layout, because the probe would learn to tell the splits apart.
     let is_taken_for_class = |split| {
         let mut nested = images.iter().filter(|image| image.file.matches('/').count() > 1);
         nested.any(|image| {

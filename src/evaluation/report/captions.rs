@@ -5,13 +5,14 @@ use crate::detection::{BoxKind, DrawnBox, DrawnImage, Rectangle};
 /// The least width and the greatest height at which style.css shows an image, in CSS pixels.
 const FRAME_WIDTH: f64 = 350.0;
 const FRAME_HEIGHT: f64 = 480.0;
-/// The size of a character in the same unit.
+/// The width of a caption's character, in CSS pixels.
 const CHARACTER_WIDTH: f64 = 8.0;
 const LINE_HEIGHT: f64 = 16.0;
 /// A box is small if one of its sides is shorter than this many lines.
 const SMALL_LINES: f64 = 3.0;
 
-/// Returns for each box the area of its caption in the image's pixels, or `None` if there is no room.
+/// Returns for each box the area of its caption in the image's pixels, or `None` if there is no
+/// room.
 pub(super) fn place_captions(image: &DrawnImage) -> Vec<Option<Rectangle>> {
     let image_width = f64::from(image.width);
     let image_height = f64::from(image.height);
@@ -21,7 +22,7 @@ pub(super) fn place_captions(image: &DrawnImage) -> Vec<Option<Rectangle>> {
     let mut taken =
         Vec::from_iter(image.boxes.iter().map(|drawn| drawn.rectangle).filter(is_small));
     let place = |drawn: &DrawnBox| {
-        // Its detection has the same label.
+        // A true box that was found needs no caption: its detection shows the same label.
         if drawn.kind == BoxKind::Found {
             return None;
         }

@@ -16,7 +16,8 @@ pub const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc evaluate` -->"
 /// The longer side of a card's image, in pixels.
 const CARD_SIDE: u32 = 256;
 const STYLE: &str = include_str!("style.css");
-/// A second line of defence: the browser runs no script, and makes no request.
+/// The Content Security Policy of a report. Even if escaping failed, the browser would run no
+/// script and make no request.
 const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:";
 
 /// Wraps `body` into the whole file.
@@ -78,8 +79,8 @@ pub(super) fn table_row(label: &str, cells: &[String]) -> String {
     )
 }
 
-/// Returns a grid of images. Each entry has the `file` of a row, and its caption in HTML. `draw` gets the
-/// index of an entry and its JPEG, and returns the one to show.
+/// Returns a grid of images. Each entry has the `file` of a row, and its caption in HTML. `draw`
+/// gets the index of an entry and its thumbnail, and returns the JPEG to show.
 pub(super) fn cards(
     job: &mut impl EndedJob,
     entries: &[(&str, String)],

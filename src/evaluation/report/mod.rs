@@ -1,5 +1,5 @@
-//! A self-contained HTML page with a sample of a job's results, and its accuracy or mAP if the truth
-//! is known.
+//! A self-contained HTML page with a sample of a job's results, and its accuracy or mAP if the
+//! truth is known.
 
 mod boxes;
 mod captions;
@@ -15,7 +15,8 @@ pub use self::html::SIGNATURE;
 use crate::job::{EndedJob, incomplete_warning};
 use crate::{classification, detection};
 
-/// Renders the report of a job of any task. An image that cannot be read is shown by its name alone.
+/// Renders the report of a job of any task. An image that cannot be read is shown by its name
+/// alone.
 ///
 /// # Errors
 /// The rows cannot be read, or have too many true labels.
@@ -28,7 +29,7 @@ pub fn render<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<Strin
         Some(evaluation) if classification::accuracy(summary, &evaluation).is_some() => {
             labels::render(job, summary, &evaluation)
         }
-        // The subdirectories are no classes of this model, so most images would be mistakes.
+        // The model lacks most of the true classes, so most images would be listed as mistakes.
         Some(evaluation) => {
             html::paragraphs("dim", &[classification::headline(summary, &evaluation)])
                 + &html::paragraphs("warning", &classification::warnings(summary, &evaluation))

@@ -17,10 +17,10 @@ const IMAGES_MAX: u64 = 48;
 const ERRORS_MAX: usize = 10;
 /// Maximum number of labels below an image.
 const LABELS_MAX: usize = 5;
-/// Longer values, such as embeddings, are cut.
+/// Maximum length of a value below an image. Longer values, such as embeddings, are truncated.
 const VALUE_CHARS_MAX: usize = 48;
 
-/// Renders evenly spaced rows, because the first ones often come from a single directory.
+/// Renders evenly spaced rows, because the first rows often come from a single directory.
 pub(super) fn render<J: EndedJob>(
     job: &mut J,
     summary: &ResultSummary,
@@ -79,7 +79,7 @@ fn describe_area(maps::Area { label, fraction, color }: &maps::Area) -> String {
     format!("{swatch} {} {}<br>", escape(label), percent(f64::from(*fraction)))
 }
 
-/// Shows the start of each of the first model's columns that is not drawn, as JSON Lines has it.
+/// Renders the start of the JSON value of each column, except for PNG and struct columns.
 fn first_values(output: &OutputSpec, outcome: &Outcome) -> String {
     let schema = postprocess::schema(output);
     let row = dlc_table::row_json("", outcome, None, &schema).unwrap_or_default();

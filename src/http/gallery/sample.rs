@@ -17,15 +17,15 @@ use serde_json::{Value, json};
 const TILES: usize = 24;
 /// The number of labels in a response.
 const LABELS_MAX: usize = 1_000;
-/// A row keeps this many of its most confident boxes.
+/// Maximum number of boxes per row. The most confident boxes are kept.
 const BOXES_MAX: usize = 30;
 const ROW_ID_DIGITS: usize = 16;
 
-/// Selects rows. A row of a detector passes if one of its boxes does.
+/// The gallery's filter on predictions. A detection row passes if any of its boxes passes.
 #[derive(Default)]
 pub(crate) struct Filter {
     pub(crate) label: Option<String>,
-    /// Only confidences below this one pass.
+    /// The exclusive upper limit on the confidence.
     pub(crate) below: Option<f32>,
 }
 
@@ -50,18 +50,18 @@ struct Drawing {
 
 #[derive(Default, Serialize)]
 struct Tile {
-    /// Derived from `file`, because the position of a row changes while parts are written.
+    /// The row's id: a digest of `file`, because the position of a row changes while the job runs.
     row: String,
     file: String,
     error: Option<String>,
-    /// The label that its dataset gives it.
+    /// The image's true label, if the dataset has labels.
     truth: Option<String>,
     /// The width and the height that boxes refer to.
     size: Option<[u32; 2]>,
     predictions: Vec<Prediction>,
-    /// The classes that are colored in its image.
+    /// The legend of a segmentation: the classes that are colored in the image.
     areas: Vec<maps::Area>,
-    /// The whole row, if it has a map.
+    /// The row's full result, if it has a segmentation, matte or depth map to draw.
     #[serde(skip)]
     map_row: Option<Outcome>,
 }
@@ -71,7 +71,7 @@ pub(super) struct Sample {
     /// Whether the job had ended, so that no later sample differs.
     is_final: bool,
     kind: OutputKind,
-    /// The newest first.
+    /// One gallery tile per row, newest first.
     tiles: Vec<Tile>,
 }
 
@@ -101,7 +101,7 @@ impl Sample {
         self.tiles.iter().find(|tile| tile.row == row && tile.error.is_none())
     }
 
-    /// Returns the JPEG `thumbnail` of a row with its map, if it has one.
+    /// Draws the segmentation, matte or depth map of a row, if any, on its JPEG `thumbnail`.
     pub(super) fn draw_map(&self, row: &str, thumbnail: Vec<u8>) -> Vec<u8> {
         match self.tile_of(row).and_then(|tile| tile.map_row.as_ref()) {
             Some(outcome) => maps::draw(self.kind, outcome, thumbnail),
@@ -120,7 +120,7 @@ impl Sample {
         })
     }
 
-    /// Returns the most frequent labels first.
+    /// Counts the predictions of each label, and returns the most frequent labels first.
     fn count_labels(&self) -> Vec<Value> {
         let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
         for prediction in self.tiles.iter().flat_map(|tile| &tile.predictions) {
@@ -133,7 +133,8 @@ impl Sample {
     }
 }
 
-/// Large rows get a smaller sample, and rows without labels need no more than are shown.
+/// Returns how many of a job's latest rows to sample. Large rows get a smaller sample. Rows without
+/// labels cannot be filtered, so only as many are read as are shown.
 fn sample_size(output: &OutputSpec) -> usize {
     match output.kind {
         // Such a row can have megabytes.
@@ -148,11 +149,14 @@ fn sample_size(output: &OutputSpec) -> usize {
 
 impl Filter {
     fn accepts(&self, tile: &Tile) -> bool {
-        let passes = |prediction: &Prediction| {
+        // Without any condition, rows that have no predictions pass too.
+        if self.label.is_none() && self.below.is_none() {
+            return true;
+        }
+        tile.predictions.iter().any(|prediction| {
             self.label.as_ref().is_none_or(|label| *label == prediction.label)
                 && self.below.is_none_or(|limit| prediction.confidence < limit)
-        };
-        self.label.is_none() && self.below.is_none() || tile.predictions.iter().any(passes)
+        })
     }
 }
 

@@ -13,7 +13,7 @@ const TASK_DURATION: &str = "dlc_job_task_duration_seconds";
 /// The coordinator's state at the time of a scrape.
 pub(crate) struct ClusterSnapshot {
     pub(crate) files: UnderReplicated,
-    /// In the order of their ids.
+    /// All jobs, sorted by id.
     pub(crate) jobs: Vec<JobSummary>,
 }
 
@@ -42,9 +42,11 @@ const JOB_METRICS: [JobMetric; 4] = [
         name: "dlc_job_backlog",
         kind: "gauge",
         help: "Inputs that are listed and wait for a row",
-        value: |job| match job.info.status.has_ended() {
-            true => 0,
-            false => job.stats.total.saturating_sub(job.stats.count),
+        value: |job| {
+            if job.info.status.has_ended() {
+                return 0;
+            }
+            job.stats.total.saturating_sub(job.stats.count)
         },
     },
     JobMetric {
@@ -73,7 +75,8 @@ pub(super) fn render(ClusterSnapshot { files, jobs }: &ClusterSnapshot) -> Strin
     text
 }
 
-/// Prometheus itself sets the label `job`. The name of a model needs no escaping.
+/// Formats the Prometheus labels of a job. The id is `job_id`, because Prometheus itself sets
+/// `job`. The name of a model needs no escaping.
 fn labels(job: &JobSummary) -> String {
     format!(r#"job_id="{}",model="{}""#, job.info.job, job.info.model)
 }

@@ -29,14 +29,17 @@ async function authenticateServer(signal) {
   }
 }
 
-/** Every request uses a new connection, so the server is authenticated each time. */
+/**
+ * Sends a request to `/api/PATH`, and rejects on an error status. Every request uses a new
+ * connection, so the server is authenticated each time.
+ */
 async function send(path, method) {
   const signal = AbortSignal.timeout(TIMEOUT_MS);
   if (token) await authenticateServer(signal);
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
   const response = await fetch(`/api/${path}`, { method, signal, headers });
   if (response.ok) return response;
-  // Only the response to GET has the reason.
+  // A response to HEAD has no body, so repeat the request as GET to learn the error.
   if (method === "HEAD") return send(path, "GET");
   const text = await response.text();
   const { error, code } = text.startsWith("{") ? JSON.parse(text) : { error: text };

@@ -47,7 +47,10 @@ function drawBox({ label, confidence, box: [left, top, right, bottom], drawing }
   return group;
 }
 
-/** The overlay is fitted into the tile like the image, so both have the same coordinates. */
+/**
+ * Draws the boxes as an SVG overlay. The overlay is fitted into the tile like the image, so both
+ * have the same coordinates.
+ */
 function drawBoxes([width, height], boxes) {
   const draw = ({ members, color }) => members.map((box) => drawBox(box, color));
   // The most confident box comes first, and must be drawn last.
@@ -64,7 +67,7 @@ function describeArea({ label, fraction, color }) {
   return { text: `${label} ${formatPercent(fraction)}`, color };
 }
 
-/** Names the colors below the image, because captions on it would hide small boxes. */
+/** Creates the legend of colors below an image. Captions on the image would hide small boxes. */
 function createLegend(entries) {
   const createItem = ({ text, color }) => {
     const item = element("li", {}, text);

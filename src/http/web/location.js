@@ -23,7 +23,8 @@ export function linkTo(job) {
   return `#${parameters}`;
 }
 
-// A reload does not send the fragment. With HTTPS, the certificate protects the token instead.
+// Move the token into the fragment, so that a reload cannot send it to an impostor on this port.
+// With HTTPS, the certificate protects the token instead.
 if (token && location.protocol === "http:") {
   const parameters = fragment();
   parameters.set("token", token);

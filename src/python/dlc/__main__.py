@@ -1,4 +1,4 @@
-"""The commands `dlc` and `dlc-cluster`, which become the bundled program."""
+"""The commands `dlc` and `dlc-cluster`, which replace this process with the bundled program."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""What the text in a cell names, and how much of that text may be shown."""
+"""Resolves paths and `file:` URIs to local files, and redacts secrets in addresses."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from ._errors import InvalidInputError
 # Spark and Daft list local files this way. Hadoop writes only one slash.
 _FILE_URI = re.compile(r"file:(?://(?P<host>[^/]*))?(?P<path>/.*)", re.IGNORECASE | re.DOTALL)
 _ADDRESS = re.compile(r"\s*[\w+.-]+://")
-# What remains of a scheme, also if the URL is malformed.
+# The scheme of a URL, or what is left of the scheme in a malformed URL.
 _SCHEME = re.compile(r"\w+:/+|//+")
-# The last alternative is in a URL that was percent-encoded as a whole.
+# A mark that may begin a URL's parameters, or the `://` of a URL that is percent-encoded.
 _PARAMETER_MARK = re.compile(r"[?#;&]|%3a%2f%2f", re.IGNORECASE)
-# Matches from such a mark on, in `R&D/a.jpg` and in the key `shard.parquet#12`.
+# A parameter mark and the text after it, where they belong to a path and are not secret,
+# as in `R&D/a.jpg` and in the key `shard.parquet#12`.
 _END_OF_PATH = re.compile(r"#[\d.]+|[?#;&][^=]*\.(?:jpe?g|png|webp|gif|bmp|tiff?)", re.IGNORECASE)
 
 

@@ -7,7 +7,7 @@ import sys
 
 
 def settings() -> dict[str, str]:
-    """Returns the environment variables that confine `dlc predict` to them."""
+    """Returns the environment variables that limit `dlc predict` to the task's cores and GPUs."""
     allocation = _from_ray() or _from_spark()
     # Dask, joblib and job schedulers announce the cores of a worker this way.
     threads = os.environ.get("OMP_NUM_THREADS", "")
@@ -23,14 +23,17 @@ def settings() -> dict[str, str]:
 
 
 def _from_ray() -> tuple[float, list[str]] | None:
-    """Ray hides no GPU from a task that has asked for none."""
+    """Returns the cores and the GPU ids of the current Ray task, or `None` outside a task.
+
+    Ray itself hides no GPU from a task that has asked for no GPUs.
+    """
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized():
         return None
     context = ray.get_runtime_context()
     if context.worker.mode != ray.WORKER_MODE:
         return None
-    return context.get_assigned_resources().get("CPU", 1), [str(it) for it in ray.get_gpu_ids()]
+    return context.get_assigned_resources().get("CPU", 1), [str(gpu) for gpu in ray.get_gpu_ids()]
 
 
 def _from_spark() -> tuple[float, list[str]] | None:

@@ -59,7 +59,7 @@ class Archive:
 
 
 class _BoundedStream:
-    """A file for `tarfile`, which would read a header or a member of any size into memory."""
+    """A stream that limits reads, because `tarfile` would load a header or member of any size."""
 
     def __init__(self, stream: Any, length_max: int) -> None:
         self._stream = stream
@@ -68,7 +68,7 @@ class _BoundedStream:
         self._budget = _MEMBER_BYTES_MAX
 
     def renew_budget(self) -> None:
-        """Allows the reads for one more member, whose headers may come in many pieces."""
+        """Resets the byte limit for the next member, whose headers may take many reads."""
         self._budget = _MEMBER_BYTES_MAX
 
     def tell(self) -> int:

@@ -38,7 +38,7 @@ class Batch(NamedTuple):
         return self.odd_cells.get(column, {}).get(row, cell)
 
     def check_kept(self, keep: Collection[str], column: str | None) -> None:
-        """Refuses to keep nulls in place of values, except in the `column` of the images."""
+        """Raises if a kept column, other than the image `column`, has cells that became nulls."""
         for name in keep:
             if name != column and self.odd_cells.get(name):
                 raise InvalidInputError(
@@ -51,10 +51,10 @@ class Batch(NamedTuple):
 def to_batch(
     inputs: Any, *, column: str | None = None, keep: Collection[str] = (), limit: int | None = None
 ) -> Batch:
-    """Converts the first `limit` inputs.
+    """Converts the first `limit` inputs to a `Batch`.
 
-    A list becomes the one `column`. Of a frame or a dictionary, a column of other data that Arrow
-    cannot hold is left out, unless it is one to `keep`.
+    A list becomes a single column named `column`. In a data frame or a dictionary, a non-image
+    column that Arrow cannot hold is left out, or raises an error if it is in `keep`.
     """
     import pyarrow as pa
 
@@ -95,10 +95,12 @@ def _as_sequence(inputs: Any) -> Any:
 def _from_columns(
     inputs: Any, column: str | None, keep: Collection[str], limit: int | None
 ) -> Batch:
-    """Includes the named index of a frame."""
+    """Converts a data frame or a mapping of columns. A frame's named index becomes columns too."""
     import pyarrow as pa
 
-    if _is_frame(inputs) and all(it not in [None, *inputs.columns] for it in inputs.index.names):
+    if _is_frame(inputs) and all(
+        name not in [None, *inputs.columns] for name in inputs.index.names
+    ):
         inputs = inputs.reset_index()
     columns = {}
     for key, values in inputs.items():
@@ -134,7 +136,7 @@ def _take(values: Any, limit: int | None) -> pa.Array | pa.ChunkedArray | list[A
         try:
             return pa.array(values, from_pandas=True).slice(0, limit)
         except (TypeError, ValueError, pa.ArrowException):
-            # One text that is not valid Unicode is enough for that.
+            # A single string that is not valid Unicode makes the conversion fail.
             pass
     return list(islice(values, limit))
 
@@ -197,7 +199,7 @@ def _to_image_column(name: str, values: list[Any]) -> tuple[pa.Array, dict[int, 
 
 
 def _kind_in_arrow(cell: Cell) -> type | None:
-    """Returns `None` for a null, and for a cell that no column can hold."""
+    """Returns the type of a cell, or `None` if the cell is null or Arrow cannot hold it."""
     path = cell["path"] if isinstance(cell, dict) else cell
     if isinstance(path, str):
         try:
@@ -218,7 +220,10 @@ def _to_data_column(values: list[Any]) -> pa.Array:
 
 
 def _to_data(value: Any) -> Any:
-    """An array stays a nested list of numbers, because it may be a mask or the true boxes."""
+    """Converts a value of a non-image column to a type that Arrow accepts.
+
+    An array stays a nested list of numbers, because it may be a mask or the true boxes.
+    """
     if is_array(value):
         return value.tolist()
     if not is_pillow_image(value) and not isinstance(value, (os.PathLike, bytearray, memoryview)):

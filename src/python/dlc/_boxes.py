@@ -57,7 +57,7 @@ def draw_boxes(image: Any, row: dict[str, Any], colors: ClassColors) -> None:
 
 
 def _draw_frame(draw: Any, bounds: list[float], color: str, size: tuple[int, int]) -> None:
-    """The lines lie around the box, so that they hide no small object."""
+    """Draws the outline of a box just outside its bounds, so that it hides no small object."""
     left, top, right, bottom = bounds
     for margin, outline, width in [(4, "black", 1), (3, color, 3)]:
         start = (max(0, left - margin), max(0, top - margin))
@@ -92,7 +92,10 @@ def _scaled_mask(counts: str, row: dict[str, Any], size: tuple[int, int]) -> Any
 
 
 def _foreground_runs(counts: str) -> Iterator[tuple[int, int]]:
-    """Decodes a mask. src/model/postprocess/detection/run_length.rs describes the encoding."""
+    """Yields the start and the end of each run of foreground pixels in a mask.
+
+    src/model/postprocess/detection/run_length.rs describes the encoding.
+    """
     lengths: list[int] = []
     start = 0
     for number in _varints(counts):

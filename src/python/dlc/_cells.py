@@ -32,12 +32,12 @@ class Unusable:
     reason: str
 
 
-# A path or an address, an encoded image, the hub's struct with `bytes` and `path`, or a null.
+# A path or an address, an encoded image, a Hugging Face struct (`bytes`, `path`), or a null.
 Cell = Union[str, bytes, Dict[str, Any], None, Unusable]
 
 
 def to_cell(value: Any) -> Cell:
-    """Converts a Python object. Pixels become the hub's struct with a PNG file."""
+    """Converts a Python object to a `Cell`. Pixels become an image struct with a PNG file."""
     return _attempt(_convert, value)
 
 
@@ -77,6 +77,7 @@ def locate(cell: Cell, column: str) -> bytes | Path | Unusable:
 
 
 def _attempt(convert: Callable[[Any], Cell], value: Any) -> Cell:
+    """Returns `convert(value)`, or an `Unusable` if that raises an exception."""
     try:
         return convert(value)
     except InvalidInputError as error:
@@ -87,7 +88,7 @@ def _attempt(convert: Callable[[Any], Cell], value: Any) -> Cell:
 
 
 def _unusable(reason: str) -> Unusable:
-    """Makes `reason` fit for a column of text, although it may quote any path."""
+    """Returns an `Unusable` whose reason is short and valid UTF-8, whatever path it quotes."""
     return Unusable(reason[:_REASON_CHARS_MAX].encode(errors="backslashreplace").decode())
 
 
@@ -115,7 +116,7 @@ def _convert(value: Any) -> Cell:
 
 
 def _is_null(value: Any) -> bool:
-    """Includes the ways in which pandas marks a missing value."""
+    """Returns whether `value` is `None`, or one of pandas' markers for a missing value."""
     if isinstance(value, float):
         return value != value
     return value is None or type(value).__name__ in ("NAType", "NaTType")
@@ -133,7 +134,7 @@ def _convert_scalar(scalar: pa.Scalar) -> Cell:
 
 
 def _convert_daft_image(pixels: Any) -> Cell:
-    """Daft's images always have their channels last, so no shape is ambiguous."""
+    """Encodes an image of Daft, which always has its channels last, as a PNG cell."""
     return None if pixels is None else {"bytes": encode_png(pixels), "path": None}
 
 

@@ -59,14 +59,15 @@ class Cluster:
     ) -> Job:
         """Starts a job, which goes on whatever happens to this interpreter.
 
-        The arguments are those of `dlc.infer`. `out` is a directory or an `s3://` prefix, to which
+        The arguments are as for `dlc.infer`. `out` is a directory or an `s3://` prefix, to which
         the cluster writes Parquet parts. Without it, the rows stay in the cluster.
         """
         model_name = model_argument(model)
         extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
         with tempfile.TemporaryDirectory(prefix="dlc-") as scratch, ExitStack() as stack:
             dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
-            # The job outlives `scratch`, which it would read in place if $TMPDIR is below a share.
+            # Upload explicitly: nodes that may read $TMPDIR would otherwise read `scratch` in
+            # place, and the job outlives that directory.
             if dataset.is_temporary:
                 name = f"table-{uuid.uuid4().hex[:12]}"
                 self._run("upload_data", dataset.argument, f"--name={name}", progress=progress)
@@ -101,7 +102,7 @@ class Cluster:
 
 
 class Status(NamedTuple):
-    """How far a job is."""
+    """The state and the progress of a job."""
 
     # QUEUED, IN_PROGRESS, PAUSED, COMPLETED, CANCELLED or FAILED.
     state: str
@@ -110,9 +111,9 @@ class Status(NamedTuple):
     # The number of inputs, or `None` while they are listed.
     total: int | None
     errors: int
-    # For how long it has run.
+    # How long the job has run.
     seconds: float
-    # Why it waits, or has failed.
+    # Why the job waits, or has failed.
     problem: str | None
 
 
@@ -130,7 +131,7 @@ class Job:
         return f"<dlc.Job {self.id}>"
 
     def status(self) -> Status:
-        """Returns at once how far the job is."""
+        """Returns the job's state and progress, without waiting for the job."""
         cluster = self._cluster._run("status", progress=False)
         if cluster["coordinator"] is None:
             raise UnavailableError("the cluster has no coordinator: `dlc status` shows its nodes")

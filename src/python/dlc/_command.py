@@ -1,6 +1,6 @@
 """Runs the command line.
 
-With `DLC_PARENT`, it ends when this process does, and writes JSON lines to standard error:
+With `DLC_PARENT`, the command ends with this process, and writes JSON lines to standard error:
 `{"progress": …}` several times a second, `{"notice": TEXT}` for the user, and
 `{"error": MESSAGE, "kind": KIND}` at the end. Other lines, such as a debug log, are shown too.
 """
@@ -35,7 +35,7 @@ _ERRORS = {
     "unavailable": UnavailableError,
 }
 _JOB_ERRORS = {"FAILED": JobFailedError, "CANCELLED": JobCancelledError}
-# After an interrupt, a private node may still write the rows so far.
+# After an interrupt, a command that runs its own node needs time to write the finished rows.
 _STOP_SECONDS = 60
 
 
@@ -50,7 +50,7 @@ def run(
             stdin=stdin or subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.PIPE,
-            # Otherwise Ctrl-C would reach it twice, which means "discard the rows".
+            # Otherwise Ctrl-C would reach the command twice, which means "discard the rows".
             start_new_session=True,
         )
         try:
@@ -99,7 +99,7 @@ def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> 
 
 
 def parse_message(data: bytes) -> dict[str, Any]:
-    """A line that is no message counts as a notice."""
+    """Parses a line of the command's standard error. A line of plain text becomes a notice."""
     line = data.decode(errors="replace").rstrip("\n")
     if line.startswith(('{"progress":', '{"error":', '{"notice":')):
         with suppress(ValueError):
@@ -108,7 +108,7 @@ def parse_message(data: bytes) -> dict[str, Any]:
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
-    """Interrupts a command that still runs, and waits for it to remove its private node."""
+    """Interrupts a command that still runs, and waits for it to remove any temporary node."""
     try:
         process.send_signal(signal.SIGINT)
         with suppress(subprocess.TimeoutExpired):

@@ -1,4 +1,4 @@
-"""What the rows take over from a table of inputs: kept columns, and the index of a frame."""
+"""Copies the kept columns and the pandas index from a table of inputs to the result rows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ if TYPE_CHECKING:
 
 
 def free_names(names: Iterable[str], taken: Iterable[str]) -> list[str]:
-    """Gives a name that is taken, in any case, the prefix `input_`, as the command line does."""
+    """Returns `names`, with the prefix `input_` on each name that is taken.
+
+    Like the command line, this function ignores case when it compares names.
+    """
     used = {name.lower() for name in taken}
     result = []
     for name in names:
@@ -36,7 +39,7 @@ def append_columns(rows: Any, columns: pa.Table) -> Any:
 
 
 def index_of(inputs: Any) -> pa.Table | None:
-    """Returns the index of a frame or a series of pandas, unless it is the default one."""
+    """Returns the index of a frame or a series of pandas, unless it is the default index."""
     if not hasattr(inputs, "iloc"):
         return None
     import pandas

@@ -1,4 +1,4 @@
-"""The exceptions and the warnings. Their messages are those of the command line."""
+"""The exceptions and the warnings. Their messages come from the command line."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class ErrorRowsWarning(DlcWarning):
 
 
 class SkippedFilesWarning(DlcWarning):
-    """Some files below the dataset's directory are no inputs, and have no row."""
+    """Some files below the dataset's directory are not inputs, and have no row."""
 
 
 class StaleRowsWarning(DlcWarning):

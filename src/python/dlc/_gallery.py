@@ -16,10 +16,10 @@ from ._originals import ImageFinder, open_images
 from ._pixels import PIXELS_MAX, import_pillow
 from ._previews import UNTILED_PIXELS_MAX, open_image
 
-# The longer side of an image on the page in CSS pixels, and the pixels that each of them has.
+# The longer side of an image on the page in CSS pixels, and the image pixels per CSS pixel.
 _TILE_SIDE = 220
 _DENSITY = 2
-# These have a contrast of 4.2 on both white and the black of a dark theme.
+# These text colors have a contrast of 4.2 on both white and the black of a dark theme.
 _DIM = "color:#777"
 _BAD = "color:#d64541"
 _FRAME = f"height:{_TILE_SIDE}px;display:grid;place-items:center;overflow:hidden;background:#8882"
@@ -31,7 +31,7 @@ _DRAWN |= {"width", "height", "boxes", "areas"}
 
 
 class Gallery:
-    """What `show` returns. A notebook draws it, and `html` is self-contained."""
+    """The result of `show`. A notebook displays it, and its `html` is self-contained."""
 
     def __init__(self, html: str, summary: str) -> None:
         self.html = html
@@ -54,7 +54,7 @@ def show(table: Any, images: Any = None, *, column: str | None = None, limit: in
             and sorted if they have `file`, or a column of ids that `images` has too. A kept
             `input_label` is shown beside a label that differs.
         images: The local inputs that have given the rows. Absolute paths in `file` need none.
-        column: The column of `images` that has them, if several could.
+        column: The column of `images` that holds the images, if that is ambiguous.
 
     Raises:
         InvalidInputError: The table has no rows of dlc, or does not belong to the images.
@@ -99,7 +99,10 @@ def _tile(row: dict[str, Any], position: int, find: ImageFinder, colors: ClassCo
 
 
 def _is_extra_column(value: Any) -> bool:
-    """A struct of `also` may be named like a column that is drawn. Only a PNG struct is drawn."""
+    """Returns whether `value` is a struct other than an image, such as a result of `also`.
+
+    The gallery skips such structs, because they may be named like a column that it draws.
+    """
     return isinstance(value, dict) and not {"bytes", "path"} >= value.keys()
 
 

@@ -49,13 +49,13 @@ def infer(
 ) -> pa.Table | Summary:
     """Runs `model` on `inputs`, and returns one row per input.
 
-    It uses the node in `$DLC_NODE` or on this machine. If there is none, it starts a private one,
-    which ends with this call. `DLC_NODE=private` always does so. It warns of error rows and of
-    skipped files.
+    The job runs on the cluster of `$DLC_NODE`, or of a node on this machine. Without a cluster, or
+    with `DLC_NODE=private`, it runs on a temporary node that ends with this call. Error rows and
+    skipped files cause warnings.
 
     Args:
-        model: A published name, OWNER/NAME on Hugging Face, a `save_pretrained` directory, an ONNX
-            file, or a `Model`.
+        model: A built-in or stored model's name, OWNER/NAME on Hugging Face, a `save_pretrained`
+            directory, an ONNX file, or a `Model`.
         inputs: Whatever `dlc infer` takes: a directory, a glob, shards, a list file, or their
             `s3://` address. Or a list of shards or directories. Or a list of paths, addresses,
             encoded images, Pillow images or arrays of pixels, or a column of them in an Arrow,
@@ -101,7 +101,7 @@ def infer_batches(
     progress: bool | None = None,
     **options: Unpack[Options],
 ) -> Iterator[pa.RecordBatch]:
-    """Like `infer`, for a table that does not fit into memory.
+    """Runs a job like `infer`, and yields its rows in batches, for a table larger than memory.
 
     Once the job has ended, it yields batches of at most `rows` from a file in `$TMPDIR`.
     """
@@ -121,7 +121,7 @@ def infer_batches(
 def _rows_file(
     model: str, dataset: _inputs.Dataset, scratch: Path, progress: bool | None
 ) -> Iterator[Path]:
-    """Runs the job, and yields its table. If anything fails afterwards, that file stays."""
+    """Runs the job, and yields its Parquet file. If a later step fails, the file is preserved."""
     file = scratch / "rows.parquet"
     try:
         ended = Cluster()._infer(model, dataset, [f"--out={file}"], scratch, progress)
@@ -130,7 +130,7 @@ def _rows_file(
             raise DlcError(f"the job has {rows} rows for {dataset.kept.num_rows} inputs")
         yield file
     except (Exception, KeyboardInterrupt):
-        # The command line creates it only when it is whole.
+        # The command line creates the file only when the table is complete.
         if file.exists():
             saved = shutil.move(str(file), tempfile.mkdtemp(prefix="dlc-rows-"))
             print(f"dlc: the rows of the job are saved in {saved}", file=sys.stderr)

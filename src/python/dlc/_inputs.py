@@ -7,8 +7,8 @@
 | a list or a table of paths and addresses | `-`, with a Parquet list on standard input |
 | a list or a table of images | a temporary directory with one file per row |
 
-A cell that cannot be used becomes a null in that list, or an empty file in that directory. It so
-gets an error row in its place, into which `Dataset.complete` writes the real cause.
+A cell that cannot be used becomes a null in that list, or an empty file in that directory. The job
+then gives that cell an error row, into which `Dataset.complete` writes the real cause.
 """
 
 from __future__ import annotations
@@ -84,9 +84,10 @@ def _replace_errors(rows: Any, reasons: Mapping[int, str], offset: int) -> Any:
 
 
 def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool) -> Dataset:
-    """Writes what is necessary into the directory `scratch`.
+    """Converts `inputs` to a `Dataset`, and writes any files that it needs into `scratch`.
 
-    If the call `returns_rows`, it appends the kept columns of a table itself, with their own types.
+    With `returns_rows`, the kept columns of a table bypass the command line, and so keep their
+    types. `Dataset.complete` appends them to the rows.
     """
     check_names(options, Options)
     if isinstance(inputs, str):
@@ -118,7 +119,10 @@ def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool)
 
 
 def _likely_column(batch: Batch, options: Options) -> str | None:
-    """Returns `None` if only the command line can tell, by the values, which text has the paths."""
+    """Returns the column of the inputs, or `None` if the names and types do not identify it.
+
+    The command line then chooses among the text columns by their values.
+    """
     with suppress(InvalidInputError):
         return find_column(batch.table.schema, options.get("column"))
     return None
@@ -172,7 +176,7 @@ def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
 
 
 def _without_invalid_text(texts: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Arrow may hold text that is not UTF-8, and one such value would spoil the Parquet file."""
+    """Replaces strings that are not UTF-8 with nulls, because they would spoil a Parquet file."""
     import pyarrow as pa
 
     try:
@@ -207,7 +211,10 @@ def _write_images(batch: Batch, column: str, directory: Path) -> dict[int, str]:
 
 
 def _read_image(path: Path) -> bytes | Unusable:
-    """The author of a table may name any file, and what is read here may be uploaded."""
+    """Reads a file, but only if it begins like an image.
+
+    The author of a table may name any file, and what is read here may be uploaded.
+    """
     try:
         with path.open("rb") as file:
             if not _IMAGE_HEADER.match(file.read(_HEADER_BYTES)):

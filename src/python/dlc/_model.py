@@ -22,11 +22,11 @@ _EXPORT = "dlc-export"
 
 
 class Suppression(TypedDict, total=False):
-    """How the boxes of a detector suppress each other. The defaults are those of its family."""
+    """The settings of non-maximum suppression. The defaults depend on the detector's family."""
 
     # A box is dropped if its intersection over union with a better box exceeds this.
     iou: float
-    # Whether that better box may have another class.
+    # Whether a box also suppresses boxes of other classes.
     across_classes: bool
     # The maximum number of boxes per image.
     boxes_max: int
@@ -48,8 +48,8 @@ class DetectorOutputs(TypedDict, total=False):
 class Model:
     """An exported model. Use it wherever the name or the path of a model is expected.
 
-    Its first job compares dlc with the original on test images, from the file to the row, and is
-    refused if they disagree. Its files last as long as this object, unless you `save` them.
+    The first job checks on test images that dlc's results match the original's, and is refused if
+    they differ. The model's files last as long as this object, unless you `save` them.
     """
 
     def __init__(self, name: str) -> None:
@@ -123,7 +123,7 @@ class Model:
         """Pairs an ONNX file with its preprocessing. It needs the extra `onnx`, but not torch.
 
         The file is untrusted, and runs in a sandbox. Only `preprocess` runs in this interpreter.
-        The other arguments, and the errors, are those of `from_torch`.
+        The other arguments and the errors are the same as for `from_torch`.
         """
         from dlc_export.packages import check_modules
 
@@ -142,10 +142,10 @@ class Model:
         return model
 
     def save(self, directory: str | os.PathLike[str]) -> None:
-        """Makes `directory` a MODEL for the command line, which then needs no Python.
+        """Saves the model in `directory`, from which the command line can run it without Python.
 
-        It writes only the subdirectory `dlc-export`, and replaces a model that was saved there.
-        Whatever interrupts it, the earlier model or the new one remains.
+        Only the subdirectory `dlc-export` is written, replacing any model that was saved there.
+        After an interruption, either the earlier model or the new model remains.
         """
         target = Path(directory).expanduser() / _EXPORT
         if target.exists() and not (target / "description.json").exists():
@@ -155,13 +155,14 @@ class Model:
 
 
 def _remove(directory: str, owner: int) -> None:
-    """A forked process leaves the files to its parent."""
+    """Deletes `directory`, unless this process is a fork of the process `owner`."""
     if os.getpid() == owner:
         shutil.rmtree(directory, ignore_errors=True)
 
 
 @contextmanager
 def _refusals() -> Iterator[None]:
+    """Converts the exporter's `Refusal` to an `UnsupportedModelError`."""
     from dlc_export import Refusal
 
     try:
@@ -197,7 +198,7 @@ def _declare(preprocess: Any, labels: Any, task: Any, output: Any, nms: Any, det
 
 
 def _check_outputs(directory: Path) -> None:
-    """Asks the program whether the outputs suit the task, by the rules that it has for any file."""
+    """Raises unless `dlc check-outputs` finds that the model's outputs suit its task."""
     command = [_programs.DLC, "check-outputs", "--", str(directory)]
     refusal = subprocess.check_output(command, stdin=subprocess.DEVNULL, encoding="utf-8")
     if not refusal:

@@ -78,7 +78,7 @@ def open_session(model: Path, copy: Path) -> Iterator[OnnxSession]:
         env=child_environment(),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        # Ctrl-C raises in this process, which then ends that one.
+        # Ctrl-C raises in this process, which then ends the subprocess.
         start_new_session=True,
     )
     assert process.stdin and process.stdout
@@ -107,7 +107,10 @@ def _encode(array: Any) -> list[bytes]:
 
 
 def _decode(data: bytes, names: list[str]) -> dict[str, Any]:
-    """NumPy raises if the sizes, which are untrusted, exceed the data."""
+    """Decodes one tensor for each of `names` from a response.
+
+    NumPy raises if the sizes, which are untrusted, exceed the data.
+    """
     arrays = {}
     offset = 0
     for name in names:

@@ -1,4 +1,4 @@
-"""The options of a job, and their translation into those of `dlc infer`."""
+"""The options of a job, and their translation into arguments of `dlc infer`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class RowOptions(TypedDict, total=False):
     normalize: bool
     # Never decode a large JPEG at a reduced scale.
     full_decode: bool
-    # Run a detector on tiles with this side in pixels, which overlap by this share of it.
+    # Run a detector on tiles with this side in pixels, which overlap by this fraction of a side.
     tile: int
     overlap: float
     # A classifier or an embedding model to run on each box of a detector.
@@ -51,11 +51,11 @@ class Options(RowOptions, total=False):
     column: str
     # Columns of a table, or members of tar shards, to copy into the rows.
     keep: str | Sequence[str]
-    # With `out`: keep the rows of inputs that have vanished, in this call and all later ones.
+    # With `out`: keep the rows of inputs that have vanished, in this call and all later calls.
     append: bool
-    # With `out`: continue the table although its "model" or its "dataset" was another one.
+    # With `out`: continue the table although its "model" or its "dataset" has changed.
     allow_change: str | Sequence[str]
-    # Try the job on only this many inputs, the first ones. Not with `out`.
+    # Try the job on only the first `limit` inputs. Cannot be combined with `out`.
     limit: int
     batch_size: int
     weight: int
@@ -66,14 +66,17 @@ class Options(RowOptions, total=False):
 
 
 def check_names(options: Mapping[str, Any], kind: type) -> None:
-    """`kind` is one of the two classes above."""
+    """Raises `TypeError` for an option that `kind` (`Options` or `RowOptions`) does not have."""
     for name in options.keys() - kind.__annotations__.keys():
         known = ", ".join(kind.__annotations__)
         raise TypeError(f"unknown option {name!r}: the options are {known}")
 
 
 def model_argument(model: Any) -> str:
-    """Returns the MODEL of the command line. Keep `model`: a `dlc.Model` deletes its files."""
+    """Returns the MODEL argument of the command line.
+
+    The caller must keep `model` alive, because a `dlc.Model` deletes its files when it is freed.
+    """
     if not isinstance(model, (str, os.PathLike)):
         raise TypeError(
             f"the model is a {type(model).__name__}, but must be a name, a path or a `dlc.Model`: "
@@ -105,7 +108,7 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
 
 
 def as_list(names: Any) -> list[str]:
-    """Accepts one name, or several."""
+    """Converts one name, several names or `None` to a list."""
     return [names] if isinstance(names, str) else list(names or [])
 
 
@@ -122,7 +125,10 @@ def _also_arguments(models: Any) -> list[str]:
 
 
 def _labels_argument(labels: Any, scratch: Path) -> str:
-    """A list goes through a file, because its labels may contain commas."""
+    """Returns the value of `--labels`.
+
+    A list goes through a file, because its labels may contain commas.
+    """
     if isinstance(labels, (str, Path)):
         return os.path.expanduser(labels)
     labels = list(labels)

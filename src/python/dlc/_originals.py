@@ -1,7 +1,7 @@
 """Finds the image of a row among the inputs of its job.
 
 Anybody may have written the rows. So a row leads only to regular files on this machine, and only
-to those among the inputs, as far as the caller has named them.
+to files among the inputs, as far as the caller has named them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ImageFinder = Callable[[Dict[str, Any], int], Union[Path, bytes]]
 
 _IN_PARQUET = re.compile(r"(.*)#(\d+)(?:\.(\d+))?")
 _IN_ARCHIVE = re.compile(r"(.*?\.(?:tar|tgz|tzst)(?:\.(?:gz|gzip|zst|zstd))?)[/#](.+)", re.I)
-# The entries of such a file may be anywhere.
+# The extensions of list files, whose entries may name files in any directory.
 _LIST = re.compile(r"\.(parquet|parq|pq|csv|tsv|jsonl?|ndjson|txt)(\.\w+)?$", re.I)
 # The `file` of an image that was passed in memory.
 _NUMBERED = re.compile(r"\d{9}\.jpg")
@@ -38,7 +38,10 @@ _PARQUET_BATCH_ROWS = 16
 
 
 def open_images(rows: pa.Table, images: Any, column: str | None) -> ImageFinder:
-    """`images` is what `infer` or a `Predictor` took, or `None` for any file on this machine."""
+    """Returns a function that finds the original image of each of `rows`.
+
+    `images` is what `infer` or a `Predictor` took, or `None` for any file on this machine.
+    """
     dataset = "." if images is None else to_glob(images) or images
     if not isinstance(dataset, (str, os.PathLike)):
         return _open_batch(rows, to_batch(images, column=column), column)
@@ -102,11 +105,11 @@ def _match_rows(rows: pa.Table, inputs: pa.Table) -> Sequence[int]:
 
 
 def _existing_directory(dataset: Any) -> Path:
-    """The names of rows begin below the directory of a glob, a shard or a list."""
+    """Returns the deepest existing directory in the dataset's path, where the rows' names begin."""
     if "://" in str(dataset):
         raise InvalidInputError("a gallery reads only local images: use `dlc infer --report`")
     path = Path(dataset).expanduser().absolute()
-    return next(it for it in [path, *path.parents] if os.path.isdir(it))
+    return next(ancestor for ancestor in [path, *path.parents] if os.path.isdir(ancestor))
 
 
 def _open_cell(cell: Cell, column: str) -> Path | bytes:
@@ -170,7 +173,7 @@ def _read_cell(shard: Path, row: int, element: int | None, column: str | None) -
         value = _read_value(reader, name, row)
     cell = to_cell(value[element] if value and element is not None else value)
     content = cell["bytes"] if isinstance(cell, dict) else cell
-    # A path in the shard would be the `file` of its row, so this row has not come from one.
+    # Do not follow a path: had the job read a path here, the row's `file` would be that path.
     if not isinstance(content, bytes):
         raise InvalidInputError(f"the row {row} of the shard has no encoded image")
     return content

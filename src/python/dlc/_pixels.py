@@ -104,9 +104,10 @@ def _is_tensor(array: Any) -> bool:
 
 
 def _channel_axis(array: Any) -> int:
-    """Each library has its own axis for colors, but a gray image may have its channel on either.
+    """Returns the axis of an image's channels: normally the first in torch, the last in NumPy.
 
-    Ray, for example, gives a gray image among color images the shape [1, height, width].
+    A gray image may have its channel on either axis. Ray, for example, gives a gray image among
+    color images the shape [1, height, width].
     """
     shape = list(array.shape)
     usual, other = (0, 2) if _is_tensor(array) else (2, 0)
@@ -123,7 +124,10 @@ def _channel_axis(array: Any) -> int:
 
 
 def encode_png(pixels: Any) -> bytes:
-    """Encodes [height, width, channels]. Pillow is optional, and has no colors of 16 bits."""
+    """Encodes an array of [height, width, channels] as a PNG file.
+
+    This does not use Pillow, which is optional and does not support 16-bit color.
+    """
     import numpy
 
     check_sample_type(pixels)

@@ -42,7 +42,7 @@ class Predictor:
     all of them outside an engine.
 
     Attributes:
-        schema: The columns that it computes: `error`, and those of the model's task.
+        schema: The columns that the predictor computes: `error`, and the task's columns.
     """
 
     def __init__(
@@ -77,14 +77,14 @@ class Predictor:
             self._package = pa.py_buffer(file.read_bytes())
         self._digest: str = packed["digest"]
         self.schema: pa.Schema = pa.ipc.open_stream(base64.b64decode(packed["schema"])).schema
-        # Copies have no finalizer, because an engine drops one after each task.
+        # Copies have no finalizer, because an engine drops a copy after each task.
         weakref.finalize(self, _subprocess.release, self._digest)
 
     def __repr__(self) -> str:
         return f"<dlc.Predictor of {', '.join(self.schema.names)}>"
 
     def __call__(self, batch: Any) -> pa.Table:
-        """Returns one row per image, in order: the kept columns, and then those of `schema`.
+        """Returns one row per image, in order: the kept columns, then the columns of `schema`.
 
         `batch` is a list or a table, as `dlc.infer` takes them, but has no addresses. A cell that
         cannot be used gets an `error`, and does not affect the other rows. A kept column whose name
@@ -124,7 +124,7 @@ class Predictor:
         _subprocess.release(self._digest)
 
     def batches(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """The function for Spark's `mapInArrow`. Embeddings are ordinary lists."""
+        """Yields the rows of each batch, for Spark's `mapInArrow`. Embeddings are plain lists."""
         for batch in batches:
             rows = self(batch)
             yield from rows.cast(_without_fixed_lists(rows.schema)).to_batches()
@@ -135,10 +135,10 @@ class Predictor:
         from pyspark.sql.pandas.types import from_arrow_schema
         from pyspark.sql.types import StructField, StructType
 
-        column = self._find_column(pa.schema(map(_outline, schema)))
+        column = self._find_column(pa.schema(map(_approximate_field, schema)))
         kept = [schema[name] for name in self._kept_names(schema.names, column)]
         names = free_names((field.name for field in kept), self.schema.names)
-        fields = [StructField(new, it.dataType, it.nullable) for new, it in zip(names, kept)]
+        fields = [StructField(new, old.dataType, old.nullable) for new, old in zip(names, kept)]
         return StructType(fields + from_arrow_schema(_without_fixed_lists(self.schema)).fields)
 
     def daft(self, images: Any) -> Any:
@@ -186,6 +186,7 @@ class Predictor:
 
 
 def _requests(cells: Iterable[Cell], column: str) -> Iterator[bytes]:
+    """Encodes cells as requests to `dlc predict`, each with a limited count and size."""
     letters = bytearray()
     frames: list[bytes] = []
     size = 0
@@ -204,6 +205,7 @@ def _requests(cells: Iterable[Cell], column: str) -> Iterator[bytes]:
 
 
 def _encode(image: bytes | Path | Unusable) -> tuple[bytes, bytes]:
+    """Returns the letter that marks an error, a path or bytes in a request, and the payload."""
     if isinstance(image, Unusable):
         return b"e", image.reason.encode()
     if isinstance(image, Path):
@@ -211,13 +213,13 @@ def _encode(image: bytes | Path | Unusable) -> tuple[bytes, bytes]:
     return b"b", image
 
 
-def _outline(field: Any) -> pa.Field:
-    """Converts a field of Spark as far as that shows whether it may have images or paths."""
+def _approximate_field(field: Any) -> pa.Field:
+    """Converts a Spark field to Arrow, keeping only the types that can hold images or paths."""
     import pyarrow as pa
 
     kind = field.dataType.typeName()
     if kind == "struct":
-        return pa.field(field.name, pa.struct(map(_outline, field.dataType)))
+        return pa.field(field.name, pa.struct(map(_approximate_field, field.dataType)))
     return pa.field(field.name, kind if kind in ("binary", "string") else "bool")
 
 

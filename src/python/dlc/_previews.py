@@ -51,7 +51,7 @@ def open_image(
 
 @contextmanager
 def _pixel_limit_of_dlc() -> Iterator[None]:
-    """Pillow's own limit is lower than that of dlc, and has no parameter."""
+    """Temporarily raises Pillow's pixel limit, which is a global variable, to dlc's limit."""
     module = import_pillow().Image
     own_limit = module.MAX_IMAGE_PIXELS
     module.MAX_IMAGE_PIXELS = PIXELS_MAX

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 _PACKAGE = Path(__file__).resolve().parent
-# Has `bin`, `lib` and `models`, like the release archive.
+# The directory with `bin`, `lib` and `models`, like the release archive.
 BUNDLE = _PACKAGE / "_bundle"
 DLC = str(BUNDLE / "bin" / "dlc")
 if not BUNDLE.exists() and _PACKAGE.match("src/python/dlc"):

@@ -40,7 +40,10 @@ def replace_directory(source: Path, target: Path) -> None:
 
 
 def _sync(directory: Path) -> None:
-    """Some file systems report a full disk only now, and a power cut must not empty the files."""
+    """Flushes `directory` and everything below it to disk.
+
+    Some file systems report a full disk only now, and a power cut must not empty the files.
+    """
     for path in [*directory.rglob("*"), directory]:
         descriptor = os.open(path, os.O_RDONLY)
         try:
@@ -54,7 +57,10 @@ def _sync(directory: Path) -> None:
 
 
 def _rename_if_absent(copy: Path, target: Path) -> bool:
-    """Returns `False` if `target` is in the way. A test in advance would race with other calls."""
+    """Renames `copy` to `target`.
+
+    Returns `False` if `target` is in the way. A test in advance would race with other calls.
+    """
     try:
         copy.rename(target)
     except OSError:

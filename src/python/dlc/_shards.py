@@ -18,7 +18,7 @@ _BUCKET = "s3://"
 
 
 def to_glob(inputs: Any) -> str | None:
-    """Returns `None` unless `inputs` is a list of shards or directories."""
+    """Returns a glob that matches a list of shards or directories, or `None` for other inputs."""
     if not isinstance(inputs, (list, tuple)) or not _names_datasets(inputs):
         return None
     if _is_glob(inputs[0]):
@@ -42,7 +42,10 @@ def to_glob(inputs: Any) -> str | None:
 
 
 def _names_datasets(entries: Sequence[Any]) -> bool:
-    """A list of images may begin with a stray directory or text file, which gets an error row."""
+    """Returns whether `entries` lists shards, directories or globs rather than images.
+
+    A list of images may begin with a stray directory or text file, which gets an error row.
+    """
     if not entries or not _is_dataset(entries[0]):
         return False
     others = [entry for entry in entries if not _is_dataset(entry)]
@@ -55,7 +58,10 @@ def _is_dataset(entry: Any) -> bool:
 
 
 def _could_be_image(entry: Any) -> bool:
-    """A path that has no extension and does not exist is more likely a mistyped directory."""
+    """Returns whether a list entry could be an image, or the path or address of an image.
+
+    A path that has no extension and does not exist is more likely a mistyped directory.
+    """
     path = _to_path(entry)
     if path is None:
         return True
@@ -68,7 +74,7 @@ def _is_glob(entry: Any) -> bool:
 
 
 def _to_path(entry: Any) -> str | None:
-    """Returns `None` for an entry that cannot be the name of a file."""
+    """Returns `entry` as a path with `~` expanded, or `None` if it cannot name a file."""
     path = to_cell(entry) if isinstance(entry, (str, os.PathLike)) else None
     try:
         if isinstance(path, str) and b"\0" not in os.fsencode(path):

@@ -45,7 +45,7 @@ class _Process:
                 stdin=other_end.fileno(),
                 stdout=subprocess.DEVNULL,
                 stderr=self._log,
-                # Ctrl-C in a terminal or a notebook must not end an idle one.
+                # Ctrl-C in a terminal or a notebook must not end an idle subprocess.
                 start_new_session=True,
             )
         self.stop = weakref.finalize(
@@ -72,11 +72,11 @@ class _Process:
         return data
 
     def wait(self) -> int:
-        """Returns the exit status of one whose socket has closed."""
+        """Waits for the subprocess, whose socket has closed, and returns its exit status."""
         return self._process.wait()
 
     def relay_messages(self) -> None:
-        """Prints its new notices, and raises its error if it has reported one."""
+        """Prints the subprocess's new notices, and raises any error that it has reported."""
         size = os.fstat(self._log.fileno()).st_size
         lines = os.pread(self._log.fileno(), size - self._log_offset, self._log_offset)
         self._log_offset += len(lines)
@@ -88,7 +88,7 @@ class _Process:
 
 
 def _stop(process: subprocess.Popen[bytes], end: socket.socket, log: IO[bytes], owner: int) -> None:
-    """A forked process leaves the subprocess to its parent."""
+    """Closes the socket and the log, and ends the subprocess unless this is a fork of `owner`."""
     with end, log:
         if os.getpid() != owner:
             # Otherwise `Popen` would warn that it still runs.
@@ -112,7 +112,8 @@ class _Server:
         settings = _allocation.settings()
         with self._lock:
             for attempt in range(_ATTEMPTS):
-                # After an interrupt, the next request would get this one's response.
+                # Keep the subprocess only on success. After an interrupt, the next request would
+                # otherwise read the response to this request.
                 process, self._process = self._process, None
                 try:
                     if not (process and process.is_running() and process.settings == settings):
@@ -150,5 +151,5 @@ def request(digest: str, package: Any, message: bytes) -> bytearray:
 
 
 def release(digest: str) -> None:
-    """Ends that subprocess, as soon as no thread is using it."""
+    """Ends the subprocess of the model package `digest`, as soon as no thread is using it."""
     _servers.pop(digest, None)

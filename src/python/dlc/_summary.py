@@ -1,4 +1,4 @@
-"""What an ended job has done."""
+"""Summarizes a finished job, and warns of inputs that have no result."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Summary(NamedTuple):
     # The rows that this job has computed, including error rows.
     computed: int
     errors: int
-    # The files that are no inputs.
+    # The files that are not inputs.
     skipped: int
     # With `out`: the earlier results that stay because their inputs could not be read, or because
     # the table would otherwise lose more than a tenth of its results.
@@ -81,7 +81,9 @@ def _group(cell_errors: Mapping[int, str]) -> list[dict[str, Any]]:
 
 
 def _warn(category: type[DlcWarning], text: str, groups: list[dict[str, Any]]) -> None:
-    causes = [f"{it['count']:,} × {it['cause']} (such as {it['example']})" for it in groups]
+    causes = [
+        f"{group['count']:,} × {group['cause']} (such as {group['example']})" for group in groups
+    ]
     warnings.warn("; ".join([text, *causes[:_CAUSES_MAX]]), category, _caller_level())
 
 

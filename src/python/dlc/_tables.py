@@ -15,7 +15,7 @@ PATH_NAMES = {"path", "file", "file_name", "filename", "image_path"}
 
 
 def is_text(kind: pa.DataType) -> bool:
-    """Includes the dictionaries of categorical columns."""
+    """Returns whether `kind` is a string type, or a dictionary (categorical) type of strings."""
     plain = kind.value_type if str(kind).startswith("dictionary") else kind
     return str(plain) in ("string", "large_string", "string_view")
 
@@ -25,10 +25,13 @@ def _is_struct(kind: pa.DataType) -> bool:
 
 
 def has_images(kind: pa.DataType) -> bool:
-    """Recognizes binary data, and the hub's struct. Its `bytes` have no type if all are null."""
+    """Returns whether `kind` is a binary type, or Hugging Face's image struct.
+
+    The struct's field `bytes` has the type null if all its values are null.
+    """
     if _is_struct(kind):
         kinds = [field.type for field in kind if field.name == "bytes"]
-        return any(has_images(it) or str(it) == "null" for it in kinds)
+        return any(has_images(inner) or str(inner) == "null" for inner in kinds)
     return str(kind) in ("binary", "large_binary", "binary_view")
 
 
@@ -48,7 +51,7 @@ def find_images(schema: pa.Schema, chosen: str | None) -> str | None:
 
 
 def find_column(schema: pa.Schema, chosen: str | None) -> str:
-    """Returns the column of images, or else that of paths.
+    """Returns the column of images, or else the column of paths.
 
     Names decide before types do, because a batch with only nulls must get the same answer.
     """

@@ -80,7 +80,10 @@ def run(command, directory, out, report):
 
 
 def find_refusal(error):
-    """Libraries wrap the errors of `torch.load` in their own."""
+    """Returns the `Refusal` in the chain of causes of `error`, or None.
+
+    Libraries wrap the errors of `torch.load` in their own.
+    """
     while error and not isinstance(error, Refusal):
         error = error.__cause__ or error.__context__
     return error

@@ -10,7 +10,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from . import Refusal
 from .outputs import flatten
 
-# They turn the values of a tensor into those of Python.
+# The methods that turn the values of a tensor into Python values.
 CONVERSIONS = {
     *("__bool__", "__int__", "__float__", "__index__", "__array__", "__contains__"),
     *("item", "tolist", "numpy", "equal", "allclose", "is_nonzero"),

@@ -48,7 +48,7 @@ class Graph(torch.nn.Module):
         return {name: to_array(tensor) for name, tensor in outputs.items()}
 
     def size(self):
-        """Returns the bytes of its weights."""
+        """Returns the size of the model's weights in bytes."""
         tensors = [*self.parameters(), *self.buffers()]
         return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
@@ -97,7 +97,7 @@ def write(graph, pipeline, out, report, exporters=None):
 
 @contextmanager
 def silenced():
-    """An attempt that fails prints whole graphs. Its exception has the cause."""
+    """Suppresses logging and standard error, to which a failing export prints whole graphs."""
     level = logging.root.manager.disable
     logging.disable()
     try:
@@ -125,7 +125,10 @@ class SymbolicInt(type):
 
 @contextmanager
 def symbolic_sizes(graph, pipeline):
-    """Depth Anything resizes its map to `int(size)`, which would be the example's size forever."""
+    """Replaces `int` in the code of a per-pixel model, so that traced sizes stay symbolic.
+
+    Depth Anything resizes its map to `int(size)`, which would be the example's size forever.
+    """
     layers = graph.modules() if pipeline.task in MAP_TASKS else []
     names = {type(layer).__module__ for layer in layers} & set(sys.modules) - {__name__}
     stand_in = SymbolicInt("int", (), {})
@@ -170,7 +173,10 @@ def with_dynamo(graph, inputs, dynamic_axes, output_names, out):
 
 
 def with_torchscript(graph, inputs, dynamic_axes, output_names, out):
-    """The older exporter copes with shapes that depend on data, and with scripted modules."""
+    """Writes model.onnx with PyTorch's TorchScript exporter.
+
+    The older exporter copes with shapes that depend on data, and with scripted modules.
+    """
     if graph.is_users_code:
         check_traceable(graph, inputs)
     weights = "model.onnx.data" if graph.size() > INLINE_BYTES_MAX else None
@@ -191,7 +197,8 @@ def with_torchscript(graph, inputs, dynamic_axes, output_names, out):
             input_names=list(dynamic_axes),
             output_names=output_names,
         )
-        # It gives each tensor of a large model a file of its own.
+        # Save the model again, because the exporter gives each tensor of a large model
+        # a file of its own.
         ir.save(ir.load(path), out / "model.onnx", external_data=weights)
 
 

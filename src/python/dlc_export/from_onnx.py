@@ -98,7 +98,9 @@ def cast(array, entry):
 
 
 def write(runner, pipeline, out):
-    """`runner` is a `dlc._onnx_session.OnnxSession`, which has written model.onnx into `out`.
+    """Runs an ONNX model on the test images, and writes its description into `out`.
+
+    `runner` is a `dlc._onnx_session.OnnxSession`, which has written model.onnx into `out`.
 
     `pipeline` has all that the user has declared, and no `run` yet.
     """

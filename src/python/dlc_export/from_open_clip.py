@@ -19,7 +19,7 @@ def has_setting(config, name):
 
 
 def load_model(directory):
-    """Returns the model as open_clip runs it, the same for the export, and its transform."""
+    """Returns the model as open_clip runs it, the model to export, and its transform."""
     config = json.loads((directory / "open_clip_config.json").read_text("utf-8"))
     if has_setting(config, "trust_remote_code"):
         raise Refusal("it needs remote code, which dlc never runs: use `dlc.Model.from_torch`")

@@ -15,7 +15,10 @@ BOX_OUTPUTS = ("boxes", "scores", "labels")
 
 
 def write(module, pipeline, out):
-    """`pipeline` has all that the user has declared, and no `run` yet."""
+    """Exports a copy of `module` to ONNX, with its description, into the directory `out`.
+
+    `pipeline` has all that the user has declared, and no `run` yet.
+    """
     method = None
     if inspect.ismethod(module):
         method = module.__name__
@@ -49,7 +52,7 @@ def find_model_type(model):
 
 
 def copy_module(module):
-    """Also copies tensors that were computed from parameters, as by `weight_norm`."""
+    """Returns a deep copy, including tensors computed from parameters, as by `weight_norm`."""
     values = [value for layer in module.modules() for value in vars(layer).values()]
     computed = [value for value in values if torch.is_tensor(value) and not value.is_leaf]
     try:

@@ -72,12 +72,12 @@ def select_inputs(process, name, takes_mask):
             "with a fixed resolution"
         )
     # A mask without padding is the model's default.
-    pads = any("pixel_mask" in one and not one["pixel_mask"].all() for one in inputs)
+    pads = any("pixel_mask" in batch and not batch["pixel_mask"].all() for batch in inputs)
     return process if takes_mask and pads else lambda image: process(image)["pixel_values"]
 
 
 def load_model(directory):
-    """Returns the model as transformers runs it, and the same for the export.
+    """Returns the model as transformers runs it, and the model to export.
 
     The third value is False if the checkpoint has no weights for its pooler.
     """
@@ -113,7 +113,10 @@ def load_model(directory):
 
 
 def follow_adapter(config, adapter_config, adapted):
-    """An adapter may bring a head that its base model lacks, or has in another size."""
+    """Updates the model's class and its number of labels in `config` to match the adapter.
+
+    An adapter may bring a head that its base model lacks, or has in another size.
+    """
     if name := (adapter_config.get("auto_mapping") or {}).get("base_model_class"):
         config.architectures = [name]
     heads = [adapted[key] for key in adapted if re.fullmatch(r"classifier\.(\d+\.)?bias", key)]
@@ -177,7 +180,10 @@ def detector_settings(model, processor, process):
 
 
 def boxes_max(processor):
-    """Conditional and deformable DETR keep a fixed number of boxes, the others one per query."""
+    """Returns the processor's limit on the boxes per image, or None.
+
+    Conditional and deformable DETR keep a fixed number of boxes, the others one per query.
+    """
     top_k = inspect.signature(processor.post_process_object_detection).parameters.get("top_k")
     return top_k and top_k.default
 
@@ -203,7 +209,7 @@ def segmentation_settings(model, processor, process):
     def predict_map(image):
         return postprocess(model(**process(image)), target_sizes=[image.size[::-1]])[0]
 
-    # The library's argmax of a single class is always 0, although such a model is a binary one.
+    # The library's argmax of a single class is always 0, although such a model has two classes.
     return {
         "task": "segmentation",
         "labels": labels,

@@ -56,7 +56,10 @@ def find_environment(search_path):
 
 
 def find_interpreter_files():
-    """A prefix can be the home directory, so only its libraries count."""
+    """Returns the interpreter, its pyvenv.cfg, and the library directories of its prefixes.
+
+    A prefix can be the home directory, so only its libraries count.
+    """
     directory = Path(sys.executable).parent
     files = [sys.executable, directory / "pyvenv.cfg", directory.parent / "pyvenv.cfg"]
     for prefix in {sys.prefix, sys.exec_prefix, sys.base_prefix, sys.base_exec_prefix}:

@@ -30,7 +30,7 @@ def flatten(result, name=""):
 
 
 def to_labels(labels):
-    """Accepts a sequence, or a mapping from each index such as `id2label`."""
+    """Returns a validated list of class names, from a sequence or a mapping such as `id2label`."""
     if isinstance(labels, (str, bytes, set, frozenset)):
         kind = type(labels).__name__
         raise Refusal(f"`labels` is a {kind}, but must be a list with the name of each class")

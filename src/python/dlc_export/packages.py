@@ -19,12 +19,15 @@ OLDEST_VERSIONS = {
     "scipy": (1, 6),
 }
 # Older releases have had faults through which a pickle runs code in spite of `weights_only`. This
-# is the older one of the two that src/import/export/environment.rs pins.
+# is the older of the two releases that src/import/export/environment.rs pins.
 OLDEST_TORCH_FOR_PICKLES = (2, 12, 1)
 
 
 def check_packages(libraries, remedy, oldest_versions=OLDEST_VERSIONS):
-    """Reads only the packages' metadata, because importing them takes many seconds."""
+    """Raises `Refusal` if torch, onnxscript or one of `libraries` is missing or too old.
+
+    Only the packages' metadata is read, because importing them takes many seconds.
+    """
     missing = []
     for name in ["torch", "onnxscript", *libraries]:
         try:
@@ -44,6 +47,6 @@ def check_torch_for_pickles(remedy):
 
 
 def check_modules(packages):
-    """`packages` has the usual package of each module. Several packages may provide it."""
+    """Raises `Refusal` if a module is missing. `packages` maps modules to their usual packages."""
     if missing := [package for name, package in packages.items() if not util.find_spec(name)]:
         raise Refusal(f"{sys.executable} lacks packages: run `pip install {' '.join(missing)}`")

@@ -11,7 +11,7 @@ CLASSES_MAX = 1000
 
 @dataclass
 class Pipeline:
-    """What `Reference` needs."""
+    """The original model with its preprocessing and task, against which an export is verified."""
 
     # Takes a batch of the arrays of `preprocess`, and their pixel masks or None. Returns a
     # dictionary of arrays.
@@ -30,7 +30,7 @@ class Pipeline:
     # Takes a Pillow image, and returns each label with its `confidence` as the model's library
     # computes it. A detector adds `corners`. None if there is no such postprocessor.
     predict: Callable | None = None
-    # The same for a segmentation or a depth: it returns a tensor with the value of each pixel.
+    # Takes a Pillow image, and returns the library's class or depth of each pixel, as a tensor.
     predict_map: Callable | None = None
     # What is declared about a detector: see src/import/detectors/evidence.rs.
     detector: dict = field(default_factory=dict)

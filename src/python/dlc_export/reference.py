@@ -20,16 +20,17 @@ from PIL import Image
 from . import Refusal, summarize, test_images
 from .preprocessing import Preprocessing
 
-# Outputs in a batch and alone may differ by this share of their length, for rounding.
+# Outputs in a batch and alone may differ by this fraction of their norm, for rounding.
 BATCH_ERROR_MAX = 1e-3
 # Of a larger output, evenly spaced values are stored, as src/import/export/compare.rs expects.
 STORED_VALUES_MAX = 1 << 20
-# For all outputs of one image. src/import/export/description.rs limits the files of all images.
+# The limit on the stored values of all outputs of one image.
+# src/import/export/description.rs limits the files of all images.
 SAMPLE_VALUES_MAX = 12 * STORED_VALUES_MAX
 
 
 class Output(NamedTuple):
-    """What is kept of an output. A model chooses its size, and there are many test images."""
+    """The shape of a model's output, and a sample of its values, which bounds the memory."""
 
     shape: tuple
     # The result of `thin_out`.
@@ -52,6 +53,7 @@ def stack(masks):
 
 
 def thin_out(values):
+    """Returns at most `STORED_VALUES_MAX` evenly spaced values of an array."""
     return values.ravel()[:: max(math.ceil(values.size / STORED_VALUES_MAX), 1)].copy()
 
 
@@ -146,7 +148,10 @@ class Reference:
         }
 
     def write(self, batch_size, form):
-        """`batch_size` is the only one with which the graph may run, or None."""
+        """Writes description.json, and the tensors and outputs of the test images.
+
+        `batch_size` is the graph's fixed batch size, or None if the graph takes any batch size.
+        """
         pipeline = self.pipeline
         description = {
             **self.preprocessing.to_description(),

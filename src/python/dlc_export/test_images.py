@@ -40,7 +40,7 @@ def write(directory, preprocessing):
 
 
 def cut_out(image):
-    """Leaves an opaque ellipse and a translucent one. The transparent pixels keep their colors."""
+    """Makes `image` transparent outside two ellipses. Transparent pixels keep their colors."""
     alpha = Image.new("L", image.size)
     canvas = ImageDraw.Draw(alpha)
     for corners, level in [((0.1, 0.1, 0.9, 0.9), 140), ((0.3, 0.2, 0.8, 0.7), 255)]:

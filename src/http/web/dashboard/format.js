@@ -11,7 +11,10 @@ export const formatPercent = (fraction) => `${Math.round(100 * fraction)} %`;
 export const formatCount = (count, noun) =>
   `${formatNumber(count)} ${noun}${count === 1 ? "" : "s"}`;
 
-/** A list from Python or from a pipe is named like a file in the working directory. */
+/**
+ * Formats the name of a job's dataset. A list from Python or from a pipe has the placeholder name
+ * `DIR/stdin.parquet` or `DIR/stdin.txt`, which is shown as "a list from DIR/".
+ */
 export const formatDataset = (job) =>
   job.dataset?.replace(/^(.*)\/stdin\.(parquet|txt)$/, "a list from $1/");
 

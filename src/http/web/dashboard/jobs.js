@@ -12,9 +12,9 @@ import {
   jobColor,
 } from "./format.js";
 
-/** Further ended jobs are folded away. */
+/** Maximum number of ended jobs that are always shown. Older jobs are collapsed. */
 const ENDED_JOBS_MAX = 5;
-/** With more active jobs than this, each gets a single line. */
+/** Maximum number of active jobs for the detailed view. With more, each job gets one line. */
 const DETAILED_JOBS_MAX = 6;
 const NODES_NAMED = 8;
 

@@ -4,11 +4,14 @@ import { $, update } from "../dom.js";
 import { barChart } from "../job/details.js";
 import { formatNumber, formatPercent } from "./format.js";
 
-/** Work is counted when a task ends, so this must be much longer than a task. */
+/**
+ * The window over which load is averaged. Work is counted when a task ends, so the window must be
+ * much longer than a task.
+ */
 const WINDOW_MS = 10_000;
 const NO_WORK = { images: 0, busy_s: 0 };
 
-/** Each has a `time`, and the `work` by the name of the node. The oldest comes first. */
+/** The recent samples `{ time, work }`, oldest first. `work` maps node names to their counters. */
 let samples = [];
 
 function loadOf(name) {

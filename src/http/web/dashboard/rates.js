@@ -5,7 +5,7 @@ import { $, svgElement } from "../dom.js";
 import { formatNumber, jobColor } from "./format.js";
 
 const WINDOW_MS = 300_000;
-/** A line is interrupted between samples that are this far apart. */
+/** The time between two samples from which the chart's line is interrupted. */
 const GAP_MS = 5000;
 const HEIGHT = 200;
 const PLOT_TOP = 8;

@@ -6,7 +6,7 @@ import { formatList } from "./format.js";
 const CENTER = 200;
 const RADIUS = 115;
 const LINE_HEIGHT = 14;
-/** Larger rings have no captions. */
+/** Maximum number of nodes for which the ring shows captions. */
 const CAPTIONS_MAX = 24;
 const NODES_NAMED = 10;
 const NAME_LENGTH_MAX = 14;
@@ -53,7 +53,7 @@ function marker(member, angle, layout) {
   return group;
 }
 
-/** Says what the captions would, about the nodes that matter. */
+/** Lists the coordinator, standbys, suspects and failed nodes, for a ring without captions. */
 function notableMembers(nodes) {
   const line = (className, title, isListed) => {
     const names = nodes.filter(isListed).map((node) => node.name);

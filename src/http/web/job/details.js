@@ -71,7 +71,7 @@ function omissionList({ errors, skipped }) {
   return all.length ? element("ul", {}, ...all) : note("None so far.");
 }
 
-/** Shows the response of `/api/jobs/ID`. `devices` are those of the cluster's status. */
+/** Shows the response of `/api/jobs/ID`. `devices` comes from `/api/status`. */
 export function renderDetails(job, devices) {
   update($("stages"), ...stageChart(job), ...modelChart(job));
   update($("nodes"), nodeTable(job, devices));

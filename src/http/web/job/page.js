@@ -64,7 +64,7 @@ export function resetJob() {
   resetResults();
 }
 
-/** Shows the job `id`. Without a coordinator, what was shown stays. */
+/** Shows the job `id`. Without a coordinator, the page keeps its previous content. */
 export function renderJob(id, status) {
   const job = status.jobs.find((candidate) => candidate.job === id);
   if (status.coordinator == null) return;

@@ -7,11 +7,11 @@ import { createTile } from "../gallery.js";
 import { currentJob } from "../location.js";
 import { barChart } from "./details.js";
 
-/** Long enough to look at the images. */
+/** The interval between refreshes of the gallery, long enough to look at the images. */
 const REFRESH_PERIOD_MS = 5000;
 const BARS_MAX = 10;
 
-/** The tiles that are shown, by row. One that stays needs no second request for its image. */
+/** The tiles that are shown, by row id. A refresh reuses them, to avoid reloading their images. */
 let tiles = new Map();
 let nextRefresh = 0;
 /** Counts the requests, so that a late response does not replace a newer one. */
@@ -89,7 +89,7 @@ async function load() {
   renderTiles(job, result.rows);
 }
 
-/** Loads the rows again if that is due, unless the user is holding the gallery. */
+/** Reloads the rows if a refresh is due, unless the user has switched off live updates. */
 export function refreshResults() {
   if (Date.now() >= nextRefresh && ($("live").checked || !tiles.size)) load();
 }

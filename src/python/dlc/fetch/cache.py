@@ -71,7 +71,10 @@ def digest_of_tree(directory: Path) -> str:
 
 
 def _summarize(directory: Path, describe: Callable[[Path], str]) -> str:
-    names = sorted(str(it.relative_to(directory)) for it in directory.rglob("*") if it.is_file())
+    """Hashes the name and `describe(file)` of each file below `directory`, except licences."""
+    names = sorted(
+        str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()
+    )
     counted = (name for name in names if not name.startswith(f"{LICENCES}/"))
     listing = "".join(f"{describe(directory / name)}  {name}\n" for name in counted)
     return hashlib.sha256(listing.encode()).hexdigest()
@@ -130,7 +133,7 @@ def _downloads(directory: Path) -> Iterator[Path]:
 
 
 def _acquire(lock: IO[str], directory: Path) -> bool:
-    """Waits for the lock. Returns False if the file system has none."""
+    """Waits for the lock. Returns False if the file system has no locks."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -168,7 +171,10 @@ def _install(component: Component, directory: Path, downloads: Path) -> None:
 
 
 def _replace(component: Component, built: Path, directory: Path) -> None:
-    """Without locks, another process may install the same files at the same time."""
+    """Moves `built` to `directory`, unless an intact installation is there already.
+
+    Without locks, another process may install the same files at the same time.
+    """
     try:
         built.rename(directory)
     except OSError:

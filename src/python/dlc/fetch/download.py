@@ -40,7 +40,7 @@ class _Progress:
 
 
 def _die_with_parent() -> None:
-    """A `preexec_fn`: a node kills this process if it stops, and children must not go on."""
+    """Makes a child die with this process, which a stopping node kills. Used as a `preexec_fn`."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
@@ -160,7 +160,10 @@ class WebFile:
 
 @contextmanager
 def _deadline() -> Iterator[None]:
-    """Behind a silent firewall, urllib would wait for each address of a host in turn."""
+    """Raises `HTTPException` if the block takes longer than `_TIMEOUT_SECONDS`.
+
+    Behind a silent firewall, urllib would wait for each address of a host in turn.
+    """
 
     def expire(*_: object) -> None:
         raise HTTPException("timed out")
@@ -182,7 +185,7 @@ class NpmPackage:
     digest: str
 
     def download(self, directory: Path) -> Path:
-        """Returns its archive in `directory`."""
+        """Downloads the package's archive into `directory`, and returns its path."""
         package = f"{self.name}@{self.version}"
         report(f"downloading {package}")
         command = ["npm", "pack", "--ignore-scripts", "--cache=npm", "--fetch-retries=0"]

@@ -29,7 +29,7 @@ def _for_machine(x86_64: str, aarch64: str) -> str:
 
 
 def _wheel(requirement: str, tag: str, megabytes: int, x86_64: str, aarch64: str) -> Wheel:
-    """Takes the digest of the wheel for each processor."""
+    """Returns the wheel for the target processor. `x86_64` and `aarch64` are the two digests."""
     return Wheel(requirement, f"{tag}_{_MACHINE}", megabytes, _for_machine(x86_64, aarch64))
 
 
@@ -186,7 +186,10 @@ def _build_libtorch(directory: Path, downloads: Path) -> None:
 def _single_library(
     name: str, variable: str, wheel: Wheel, pattern: str, file: str, digest: str
 ) -> Component:
-    """Wheels add versions and hashes to file names, so `pattern` identifies the library."""
+    """Returns a component that extracts one shared library from `wheel`.
+
+    Wheels add versions and hashes to file names, so `pattern` identifies the library.
+    """
 
     def destination(member: str) -> str | None:
         return f"lib/{file}" if re.fullmatch(pattern, os.path.basename(member)) else None
@@ -205,7 +208,7 @@ def _gpu_library_path(member: str) -> str | None:
 
 def _gpu_provider(name: str, wheels: list[Wheel], megabytes: int, digest: str) -> Component:
     def locate(cache: Path) -> Path:
-        """Where nodes look for it."""
+        """Returns the directory in which nodes look for this provider's libraries."""
         return Path(os.environ.get("DLC_GPU_LIBRARIES") or cache / "gpu").absolute() / name
 
     return Component(name, digest, megabytes, _extractor(wheels, _gpu_library_path), locate)

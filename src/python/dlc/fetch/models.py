@@ -54,7 +54,10 @@ def _build_resnet50(directory: Path, downloads: Path) -> None:
 
 
 def _build_imagenet_manifest(directory: Path, downloads: Path) -> None:
-    """A label is the first synonym of its class, or all synonyms if the first is ambiguous."""
+    """Writes imagenet.toml with the 1,000 labels.
+
+    A label is the first synonym of its class, or all synonyms if the first is ambiguous.
+    """
     config = json.loads(_IMAGENET_LABELS.download(downloads).read_bytes())
     names = [config["id2label"][str(index)] for index in range(1000)]
     names[134] = "crane bird"  # Class 517, the machine, is also called "crane".

@@ -4,13 +4,14 @@
 |---|---|
 | `values` | the axes, the channels and the scale of the tensor, from solid colors |
 | `steps`, `filters` | the family of geometries that nodes can reproduce |
-| `guesses` | its members that explain the slopes of ramps |
-| `probes`, `search` | their exact roundings and filters, from noise of many sizes |
+| `guesses` | candidate geometries, from the function's results for gradients |
+| `probes`, `search` | the exact roundings and filters, from noise of many sizes |
 | `modes` | the treatment of transparency and palettes |
 | `obstacles` | the reason why a function is outside of the family |
 | `summary` | the result in words |
 
-It needs only NumPy and Pillow.
+A *probe* is a synthetic image together with the function's tensor for it. A *level* is a pixel
+value on the scale from 0 to 255. The package needs only NumPy and Pillow.
 """
 
 import math
@@ -30,7 +31,7 @@ from .values import Values, call, solid
 PIXELS_MAX = 2 << 20
 # If a function does not limit the longer side, images up to this aspect ratio get a row.
 UNLIMITED_ASPECT = 8
-# If it does not resize at all, images with up to as many pixels as this do.
+# If a function does not resize at all, images with up to this many pixels get a row.
 UNLIMITED_SIZE = (1024, 2048)
 # A refusal prints the nearest settings only if the mean difference, in 8-bit levels, is within
 # these limits for the median probe and for the worst probe. Unrelated probes differ by about 20.
@@ -44,7 +45,7 @@ class Preprocessing:
     """A function from a Pillow image to a tensor, and the settings that reproduce it.
 
     Raises:
-        Refusal: The function is random, or outside of the family.
+        Refusal: The function is random, or has a step that nodes cannot reproduce.
     """
 
     def __init__(self, function):
@@ -89,6 +90,7 @@ class Preprocessing:
             self.brief = summary.describe_briefly(self.steps, self.fill if self.pads else None)
 
     def check(self, search, difference, probe):
+        """Raises `Refusal` if the function is random, or differs by more than rounding."""
         for _ in range(obstacles.RANDOMNESS_CALLS):
             if not np.array_equal(self.values.levels(probe.image()), probe.observed):
                 raise Refusal(obstacles.RANDOM)
@@ -129,7 +131,10 @@ class Preprocessing:
         return bool(means) and np.median(means) <= NEAR_MEDIAN and max(means) <= NEAR_WORST
 
     def overshoots(self, side):
-        """A cubic filter on floats leaves the range of 8 bits, in which nodes resize."""
+        """Returns whether the function gives sharp edges values beyond black or white.
+
+        A cubic filter on floats leaves the range of 8 bits, in which nodes resize.
+        """
         stripes = np.uint8(np.arange(2 * side + 7) // 9 % 2 * 255)
         levels = self.values.levels(
             Image.fromarray(np.tile(stripes, (len(stripes), 1))).convert("RGB")
@@ -174,7 +179,7 @@ class Preprocessing:
         return image.convert("RGB") if image.mode in self.modes.converted else image
 
     def to_description(self):
-        """Returns its fields of description.json."""
+        """Returns the preprocessing's fields of description.json."""
         mean, std = self.values.statistics()
         settings = {
             "channels": self.values.channels,

@@ -36,12 +36,12 @@ ANTIALIASING = {
     "hamming": (1, hamming),
 }
 INTERPOLATING = {"linear": (1, triangle), "cubic": (2, cubic(-0.75)), "lanczos4": (4, lanczos(4))}
-# Of filters that are equally good, the earlier one is chosen.
+# Of filters that are equally good, the earlier filter is chosen.
 FILTERS = (*ANTIALIASING, *INTERPOLATING, *NEAREST, "area", "box")
 
 
 def apply(placement, signal):
-    """Maps [source, channels] to [length, channels]. The padding is 0."""
+    """Resamples a signal of [source, channels] to [length, channels], and pads it with zeros."""
     indices, weights = taps(placement)
     weights = weights / np.maximum(weights.sum(1, keepdims=True), 1e-9)
     values = signal[indices.clip(0, placement.source - 1).astype(int)]

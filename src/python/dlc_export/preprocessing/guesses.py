@@ -14,7 +14,7 @@ from .values import solid
 SIDE_MAX = 4096
 # Beyond this aspect ratio, a limit of the longer side is not looked for.
 ASPECT_MAX = 12
-# The ways to resize the shorter side unless the longer one would exceed a limit.
+# The ways to resize the shorter side unless the longer side would exceed a limit.
 LIMITED_FORMULAS = ["exact", "twice", "detr"]
 # The ways to bring a side to a multiple of a stride. The second is Mask2Former's, the third DPT's.
 STRIDE_RULES = [
@@ -66,7 +66,7 @@ def measure_resized(values, size, axis):
 
 
 def whole(lengths, tensor):
-    """Rounds an estimated size. Sides that are nearly equal, or nearly the tensor's, become so."""
+    """Rounds an estimated size. Snaps it to the tensor's size or to a square if either is close."""
     if np.allclose(lengths, tensor, rtol=0, atol=0.8):
         return tensor
     if abs(lengths[0] - lengths[1]) < 1.5 + 0.01 * lengths[0]:

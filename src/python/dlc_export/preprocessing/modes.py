@@ -14,9 +14,9 @@ from .values import run, solid
 # Dividing by an alpha of one half doubles the rounding errors.
 MEAN_DIFFERENCE_MAX = 1.5
 NAMES = {"RGBA": "transparent", "LA": "transparent gray", "P": "palette", "L": "gray"}
-# In sides of the tensor. Each kind of padding shows on one of them.
+# Image sizes, in multiples of the tensor's side. Each kind of padding shows at some size.
 PROBE_SIZES = [(1.7, 2.3), (2.9, 1.3), (0.6, 0.7)]
-# Its high byte is nearly black. Its low byte is white, and so is the value if it is clipped.
+# A 16-bit pixel that is nearly black by its high byte, but white by its low byte or if clipped.
 SIXTEEN_BIT_VALUE = 0x08FF
 # A transparent color that no function would choose as its background.
 KEY_COLOR = (77, 77, 77)
@@ -55,7 +55,7 @@ class Modes:
         self.treatments = {}
         # The modes that the function's caller must convert to RGB.
         self.converted = []
-        # Those among them on which the function runs, with a result that dlc cannot reproduce.
+        # The modes on which the function runs, but with a result that dlc cannot reproduce.
         self.unmatched = []
         # An image that is smaller than a crop before the resize would be lost in the padding.
         first = steps[0].window if not steps[0].resize else None
@@ -74,6 +74,7 @@ class Modes:
         self.check_jpeg_file(Probe(values, (4 * side + 1, 5 * side), side).image())
 
     def measure(self, mode, probes):
+        """Finds and records how the function treats images of the Pillow `mode`."""
         cases = list(product(probes, [255] if mode == "L" else [255, 128, 0]))
         observed = {}
         for probe, alpha in cases:
@@ -109,7 +110,10 @@ class Modes:
             self.treatments[mode.lower()] = best
 
     def measure_color_key(self, image):
-        """Unlike an alpha channel, one transparent color survives `convert("RGB")`."""
+        """Records how the function treats an image in which one color is marked transparent.
+
+        Unlike an alpha channel, one transparent color survives `convert("RGB")`.
+        """
         opaque = self.values.levels(image)
         image.info["transparency"] = image.getpixel((0, 0))
         keyed = self.values.levels(image)
@@ -128,7 +132,10 @@ class Modes:
         return {"background": [int(level) for level in self.values.to_rgb(levels)]}
 
     def measure_bilevel(self, size):
-        """Pillow resizes such an image with the nearest pixel, which leaves no gray."""
+        """Records how the function treats a 1-bit image.
+
+        Pillow resizes such an image with the nearest pixel, which leaves no gray.
+        """
         image = Image.fromarray(np.random.default_rng(0).random(size) < 0.5)
         levels = self.values.levels(image)
         converted = self.values.levels(image.convert("RGB"))
@@ -145,7 +152,7 @@ class Modes:
             self.unmatched.append("1-bit")
 
     def regions(self, probe):
-        """Returns a mask of the content, and one of any padding. Neither can hide the other."""
+        """Returns separate masks of content and padding, so that neither dilutes an error."""
         weight = probe.render(self.steps)[1][..., 0]
         blending = abs(weight - 1)
         masks = [blending < blending.min() + 0.001, weight == 0]
@@ -161,7 +168,10 @@ class Modes:
         return np.clip(image + (1 - weight) * self.fill, 0, 255)
 
     def check_sixteen_bits(self, size):
-        """Code that is not meant for such an image fails on it, or makes it white."""
+        """Raises `Refusal` if the function scales a 16-bit image differently from dlc.
+
+        Code that is not meant for such an image fails on it, or makes it white.
+        """
         levels = self.values.levels(Image.fromarray(np.full(size, SIXTEEN_BIT_VALUE, np.uint16)))
         black, white = (self.values.levels(solid(color, size)) for color in ("black", "white"))
         if levels is None or black is None or levels.shape != black.shape:
@@ -175,7 +185,7 @@ class Modes:
             )
 
     def check_color_profile(self, image):
-        """Gives the image a profile in which red and blue have changed places."""
+        """Raises `Refusal` if the function applies an ICC profile that swaps red and blue."""
         if not features.check("littlecms2"):
             return
         plain = self.values.levels(image)
@@ -189,7 +199,7 @@ class Modes:
             )
 
     def check_jpeg_file(self, image):
-        """Nodes give a file the tensor of its pixels, whatever its format."""
+        """Raises `Refusal` if a JPEG file and its decoded pixels give different tensors."""
         file = io.BytesIO()
         image.save(file, "JPEG")
         of_pixels = self.values.levels(Image.open(file).copy())
@@ -204,7 +214,11 @@ class Modes:
             )
 
     def reject(self, mode, nearest, difference):
-        """Only transparency is ever treated on purpose. The rest is code that expects RGB."""
+        """Handles a mode whose treatment dlc cannot reproduce.
+
+        RGBA raises `Refusal`, because a function may treat transparency on purpose. Other modes are
+        converted to RGB, because a difference there comes from code that expects RGB.
+        """
         if mode == "RGBA":
             raise Refusal(
                 "dlc cannot reproduce what the preprocessing does with transparency: the nearest "

@@ -67,7 +67,7 @@ def observe(function, images):
 
 
 def observe_planes(values, images):
-    """Like `observe`, but each array is [height, width, planes]."""
+    """Returns the function's array for each image, as [height, width, planes]."""
     arrays = observe(values.function, images)
     try:
         return [values.to_planes(array) for array in arrays]
@@ -95,7 +95,10 @@ def changed(before, after):
 
 
 def find_trimming(function):
-    """Moves an object on a plain background. Only a crop that follows the object hides that."""
+    """Returns an explanation if the function crops to the content, or else None.
+
+    The experiment moves an object on a plain background. Only such a crop hides the move.
+    """
     content = texture(128, 60)[:128, :128]
     for level in (0, 255):
         background = np.full((SIDE, SIDE, 3), level, np.float32)
@@ -114,7 +117,10 @@ def find_trimming(function):
 
 
 def depends_on_far_pixels(function, color):
-    """Paints two opposite quadrants in turn. With a filter, only the center responds to both."""
+    """Returns whether the tensor's values depend on distant pixels of the image.
+
+    Paints two opposite quadrants in turn. With a filter, only the center responds to both.
+    """
     half = SIDE // 2
     quadrants = [np.s_[:half, :half], np.s_[half:, half:]]
     for pixels in (texture(120, 40), texture(30, 20)):
@@ -130,6 +136,7 @@ def depends_on_far_pixels(function, color):
 
 
 def find_statistics(function):
+    """Returns an explanation if the function uses statistics of the whole image, or else None."""
     if depends_on_far_pixels(function, 250) or depends_on_far_pixels(function, 5):
         with suppress(Inconclusive):
             if step := name_normalization(function):
@@ -188,6 +195,7 @@ def is_linear_in_gray(values):
 
 
 def find_curve(values):
+    """Returns an explanation if the function maps pixel values nonlinearly, or else None."""
     if is_linear_in_gray(values):
         return None
     # If each pixel is mapped by itself, a texture stays between its darkest and brightest gray.
@@ -204,7 +212,10 @@ def find_curve(values):
 
 
 def find_local_contrast(values):
-    """Looks for a wide band that responds to both sides of the image, and not as a blur does."""
+    """Returns an explanation if the function adapts the contrast locally, or else None.
+
+    Looks for a wide band that responds to both sides of the image, and not as a blur does.
+    """
     pixels = texture(120, 40)
     # This column lies within a tile of the usual grids of CLAHE.
     edge = SIDE * 9 // 16
@@ -271,6 +282,7 @@ def has_flat_end(line):
 
 
 def find_geometry(values):
+    """Returns an explanation if the function rotates, flips or pads with content, or else None."""
     if not is_linear_in_gray(values):
         return None
     for axis in (0, 1):

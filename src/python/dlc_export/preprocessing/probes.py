@@ -1,4 +1,4 @@
-"""Synthetic images, and how far some steps are from what the function makes of them.
+"""Synthetic images (probes), on which candidate steps are compared with the user's function.
 
 Each image is the sum of a signal along its rows and one along its columns. Resampling is linear and
 separable, so its result follows from two one-dimensional signals. That makes trying a candidate
@@ -21,7 +21,7 @@ WRONG_SIZE = 100
 
 
 class Difference(NamedTuple):
-    """In 8-bit levels."""
+    """The mean and the largest absolute difference between two tensors, in 8-bit levels."""
 
     mean: float
     largest: float
@@ -52,7 +52,7 @@ def with_margins(signals, level):
     """Fades an image into bars of `level`, beside it for black and above and below it for white."""
     axis = 0 if level else 1
     signal = signals[axis]
-    # The bars differ in width, because a central crop would hide the trimming of equal ones.
+    # The bars differ in width, because a central crop would hide the trimming of equal bars.
     distance = 0.5 - abs(np.linspace(-0.6, 0.4, len(signal)))[:, None]
     faded = np.round(level + (2 * signal - level) * np.clip(5 * distance - 0.8, 0, 1) ** 2)
     return [faded if index == axis else 0 * signals[index] for index in (0, 1)]
@@ -81,7 +81,7 @@ class Probe:
         return Image.fromarray(self.colors[0][:, None] + self.colors[1])
 
     def observe(self):
-        """Calls the function. Returns False if that has no tensor for this image."""
+        """Records the function's tensor for this image. Returns False if the function fails."""
         self.observed = self.values.levels(self.image())
         if self.observed is None:
             return False

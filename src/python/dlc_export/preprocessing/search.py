@@ -21,13 +21,13 @@ from .steps import plan
 
 # Of the probes that the best steps fail, this many join the search in one round.
 COUNTEREXAMPLES = 3
-# If no guess fits, this many of the nearest ones get the slower search over coupled settings.
+# If no guess fits, this many of the nearest guesses get the slower search over coupled settings.
 FINALISTS = 5
 # The search descends from this many of the nearest roundings of a window's center.
 CENTER_FINALISTS = 3
 # A smaller gain in 8-bit levels is the luck of rounding.
 GAIN_MIN = 0.02
-# The sizes of the first probes, and of those that check the result, in sides of the tensor.
+# The sizes of the first probes, and of the checking probes, in multiples of the tensor's side.
 FIRST_SIZES = [(2.3, 2.3), (1.71, 2.93), (3.07, 1.53), (0.61, 0.83), (1.37, 5.9), (0.43, 0.31)]
 CHECK_SIZES = [(1, 1), (1, 1.5), (1.5, 1), (0.8, 1.7), (1.9, 0.9), (0.1, 0.1), (0.55, 0.55)]
 # In pixels: large, thin, and the sizes of cameras.
@@ -39,7 +39,7 @@ ASPECTS = [(1, 1), (3, 4), (2, 3), (9, 16), (1, 2), (4, 5), (5, 8)]
 EDGE_REFERENCES = (32, 1100)
 FORMULAS = ["exact", "scale", "ratio", "aspect", "width-over-height"]
 WHOLE_ROUNDINGS = ["down", "even", "half-up", "up"]
-# An error in one of these topics can make up for an error in another.
+# Kinds of settings that are searched together, because their errors can cancel each other.
 COUPLED_TOPICS = [
     ("position", "margin", "filter"),
     ("formula", "margin"),
@@ -189,7 +189,7 @@ def combine(steps, coupled):
     return alternatives
 
 
-def telling_edges(group, steps, other):
+def distinguishing_sizes(group, steps, other):
     """Yields the rare sizes that two formulas of a resize round differently."""
     if group.topic in ("formula", "stride"):
         ours, theirs = steps[group.index].resize, other[group.index].resize
@@ -197,7 +197,7 @@ def telling_edges(group, steps, other):
 
 
 def signature(steps, size):
-    """Is equal for two steps that give an image of this size the same pixels."""
+    """Returns a key that is equal for all steps that give an image of `size` the same pixels."""
     return [
         (placement._replace(filter=None), filters.taps(placement)[0].tolist())
         if placement.filter in filters.NEAREST
@@ -208,7 +208,7 @@ def signature(steps, size):
 
 
 class Search:
-    """The probes of one function, whose tensors have about `side` pixels per side."""
+    """The search for the steps of one function, whose tensors have about `side` pixels per side."""
 
     def __init__(self, values, side):
         self.values = values
@@ -220,7 +220,7 @@ class Search:
         self.guesses = []
         for size in [*self.in_pixels(FIRST_SIZES), *self.sizes[:4]]:
             self.add(size)
-        # The search is as slow as these are many. The other probes only check its results.
+        # The probes that `loss` uses. Each slows the search, so the others only check its results.
         self.examples = list(self.probes)
 
     def in_pixels(self, sizes):
@@ -235,7 +235,7 @@ class Search:
             self.probes.append(probe)
 
     def loss(self, steps, bound=math.inf):
-        """Stops early once it exceeds `bound`."""
+        """Returns the total error of `steps` on the examples. Stops early beyond `bound`."""
         total = 0
         for probe in self.examples:
             difference = probe.estimate(steps, self.fill)
@@ -248,13 +248,16 @@ class Search:
         return not any(self.fails(steps, probe) for probe in self.examples)
 
     def fails(self, steps, probe):
-        """The whole tensor decides, as in the end. Its estimate is far cheaper."""
+        """Returns whether `steps` differ from the function on `probe` by more than rounding.
+
+        The whole tensor is compared only if the far cheaper estimate shows a difference.
+        """
         return not any(
             measure(steps, self.fill).is_rounding for measure in (probe.estimate, probe.compare)
         )
 
     def improve(self, steps, alternatives):
-        """Returns the best alternative, or else `steps`. Of equally good ones, the first wins."""
+        """Returns the best alternative, or else `steps`. In a tie, the first wins."""
         least = self.loss(steps)
         for other in alternatives:
             if (loss := self.loss(other, least)) < least - GAIN_MIN:
@@ -268,6 +271,7 @@ class Search:
         return self.improve(steps, combine(steps, positions))
 
     def descend(self, steps):
+        """Improves one group of settings at a time, until no change lowers the loss."""
         start = None
         while steps != start:
             start = steps
@@ -287,7 +291,7 @@ class Search:
         return self.descend(steps)
 
     def refine(self, candidates):
-        """Improves the candidates until one fits. Returns all of them, the best one first."""
+        """Improves the candidates until one fits. Returns all of them, the best first."""
         for method, count in [(self.descend, len(candidates)), (self.descend_jointly, FINALISTS)]:
             candidates = sorted(candidates, key=self.loss)
             for index in range(min(count, len(candidates))):
@@ -311,25 +315,27 @@ class Search:
                     return other
         return None
 
-    def challenge(self, steps):
+    def add_distinguishing_probes(self, steps):
         """Adds a probe for each neighbor that no probe tells from `steps`, if some size does."""
         expected = cache(partial(signature, steps))
         for group in groups(steps) + center_groups(steps):
             for other in group.apply(steps):
                 if other == steps:
                     continue
-                sizes = chain(self.tried, self.sizes, telling_edges(group, steps, other))
-                size = next((it for it in sizes if signature(other, it) != expected(it)), None)
+                sizes = chain(self.tried, self.sizes, distinguishing_sizes(group, steps, other))
+                size = next(
+                    (size for size in sizes if signature(other, size) != expected(size)), None
+                )
                 if size and size not in self.tried:
                     self.add(size)
 
     def add_checks(self):
-        """These show a function that only resembles the family."""
+        """Adds probes of more sizes, to expose steps that fit only the first probes."""
         for size in [*self.in_pixels(CHECK_SIZES), *ABSOLUTE_CHECK_SIZES, *self.sizes[4:24]]:
             self.add(size)
 
     def add_appearances(self):
-        """These show a function that depends on the content. No other steps would fit it better."""
+        """Adds dark, bright and bordered probes, to expose a dependence on the image's content."""
         for level in (12, 242):
             self.add(self.sizes[0], level=level, contrast=0.08)
         for margin in (0, 255):
@@ -350,7 +356,7 @@ class Search:
                 self.examples[:0] = failures[:COUNTEREXAMPLES]
                 candidates = self.refine(candidates)
                 continue
-            self.challenge(candidates[0])
+            self.add_distinguishing_probes(candidates[0])
             if len(self.probes) == count:
                 break
         steps = candidates[0]

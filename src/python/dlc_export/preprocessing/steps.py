@@ -59,7 +59,9 @@ class Scaling:
 
         candidates = (factors(cover)[1:] if cover else []) + (factors(within)[:1] if within else [])
         if self.closest:
-            candidates = [min(factors(self.closest), key=lambda it: (abs(1 - it[0]), it[1]))]
+            candidates = [
+                min(factors(self.closest), key=lambda entry: (abs(1 - entry[0]), entry[1]))
+            ]
         factor, reference_axis, target = min(candidates, key=lambda candidate: candidate[0])
         if only_shrinks and factor >= 1:
             return size
@@ -115,7 +117,7 @@ class Window:
         return self.value * sides[self.kind]
 
     def apply(self, size, axis):
-        """Returns where it begins on the image, which is below 0 if it pads, and its length."""
+        """Returns the window's start on `axis`, which is negative if it pads, and its length."""
         length = max(ROUNDINGS[self.rounding](self.exact_length(size, axis)), 1)
         if self.center:
             return self.around_center(size[axis], math.floor(length), axis)
@@ -166,7 +168,7 @@ class Placement(NamedTuple):
 
 @lru_cache(maxsize=1 << 12)
 def plan(steps, size):
-    """Returns the placements of all steps for the rows of an image, and those for its columns."""
+    """Returns the placements of all steps for the rows of an image, and for its columns."""
     rows = []
     columns = []
     for scaling, window in steps:

@@ -44,7 +44,10 @@ def describe_window(window, fill):
 
 
 def describe(steps, fill, values):
-    """`fill` is the red, green and blue of the padding, or None if there is never any."""
+    """Returns a phrase that describes the resize, crop, padding, channels and value range.
+
+    `fill` is the red, green and blue of the padding, or None if there is never any.
+    """
     parts = []
     for scaling, window in steps:
         parts += [describe_scaling(scaling)] if scaling else []

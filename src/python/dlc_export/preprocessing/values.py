@@ -30,7 +30,7 @@ def call(function, image):
 
 
 def run(function, image):
-    """Like `call`, but the function may change `image`."""
+    """Returns the function's array and mask like `call`, but lets the function change `image`."""
     with warnings.catch_warnings():
         # Synthetic images provoke divisions by zero, and Pillow's advice on palettes.
         warnings.simplefilter("ignore")
@@ -79,7 +79,10 @@ class Values:
         self.measure_colors([self.to_planes(array) for array in (black, white, *primaries)])
 
     def measure_flat_shape(self, black, white):
-        """Gray noise is the same in all channels, and vertical stripes are the same in all rows."""
+        """Finds the height, the width and the channels of a tensor that is flattened.
+
+        Gray noise is the same in all channels, and vertical stripes are the same in all rows.
+        """
         span = np.where(white == black, np.nan, white.astype(float) - black)
         noise = np.random.default_rng(0).integers(0, 256, SOLID_SIZE, np.uint8)
         noise, stripes = (
@@ -130,7 +133,10 @@ class Values:
         self.set_mixing(np.eye(3) if self.channels == 3 else np.array(GRAYS[:1]))
 
     def set_mixing(self, measured):
-        """`measured` is [planes, 3]: the share of red, green and blue in each plane."""
+        """Chooses RGB, BGR or the kind of gray that is closest to `measured`.
+
+        `measured` is [planes, 3]: the weights of red, green and blue in each plane.
+        """
         options = [(False, gray) for gray in GRAYS]
         if self.channels == 3:
             options = [(False, None), (True, None), *options]
@@ -144,7 +150,7 @@ class Values:
         self.mixing = matrix(best)
 
     def to_planes(self, array):
-        """Returns [height, width, planes]."""
+        """Rearranges an array of the function to float32 [height, width, planes]."""
         array = array.reshape(self.flat_shape) if self.is_flat else array
         if self.lacks_channel_axis:
             return array[..., None].astype(np.float32)

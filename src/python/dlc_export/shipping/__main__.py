@@ -104,7 +104,7 @@ def read_archive(path):
 
 
 def write_archive(path, files):
-    """The archive has no times and no owners, so equal graphs give equal bytes."""
+    """Writes `files` as a tar.gz without times or owners, so that equal graphs give equal bytes."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as archive:
         for name, data in sorted(files.items()):

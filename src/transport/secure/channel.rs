@@ -333,8 +333,9 @@ impl Read for Channel {
             payload.resize(length.max(payload.len()), 0);
             let opened = self.open_record(length, &mut payload);
             self.payload = payload;
-            self.consumed = 0;
+            // The payload of a record that was rejected must not become readable.
             self.filled = opened?;
+            self.consumed = 0;
         }
         let count = buffer.len().min(self.filled - self.consumed);
         buffer[..count].copy_from_slice(&self.payload[self.consumed..self.consumed + count]);
@@ -471,8 +472,18 @@ pub(crate) mod tests {
             let mut channel = accept(accepted, &keyring(&[1]))
                 .map_err(|error| io::Error::other(error.to_string()))?;
             let mut all = Vec::new();
-            channel.read_to_end(&mut all)?;
-            Ok(all)
+            // A buffer of one byte makes the channel decrypt into its own buffer.
+            let mut byte = [0];
+            loop {
+                match channel.read(&mut byte) {
+                    Ok(0) => return Ok(all),
+                    Ok(_) => all.extend(byte),
+                    Err(error) => {
+                        assert_eq!(channel.consumed, channel.filled, "rejected bytes are readable");
+                        return Err(error);
+                    }
+                }
+            }
         });
         let client = std::thread::spawn(move || {
             let mut channel = Channel::connect(connected, &keyring(&[1]), SECOND)?;

@@ -143,7 +143,7 @@ pub(crate) fn tail(
         |row: &Row| dlc_table::row_json(&row.file, &row.outcome, row.kept.as_ref(), &schema);
     let rows: io::Result<Vec<Value>> = rows.iter().map(describe).collect();
     let rows = rows.map_err(EncodeError)?;
-    command_output(text, json!({ "rows": rows, "may_lack_rows": false }))
+    command_output(text, json!({ "rows": rows }))
 }
 
 fn csv_without_header(rows: &[Row], schema: &Schema, model: &ModelKey) -> io::Result<String> {

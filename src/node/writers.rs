@@ -215,7 +215,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
             rows: job.row_count,
             claimed: job.inputs.claimed(),
             unchanged: writing.unchanged,
-            skipped: listing.map_or(0, |listing| listing.skipped.total()),
+            skipped: job.skipped().total(),
         })
     };
     Some(WriterOrders {

@@ -10,6 +10,7 @@ use crate::directory::Root;
 use crate::error::{FileError, RootError, SourceError};
 use crate::labels::{LABELS_FILE, Labels, LabelsError};
 use crate::names::{has_data_extension, has_image_extension, shard_format};
+use crate::parallel::in_parallel;
 use crate::store::{Entries, Entry, EntryKind, Skip, Store};
 
 /// Bytes needed to detect a file's format.
@@ -63,16 +64,19 @@ fn examine_together(
     store: &dyn Store,
     mut entries: Vec<Result<Entry, RootError>>,
 ) -> Vec<Result<Entry, RootError>> {
-    std::thread::scope(|scope| {
-        for slot in &mut entries {
-            let Ok(entry) = slot.clone() else { continue };
-            if header_to_read(store, &entry).is_some() {
-                scope.spawn(move || *slot = examine(store, entry));
-            } else {
-                *slot = examine(store, entry);
-            }
+    let mut pending = Vec::new();
+    for (position, slot) in entries.iter_mut().enumerate() {
+        let Ok(entry) = slot.clone() else { continue };
+        if header_to_read(store, &entry).is_some() {
+            pending.push((position, entry));
+        } else {
+            *slot = examine(store, entry);
         }
-    });
+    }
+    let examined = in_parallel(&pending, |(_, entry)| examine(store, entry.clone()));
+    for ((position, _), entry) in pending.into_iter().zip(examined) {
+        entries[position] = entry;
+    }
     entries
 }
 

@@ -148,8 +148,8 @@ impl AtomicFile {
         Ok(file)
     }
 
-    /// Renames the temporary file to its final name. Does not sync it, because SDFS still has the
-    /// data.
+    /// Renames the temporary file to its final name. If the file is the only copy of its data, the
+    /// caller must sync it first.
     ///
     /// # Errors
     ///

@@ -48,8 +48,7 @@ pub fn download(
     let mut count = 0;
     let mut page = Cursor::Start.read(client, dataset)?;
     while !page.files.is_empty() {
-        // Skip the result files of jobs, which are stored in an internal format.
-        page.files.retain(|entry| entry.located.file.blob.name.role() == FileRole::User);
+        page.files.retain(is_user_file);
         count += page.files.len();
         bar.inc_length(page.files.len() as u64);
         for file in &page.files {
@@ -98,7 +97,14 @@ fn download_page(
             Some(_) => std::thread::sleep(LOCATE_RETRY_DELAY),
         }
         page = page.again.read(client, dataset)?;
+        page.files.retain(is_user_file);
     }
+}
+
+/// Returns whether a user has stored `entry`. The result files of jobs are not downloaded, because
+/// they have an internal format.
+fn is_user_file(entry: &DatasetFile) -> bool {
+    entry.located.file.blob.name.role() == FileRole::User
 }
 
 /// Tries each file of `page` once, and returns a result per file.

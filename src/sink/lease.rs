@@ -268,6 +268,7 @@ impl Lease {
                 self.record.summary = earlier.summary;
                 self.record.removed = earlier.removed;
                 self.record.settings.baseline_results = earlier.settings.baseline_results;
+                self.record.settings.dataset_format = earlier.settings.dataset_format;
                 self.save_record();
             }
         }

@@ -1,7 +1,10 @@
-//! P20. After every change of the destination, each result is still there, unless its input was read
-//! and is bad, or has vanished and left a copy. Whenever the manifest is complete, the parts have what
-//! a first run would write, or else an earlier result. A night computes nothing that it need not.
-//! A table shrinks by more than a tenth only with permission, and `--append` loses no result.
+//! Checks that repeated runs of a job leave the table that a first run would write (guarantee P20).
+//! A *night* is one such run, and a *result* is a row that is not an error row. After every change
+//! to the destination, each result must still exist, unless its input was read and is bad, or its
+//! input has vanished and a copy of the result was saved. Whenever the manifest is complete, each
+//! input has the row that a first run would write, or else an earlier result. A night computes only
+//! what it must. A table shrinks by more than a tenth only with permission, and `--append` loses no
+//! result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,20 +21,24 @@ use super::storage::MemoryStorage;
 use crate::event_loop::Sim;
 use crate::network::HostId;
 use crate::poison;
+use crate::skipped_checks::Coverage;
 
-/// What the checks remember.
+/// The earlier states of the table, with which the checks compare each change.
 #[derive(Clone, Default)]
 pub struct History {
-    /// The nights that have had a complete manifest, each with its rows.
+    /// The runs (nights) that have written a complete manifest, each with the table's rows then.
     completed: Vec<(Night, Vec<Row>)>,
-    /// Those whose results were all stale.
+    /// The completed runs (nights) after which every result in the table was stale.
     outages: Vec<Night>,
     /// The rows before the latest change.
     rows: Vec<Row>,
-    /// The number of results with which the next night is compared.
+    /// The number of results against which the next run's shrinking of the table is measured.
     baseline: usize,
-    /// Whether some night has had to keep the results of vanished inputs.
+    /// Whether some run has kept the results of vanished inputs, because the table would otherwise
+    /// have shrunk too much.
     pub has_protected: bool,
+    /// How the counts of the latest repeated run were checked. The simulator takes this value.
+    pub coverage: Option<Coverage>,
 }
 
 fn named<'a>(rows: &'a [Row], name: &'a str) -> impl Iterator<Item = &'a Row> {
@@ -55,7 +62,7 @@ impl History {
         self.completed.iter().any(|(completed, _)| *completed == night)
     }
 
-    /// Checks the destination after the `writer` of a night has made this `change`.
+    /// Checks the destination after a `change`. `writer` is the run (night) that made the change.
     pub fn check(
         &mut self,
         storage: &MemoryStorage,
@@ -90,12 +97,17 @@ impl History {
                 if is_protected && manifest["removed"] != 0 {
                     return Err(format!("{night:?} has made the table shrink: {manifest}"));
                 }
-                check_counts(night, before, &rows, &manifest, is_protected)?;
+                self.coverage = Some(check_counts(night, before, &rows, &manifest, is_protected)?);
                 self.has_protected |= is_protected;
                 is_protected
             }
+            _ if night.number == 0 => false,
             // An unfinished night may have changed the table, and with it the baseline.
-            _ => must_protect(night, usize::MAX, &rows) && night.number > 0,
+            _ => {
+                self.coverage =
+                    Some(Coverage::Skipped("skipped after a night that did not complete"));
+                must_protect(night, usize::MAX, &rows)
+            }
         };
         check_surplus(night, &rows, is_protected)?;
         self.baseline = check_baseline(&rows, &manifest, is_protected)?;
@@ -116,8 +128,9 @@ fn occurrences(night: Night) -> BTreeMap<String, (Input, usize)> {
     groups
 }
 
-/// Returns whether a night may not remove its vanished inputs, because it would leave too few of the
-/// `baseline` results. Whether `rows` still has those inputs makes no difference.
+/// Returns whether `night` must keep the results of its vanished inputs, because removing them
+/// would leave too few of the `baseline` results. The answer is the same whether or not `rows`
+/// still has those inputs.
 fn must_protect(night: Night, baseline: usize, rows: &[Row]) -> bool {
     let inputs = occurrences(night);
     let mut left = 0;
@@ -131,7 +144,8 @@ fn must_protect(night: Night, baseline: usize, rows: &[Row]) -> bool {
     is_too_few && !night.may_shrink() && !night.is_appending()
 }
 
-/// Returns the baseline in the `manifest`. Only a protected table keeps an earlier baseline.
+/// Checks and returns `baseline_results` of the `manifest`. It must equal the number of results,
+/// unless the table was protected from shrinking and so keeps an earlier baseline.
 fn check_baseline(rows: &[Row], manifest: &Value, is_protected: bool) -> Result<usize, String> {
     let results = rows.iter().filter(is_result).count();
     let baseline = manifest["baseline_results"].as_u64().unwrap_or_default() as usize;
@@ -207,14 +221,15 @@ fn check_surplus(night: Night, rows: &[Row], is_protected: bool) -> Result<(), S
     Ok(())
 }
 
-/// Compares the counts of a night with the rows that the night `before` has left.
+/// Checks the counts in the `manifest` of `night` against `before`, the rows that the previous run
+/// left.
 fn check_counts(
     night: Night,
     before: &[Row],
     rows: &[Row],
     manifest: &Value,
     is_protected: bool,
-) -> Result<(), String> {
+) -> Result<Coverage, String> {
     let mut computed = rows.iter().filter(|row| night.unread_paths().contains(&row.file)).count();
     let mut unchanged = 0;
     let mut stale = 0;
@@ -228,13 +243,16 @@ fn check_counts(
             is_comparable && row.outcome == input.prediction()
         };
         let is_poison = named(rows, &input.name).any(|row| row.outcome == poison::crash_row());
-        // The surplus rows of a repeated entry may have other revisions, and it may claim any of them.
+        // An entry that a list repeats may have earlier rows of different revisions. The run may
+        // reuse any of those rows, so the counts cannot be predicted.
         let mut namesakes = named(before, &input.name).filter(is_result).map(is_current);
         let first = namesakes.next();
         let is_ambiguous = namesakes.any(|other| Some(other) != first)
             || night.is_appending() && first.is_some() && earlier.is_none();
         match earlier.map(|at| results.remove(at)) {
-            _ if is_ambiguous || is_poison && !input.is_readable() => return Ok(()),
+            _ if is_ambiguous || is_poison && !input.is_readable() => {
+                return Ok(Coverage::Skipped("skipped for an ambiguous input"));
+            }
             Some(row) if is_current(row) => unchanged += 1,
             Some(row) if !input.is_readable() => {
                 stale += 1;
@@ -264,10 +282,11 @@ fn check_counts(
     if counts.iter().any(|(name, count)| manifest[name] != *count) {
         return Err(format!("{night:?} should have {counts:?}, but the manifest is {manifest}"));
     }
-    Ok(())
+    Ok(Coverage::Full)
 }
 
-/// Returns whether the night `before` has found that tonight's version of an input is undecodable.
+/// Returns whether the previous run's rows, `before`, show that the revision of the input `name` in
+/// `night` is undecodable.
 fn is_known_undecodable(night: Night, before: &[Row], name: &str) -> bool {
     let listed = night.list_all().into_iter().find(|file| file.key == name);
     let revision = listed.and_then(|file| file.identity).map(|identity| identity.revision);
@@ -277,7 +296,8 @@ fn is_known_undecodable(night: Night, before: &[Row], name: &str) -> bool {
     })
 }
 
-/// P7: while a run adds parts, a reader finds no row of that run twice.
+/// Checks that no input has two rows in the parts of the run with this `first_epoch` (guarantee
+/// P7).
 pub fn check_written_once(storage: &MemoryStorage, first_epoch: u32) -> Result<(), String> {
     let mut inputs = BTreeSet::new();
     for row in storage.rows_of_epoch(first_epoch) {
@@ -289,7 +309,7 @@ pub fn check_written_once(storage: &MemoryStorage, first_epoch: u32) -> Result<(
 }
 
 impl Sim {
-    /// Checks an ended job with parts, as the `leader` has it.
+    /// Checks an ended job that writes a table (`--out DIR/`), according to the state of `leader`.
     pub fn find_parts_error(&self, leader: HostId, job: &Job) -> Result<(), String> {
         let id = job.id;
         let catalog = &self.hosts[leader].process().expect("the leader runs").node.state().catalog;

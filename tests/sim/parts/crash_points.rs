@@ -1,7 +1,8 @@
 //! Stops a node at each step around the staging, the commit and the rename of a part.
 //!
-//! Four nodes run a first and a repeated night. One node cannot write to the destination, and one
-//! is so slow that others duplicate its tasks. The checks of every run apply (P7 and P20).
+//! Four nodes run a job, and then run it again on a changed dataset. One node cannot write to the
+//! destination, and another node is so slow that others duplicate its tasks. The usual checks
+//! apply: one row per input (guarantee P7), and the table that a first run would write (P20).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::workload::Operation;
 
 const NODES: usize = 4;
 const SLOW_NODE: HostId = 3;
-/// The failure detector removes a node within this time.
+/// How long a stopped node stays down. The failure detector removes the node within this time.
 const DOWNTIME: Duration = Duration::from_secs(7);
 
 type FaultKind = fn(HostId, Duration) -> Fault;
@@ -52,7 +53,7 @@ impl Sim {
             Victim::LeaseHolder => self.parts.last_writer,
             Victim::Coordinator => self.leader().expect("no fault has happened yet"),
         };
-        // The caller may be in the middle of that node's outputs.
+        // The fault is deferred, because the caller may still be handling that node's outputs.
         self.after(Duration::ZERO, move |sim| sim.inject(fault(host, DOWNTIME)));
     }
 }

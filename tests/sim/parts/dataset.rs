@@ -1,4 +1,5 @@
-//! A dataset that changes from night to night: inputs appear, change, fail, cannot be read and vanish.
+//! A dataset that changes between the runs of a job, which are called *nights*: inputs appear,
+//! change, fail, become unreadable and vanish.
 //!
 //! Everything follows from the name of the night's dataset, so a job sees one version throughout.
 
@@ -17,16 +18,16 @@ use dlc_protocol::types::Digest;
 use crate::node_io::expected_outcome;
 
 const DIRECTORY: &str = "/share/nightly";
-/// The number of files, or of entries in the lists.
+/// The number of *slots* in the dataset. A slot can hold one file, shard member or list entry.
 const SLOTS: u8 = 24;
-/// The slots of a *group*: one subdirectory, shard or list.
+/// The number of input slots in a *group*: one subdirectory, shard or list.
 const GROUP_SLOTS: u8 = 6;
 const PAGE_INPUTS: usize = 4;
 /// The entries of the lists name this many files, so some are repeated.
 const LISTED_FILES: u64 = 14;
 /// The error of an input that was read and is bad.
 pub const BAD_IMAGE: &str = "the image is damaged";
-/// The error of whatever cannot be examined or read.
+/// The error of an input or group that cannot be listed or read.
 pub const OUTAGE: &str = "its disk is not mounted";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,40 +37,41 @@ pub enum Shape {
     List,
 }
 
-/// One version of a dataset.
+/// One run of a job that is repeated nightly, and the version of the dataset that this run sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Night {
     pub seed: u64,
     pub number: u8,
 }
 
-/// What happens when an input is read. Its locator carries that as the size of the file.
+/// What happens when an input is read. The input's locator encodes this value as the size of the
+/// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
     Good,
     Bad,
     /// This revision of the image cannot be decoded, on any night.
     Undecodable,
-    /// The listing already knows that it cannot be read.
+    /// The input cannot be read, and the listing already finds that out.
     Missing,
-    /// Only its tasks find that out.
+    /// The input is listed normally, but tasks cannot read it.
     Denied,
 }
 
-/// An input, as one night has it.
+/// An input in one version of the dataset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Input {
-    /// The `file` of its row.
+    /// The input's name, which is the `file` column of its row.
     pub name: String,
     pub truth: Option<String>,
     pub revision: i64,
-    /// Whether the listing learns that revision.
+    /// Whether the listing learns the input's `revision`.
     pub is_examined: bool,
     pub health: Health,
 }
 
 impl Input {
-    /// Returns its row if it is good.
+    /// Returns the outcome that this input has if it can be read and decoded.
     pub fn prediction(&self) -> Outcome {
         prediction(&self.name, self.revision)
     }
@@ -87,7 +89,8 @@ fn prediction(name: &str, revision: i64) -> Outcome {
     expected_outcome(Digest::of(format!("{name} {revision}").as_bytes()))
 }
 
-/// Computes an input of any night. Returns `None` if `locator` belongs to another dataset.
+/// Returns the outcome of an input of the nightly dataset. Returns `None` if `locator` belongs to
+/// another dataset.
 pub fn outcome_of(locator: &Locator) -> Option<Outcome> {
     let Locator::Bytes(FilePart { path, stamp, .. }) = locator else { return None };
     let name = Some(path.to_string()).filter(|name| name.starts_with("nightly-"))?;
@@ -142,18 +145,21 @@ impl Night {
         self.draw(event, self.number, item, one_in) == 0
     }
 
-    /// A file may return to an earlier revision.
+    /// Returns the revision of the file or shard `unit` in this night. An earlier revision may
+    /// return.
     fn revision(self, unit: u8) -> i64 {
         // Each revision lasts three nights, which begin at different times for different files.
         self.draw("revision", (self.number + unit) / 3, unit, 2) as i64
     }
 
-    /// A shard that is being copied has a revision of its own.
+    /// Returns the revision of `shard` in this night. A damaged shard gets a unique revision, as if
+    /// it were still being copied.
     fn shard_revision(self, shard: u8) -> i64 {
         self.damage(shard).map_or(self.revision(shard), |_| 2 + i64::from(self.number))
     }
 
-    /// Returns the slot from which a group cannot be listed. An outage hides all groups.
+    /// Returns the first slot of `group` that cannot be listed, or `None` if the group is intact.
+    /// An outage hides all groups.
     fn damage(self, group: u8) -> Option<u8> {
         let intact = match self.shape() {
             _ if self.happens("outage", 0, 16) => 0,
@@ -164,14 +170,16 @@ impl Night {
         Some(group * GROUP_SLOTS + intact)
     }
 
-    /// Returns the names of the groups that cannot be listed completely.
+    /// Returns the names of the groups (subdirectories, shards or lists) that cannot be listed
+    /// completely.
     pub fn unread_paths(self) -> Vec<String> {
         let damaged = (0..SLOTS / GROUP_SLOTS).filter(|group| self.damage(*group).is_some());
         damaged.map(group_name).collect()
     }
 
-    /// Returns whether a damaged group may have the input with this name. A night without any input
-    /// may lack a mount, so it removes nothing either.
+    /// Returns whether the input `name` may be in a group that could not be listed completely.
+    /// Without `--append`, this also holds if the night has no inputs, because a mount may be
+    /// missing.
     pub fn is_below_unread_path(self, name: &str) -> bool {
         let is_empty = !self.is_appending() && self.inputs().is_empty();
         is_empty
@@ -190,7 +198,7 @@ impl Night {
         {
             Health::Undecodable
         } else if self.happens("denials", 0, 6) && self.happens("denied", file, 3) {
-            // Few nights have these, because their retries take the time of further nights.
+            // Denied inputs are rare, because their retries delay the following nights.
             Health::Denied
         } else if self.happens("fails", file, 12) {
             Health::Bad
@@ -242,7 +250,8 @@ impl Night {
         NamedIdentity { identity: self.shard_identity(shard), name: group_name(shard) }
     }
 
-    /// Returns the input or the damage in `slot`, as a listing has it.
+    /// Returns the listing's entry for `slot`: an input, or an unread path if the group's damage
+    /// begins at that slot.
     fn listed(self, slot: u8) -> Option<ListedFile> {
         let group = slot / GROUP_SLOTS;
         if self.damage(group) == Some(slot) {

@@ -1,14 +1,19 @@
-//! Jobs that write parts (P20). The same command runs on several *nights*, over a dataset that
-//! changes in between, while writers are paused and their storage fails.
+//! Jobs that write a table as *parts* (files of rows) with `--out DIR/`. A completed job must leave
+//! the table that a first run would write (guarantee P20). The same command runs on several
+//! *nights*, over a dataset that changes in between, while writers are paused and their storage
+//! fails.
 //!
 //! `dataset` has the inputs, `storage` the destination, and `checks` what must hold for it.
-//! `takeovers` runs writers without a cluster, and stops one at every step. `staging` has the
+//! `lone_writer` runs a writer without a cluster, `scripts` shows each of its steps, and
+//! `takeovers` stops the writer at every step. `staging` has the
 //! threads that write the parts of workers, and `crash_points` stops a node at each step of such a
 //! part.
 
 mod checks;
 mod crash_points;
 mod dataset;
+mod lone_writer;
+mod scripts;
 mod staging;
 mod storage;
 mod takeovers;
@@ -32,10 +37,12 @@ use crate::clients::model_key;
 use crate::event_loop::{BootId, Sim};
 use crate::faults::Fault;
 use crate::network::HostId;
+use crate::skipped_checks::RUN_COUNTS;
 use crate::workload::{HEAL_AT, Operation, Plan};
 
 pub const ROOT: &str = "/out/table";
-/// When each night begins, in seconds. One that finds the last one running is refused.
+/// When each run (night) is submitted, in seconds. A run is refused while the previous run is
+/// unfinished.
 const NIGHTS: [u64; 7] = [11, 16, 22, 28, 35, 44, 50];
 
 /// The destination, and the writer threads of all nodes.
@@ -45,13 +52,13 @@ pub struct Parts {
     history: History,
     threads: BTreeMap<u64, WriterThread>,
     thread_count: u64,
-    /// The thread that gets the orders for a job.
+    /// For each process and job, the key of the writer thread that gets the job's orders.
     mailboxes: BTreeMap<(BootId, JobId), u64>,
     /// The threads whose next step is scheduled without delay.
     busy: BTreeSet<u64>,
-    /// Set in a scenario, which has this fault and no random ones.
+    /// The only fault of a scripted scenario. While it is set, writers get no random faults.
     crash_point: Option<CrashPoint>,
-    /// The node that has last worked on a part of its own.
+    /// The node that most recently took a step to store its own rows as a part.
     last_worker: HostId,
     /// The node whose writer has made the last step.
     last_writer: HostId,
@@ -60,16 +67,16 @@ pub struct Parts {
 struct WriterThread {
     writer: Writer,
     orders: WriterOrders,
-    /// Only the latest scheduled step is made.
+    /// The number of steps scheduled so far. Only the most recently scheduled step runs.
     step_count: u64,
 }
 
-/// Returns the writable directories of a node. One in four has none.
+/// Returns the writable directories of a node. One node in four has none.
 pub fn writable_of(id: HostId) -> Vec<String> {
     if id % 4 == 1 { Vec::new() } else { vec!["/out".into()] }
 }
 
-/// For every third seed, adds the nights.
+/// For every third seed, adds the repeated runs (nights) of a job to `plan`.
 pub fn add_to_plan(plan: &mut Plan, seed: u64) {
     if seed % 3 != 1 {
         return;
@@ -125,7 +132,8 @@ impl Sim {
         }
     }
 
-    /// The thread goes on for a while, as if its node were slow to learn the news.
+    /// Stops the writer of `job` on node `id`. The thread keeps running for up to a second, as if
+    /// it were slow to notice the order.
     pub fn stop_writer(&mut self, id: HostId, job: JobId) {
         let key = self.parts.mailboxes.remove(&(self.boot_id(id), job)).expect("it was started");
         let delay = self.streams.devices.duration_between(Duration::ZERO, Duration::from_secs(1));
@@ -197,6 +205,9 @@ impl Sim {
             change.as_ref().map_or(Ok(()), |change| history.check(storage, night, change));
         if history.completed_count() > completed {
             self.count(if completed == 0 { "first runs checked" } else { "repeated runs checked" });
+        }
+        if let Some(coverage) = self.parts.history.coverage.take() {
+            self.count_case(&RUN_COUNTS, coverage);
         }
         self.check_ok("P20", checked);
         if let Some(change) = change {

@@ -16,13 +16,13 @@ use dlc_sink::{
     Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout,
 };
 
-/// What happens to the next change.
+/// The fault to inject into the next change of the destination.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mishap {
     #[default]
     None,
     Fails,
-    /// It is made, but its response is lost.
+    /// The change takes effect, but its response is lost.
     FailsAfterwards,
 }
 
@@ -141,7 +141,7 @@ pub struct MemoryEnvironment<'a> {
     pub stored: BTreeMap<BlobId, Arc<[u8]>>,
 }
 
-/// A file ends with its encoded rows, and their size.
+/// Decodes the rows of a simulated part file, which ends with the encoded rows and their size.
 fn decode_rows(file: &[u8]) -> Vec<Row> {
     let (rest, size) = file.split_last_chunk().expect("a part");
     decode(&rest[rest.len() - usize::from_le_bytes(*size)..]).expect("a part")
@@ -169,7 +169,7 @@ impl Environment for MemoryEnvironment<'_> {
     }
 }
 
-/// Stands in for Parquet.
+/// A simple encoder of rows, which stands in for Parquet.
 pub struct PlainEncoder;
 
 impl Encoder for PlainEncoder {

@@ -1,5 +1,6 @@
-//! Availability check (P10, P13): as long as a majority of the voters is healthy, every request is
-//! answered in time. `history` checks the content of the responses.
+//! Availability check (guarantees P10 and P13): as long as a majority of the voters is healthy,
+//! every request is answered in time. The module `history` in `tests/checkers` checks the content
+//! of the responses.
 //!
 //! A node is healthy if it is running, can write to its disk, and can reach the leader (or all
 //! other healthy nodes while there is no leader). A departed voter does not justify an outage if
@@ -14,7 +15,7 @@ use crate::event_loop::Sim;
 use crate::network::HostId;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// Older samples are dropped. They cover 50 s, which is longer than any client waits.
+/// The number of health samples that are kept. They cover 50 s, longer than any client waits.
 const SAMPLES_MAX: usize = 200;
 /// Time that a node may take to recover from a fault.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
@@ -127,7 +128,8 @@ impl Sim {
         healthy
     }
 
-    /// Checks a finished request that was sent to `host` at `started`, whether answered or not.
+    /// Checks that a request, sent to `host` at `started`, was answered in time if the cluster was
+    /// healthy enough. Called when the request ends, with or without an answer.
     pub fn check_availability(
         &mut self,
         command: &'static str,
@@ -138,8 +140,9 @@ impl Sim {
         // Each new leader may need the full time again.
         let leaders = 1 + self.checker.elections_since(started);
         let mut deadline = started + LATENCY_MAX * leaders;
-        // P3 makes a put wait for a member until its failure is detected. If the member is cut off
-        // while the put already waits for another fault, that takes the full time again.
+        // Durability (P3) makes a put wait for a member until its failure is detected. If the
+        // member is cut off while the put already waits for another fault, that takes the full time
+        // again.
         if let Some(cut_off) = self.checker.last_partition_begin().filter(|_| command == "put") {
             deadline = deadline.max(cut_off + LATENCY_MAX);
         }

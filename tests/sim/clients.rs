@@ -324,7 +324,7 @@ impl Sim {
         });
     }
 
-    /// Reports an `Err` as a violation.
+    /// Reports a violation of `invariant` if `result` is an error.
     pub fn check_ok(&mut self, invariant: &'static str, result: Result<(), String>) {
         if let Err(message) = result {
             self.report_violation(invariant, message);

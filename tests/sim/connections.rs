@@ -34,9 +34,9 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Debug)]
 pub enum PeerState {
     Down,
-    /// Holds the queued messages.
+    /// A connection attempt is in progress, and these messages wait for it.
     Connecting(VecDeque<PeerMessage>),
-    /// Holds the connection's id in [`Connections`].
+    /// The connection is established, and has this id in [`Connections`].
     Up(u64),
 }
 

@@ -253,7 +253,7 @@ impl Sim {
         }
     }
 
-    /// P4: the history of each file, and that of the job list, must be linearizable.
+    /// Checks that the histories of each file and of the job list are linearizable (guarantee P4).
     fn check_histories(&mut self) {
         let files = self.clients.histories.iter();
         let named = files.map(|(name, history)| (name.to_string(), history));

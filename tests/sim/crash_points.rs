@@ -42,7 +42,7 @@ pub fn apply_scenario(plan: &mut Plan) {
 }
 
 impl Sim {
-    /// Counts the current event as a step, and crashes three nodes at the chosen one.
+    /// Counts the current event as a step, and crashes three nodes at the plan's `crash_step`.
     pub fn count_step(&mut self) {
         if self.now < Time(0) + WINDOW_START || self.now >= Time(0) + WINDOW_END {
             return;

@@ -1,7 +1,7 @@
 //! An uploaded dataset that clients replace and delete while jobs run on it.
 //!
 //! Uploads overlap in time and in their file names, and some are interrupted. The inputs of every
-//! job must be exactly one complete upload (P7), and the last one must survive (P11).
+//! job must be exactly one complete upload (P7), and the last upload must survive (P11).
 
 use std::time::Duration;
 
@@ -16,9 +16,10 @@ use crate::workload::{HEAL_AT, Operation};
 const NAME: &str = "photos";
 /// The number of file names that the uploads choose from.
 const FILE_COUNT: u64 = 16;
-/// Maximum number of files in an `Append`. Real ones are larger, which would hide their boundaries.
+/// Maximum number of files in an `Append`. Real batches are larger, which would hide their
+/// boundaries.
 const BATCH_FILES_MAX: u64 = 5;
-/// How often a client sends a request that gets no answer.
+/// Maximum number of times that a client sends a request that gets no answer.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// A command that changes the dataset.
@@ -42,7 +43,7 @@ struct Upload {
     began: Time,
     /// The numbers of the files that are still to append.
     remaining: std::ops::Range<u64>,
-    /// Whether the client ends instead of committing.
+    /// Whether the client exits instead of committing the upload.
     is_interrupted: bool,
     /// The appended files, each with its number.
     files: Vec<(u64, DatasetEntry)>,
@@ -227,7 +228,8 @@ impl Sim {
         });
     }
 
-    /// P7: each job on the dataset has the files and labels of one complete upload.
+    /// Checks that each job on the dataset has the files and labels of exactly one complete upload
+    /// (guarantee P7).
     pub fn check_dataset_jobs(&self, leader: HostId) -> Result<(), String> {
         let history = &self.clients.dataset;
         let state = self.hosts[leader].process().expect("the leader runs").node.state();
@@ -246,7 +248,8 @@ impl Sim {
         Ok(())
     }
 
-    /// P11: the dataset is a complete upload that no acknowledged one has followed.
+    /// Checks that the final dataset is a complete upload, and that no later upload was
+    /// acknowledged (guarantee P11).
     pub fn check_final_dataset(&self, leader: HostId) -> Result<(), String> {
         let history = &self.clients.dataset;
         let state = self.hosts[leader].process().expect("the leader runs").node.state();

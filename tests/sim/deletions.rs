@@ -95,8 +95,8 @@ impl Sim {
     /// Checks that enough replicas remain when node `id` starts deleting these.
     pub fn check_deletion(&mut self, id: HostId, blobs: &[BlobId]) {
         let me = self.hosts[id].process().expect("node is running").server_id.clone();
-        // The leader permits its own deletions without sending a message. But like any node, it also
-        // discards a replica that was reported corrupt while it fetched it again (seed 6992).
+        // The leader permits its own deletions without sending a message. But like any node, it
+        // also discards a replica that was reported corrupt while it fetched it again (seed 6992).
         let is_undamaged =
             |blob: &&BlobId| !self.checker.deletions.lost.contains(&(**blob, me.storage));
         let released: Vec<BlobId> = blobs.iter().filter(is_undamaged).copied().collect();

@@ -22,9 +22,10 @@ use dlc_raft::{LogWrite, PersistentState};
 pub struct Replica {
     pub bytes: Arc<[u8]>,
     pub digest: Digest,
-    /// Survives a crash.
+    /// Whether the replica has been synced, and so is sure to survive a crash.
     pub synced: bool,
-    /// Only detected on read: `bytes` and `digest` keep their original values.
+    /// Whether the replica is corrupt. Only a read detects this, because `bytes` and `digest` keep
+    /// their original values.
     pub corrupt: bool,
 }
 
@@ -40,7 +41,7 @@ pub struct StoredIdentity {
 
 #[derive(Debug)]
 pub struct Disk {
-    /// Regenerated when the disk is wiped.
+    /// The id of this disk, which is regenerated when the disk is wiped.
     pub storage: StorageId,
     pub identity: StoredIdentity,
     /// The synced log.

@@ -20,7 +20,7 @@ use crate::workload::HEAL_AT;
 
 /// Minimum and maximum duration of a full scrub pass.
 const SCRUB_INTERVAL: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(8));
-/// A replica is only destroyed while this many intact ones exist on other disks.
+/// A replica is only destroyed while this many intact replicas exist on other disks.
 const OTHER_REPLICAS_MIN: usize = 2;
 /// How often a node checks for free space, and retries a failed write of its identity.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,17 +28,19 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The faults of one disk, each with its end time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskFaults {
-    /// No write completes.
+    /// The time until which no write completes.
     hangs_until: Time,
-    /// Each write takes this much longer.
+    /// The extra latency of each write, and when that fault ends.
     slow: (Duration, Time),
-    /// This percentage of replica writes fail. At 100 the disk is full, and the identity cannot be
-    /// written either. The log keeps working, because it has reserved its space.
+    /// The percentage of replica writes that fail, and when that fault ends. At 100 the disk is
+    /// full, and the identity cannot be written either. The log keeps working, because it has
+    /// reserved its space.
     full: (u64, Time),
 }
 
-/// Guarantee P13. Runs the `steps` scenario (six nodes, a job over 20 files) without its faults,
-/// while the disks of the leader and two other nodes are full.
+/// Checks that full disks do not stop a job (guarantee P13). Runs the scenario of `crash_points`
+/// (six nodes, a job over 20 files) without its faults, while the disks of the leader and two other
+/// nodes are full.
 #[test]
 fn a_job_ends_while_three_disks_are_full() {
     fn has_ended(sim: &Sim) -> bool {
@@ -60,7 +62,8 @@ fn a_job_ends_while_three_disks_are_full() {
     sim.after(Duration::from_secs(18), |sim| {
         let ended = has_ended(sim);
         let refused = sim.counter("writes refused");
-        // Each node's part may try each full disk once, before the node has announced that disk.
+        // Each node's part may try each full disk once, before the cluster has learned that the
+        // disk is full.
         let limit = 20 + 3 * sim.counter("parts that workers upload").min(sim.node_count as u64);
         if !ended || refused > limit {
             let message = format!(
@@ -77,10 +80,10 @@ fn a_job_ends_while_three_disks_are_full() {
     }
 }
 
-/// Guarantee P13. Five of six nodes are voters. The disks of two voters hang, and so does the sixth
-/// node's for a while. Then a third voter leaves, and the sixth node must take over its vote to
-/// preserve the quorum. Returns how many of six puts succeeded (three before the departure, three
-/// after), and any violation.
+/// Runs a scenario in which hung disks must not stop puts (guarantee P13). Five of six nodes are
+/// voters. The disks of two voters hang, and the sixth node's disk hangs for a while. Then a third
+/// voter leaves, and the sixth node must take over its vote to preserve the quorum. Returns how
+/// many of six puts succeeded (three before the departure, three after), and any violation.
 pub fn put_while_disks_hang_and_a_voter_leaves(
     failpoint: Option<Failpoint>,
 ) -> (u64, Option<Violation>) {
@@ -264,7 +267,8 @@ impl Sim {
         self.after_in_process(RETRY_INTERVAL, boot, move |sim| sim.check_disk_space(boot, is_full));
     }
 
-    /// Models the disk thread, which persists the node's identity until the stored one is current.
+    /// Models the disk thread, which persists the node's identity until the copy on disk is
+    /// current.
     pub fn save_identity(&mut self, boot: BootId) {
         let host = &mut self.hosts[boot.0];
         let stored = host.disk.identity.clone();

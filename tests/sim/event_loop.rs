@@ -79,11 +79,11 @@ impl Ord for Event {
 
 /// Independent random streams, so that an extra draw in one component does not perturb the others.
 pub struct RngStreams {
-    /// Inter-thread delays and the order of sources.
+    /// The stream for delays between threads, and for the order of event sources.
     pub channels: Rng,
-    /// State machine seeds and clock drift.
+    /// The stream for the seeds of state machines, and for clock drift.
     pub processes: Rng,
-    /// Disk and inference latencies, and which writes survive a crash.
+    /// The stream for disk and inference latencies, and for which writes survive a crash.
     pub devices: Rng,
     pub workload: Rng,
     pub faults: Rng,
@@ -107,7 +107,7 @@ impl RngStreams {
 pub struct Sim {
     pub now: Time,
     queue: BinaryHeap<Reverse<Event>>,
-    /// Numbers of events scheduled and handled so far.
+    /// The number of events scheduled so far, which orders events that have the same time.
     scheduled: u64,
     pub handled: u64,
     /// The nodes, followed by the introducers.
@@ -131,7 +131,7 @@ pub struct Sim {
     pub steps: u64,
     /// The first violation.
     pub violation: Option<Violation>,
-    /// Ends the run. Set on convergence, or by a scripted scenario.
+    /// Whether the run is over. Set on convergence, or by a scripted scenario.
     pub finished: bool,
 }
 

@@ -17,9 +17,9 @@ use crate::invariants::{CRASH_DETECTION_MAX, DETECTION_MAX};
 use crate::network::{HostId, Network};
 use crate::workload::{HEAL_AT, OPERATIONS_FROM};
 
-/// A node only leaves after this long without another fault.
+/// How long the cluster must be free of node and link failures to count as settled.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// A put that started during disk faults has finished after this long.
+/// The longest time that a put takes if it starts during disk faults.
 const PUT_DURATION_MAX: Duration = Duration::from_secs(15);
 /// Polling interval while waiting for a node to leave.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

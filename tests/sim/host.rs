@@ -93,7 +93,7 @@ pub struct Process {
     last_arrivals: [Time; 3],
     /// When the log thread will have finished its queued writes.
     pub log_idle_at: Time,
-    /// The identity to persist. `Disk::identity` is the durable one.
+    /// The identity to persist. `Disk::identity` is the identity that is already on disk.
     pub identity: disk::StoredIdentity,
     /// Whether a write of the identity is in progress.
     pub is_saving_identity: bool,
@@ -361,7 +361,7 @@ impl Sim {
         }
     }
 
-    /// Resumes a paused process. The node thread notices the stall half of the time: a real one
+    /// Resumes a paused process. The node thread notices the stall half of the time: a real thread
     /// does if it was stopped while handling an input, but not if it was idle.
     pub fn resume(&mut self, id: HostId) {
         if let Some((since, _)) = self.hosts[id].paused.take() {
@@ -518,7 +518,8 @@ impl Sim {
                 });
             }
             Output::Run(assignment) => self.run_task(id, assignment),
-            // A real task may also be too far advanced to stop.
+            // The simulator never interrupts a task. A real task may also be too far advanced to
+            // stop.
             Output::NewCoordinator(..) => {}
             Output::StopTask => self.count("tasks of ended jobs"),
             Output::CheckSource { job, source } => self.check_source(id, job, &source),

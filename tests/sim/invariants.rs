@@ -1,8 +1,11 @@
-//! Online checks of guarantees P1, P2, P3, P8 and P10, and the fault conditions under which each
-//! one applies.
+//! Checks that run during the simulation, and the fault conditions under which each check applies.
+//! They cover these guarantees: failures are detected in time (P1), no live member is removed (P2),
+//! an acknowledged put is durable (P3), no task runs on two nodes (P8), and a term has at most one
+//! leader (P10).
 //!
-//! The other guarantees are checked elsewhere: P4 in `history`, P8 on a single node in `node_io`,
-//! P13 in `availability`, and P3, P4, P5 and P7 at the end of a run in `convergence`.
+//! Other guarantees are checked elsewhere: the order of versions (P4) in `history`, one task at a
+//! time per node (P8) in `node_io`, and service despite bad disks (P13) in `availability`. At the
+//! end of a run, `convergence` checks durability, order, repair (P5) and one row per input (P7).
 
 mod detection;
 mod durability;
@@ -26,35 +29,38 @@ use crate::event_loop::Sim;
 use crate::host::Process;
 use crate::network::HostId;
 
-/// P1: every live member detects a silent failure within this time. The guarantee is 5 s; the rest
-/// is slack for clock drift and inter-thread latency.
+/// The time within which every live member must detect a silent failure. Guarantee P1 says 5 s; the
+/// rest is slack for clock drift and inter-thread latency.
 pub const DETECTION_MAX: Duration = Duration::from_millis(5_300);
-/// P1: the same bound for a process crash, which closes its connections. The guarantee is 1 s.
+/// The time within which every live member must detect a process crash, which closes the process's
+/// connections. Guarantee P1 says 1 s; the rest is slack.
 pub const CRASH_DETECTION_MAX: Duration = Duration::from_millis(1_300);
-/// P2: a partition or long pause justifies removals for this long after it ends.
+/// How long after its end a partition or long pause still justifies the removal of a live member.
 const PARTITION_GRACE: Duration = Duration::from_secs(8);
-/// Name of the counter for removals that P2 exempts because of a partition or long pause.
+/// Name of the counter for removals of live members that are justified by a partition or long
+/// pause.
 pub const REMOVED_AFTER_PARTITION: &str = "removed: partition or long pause";
-/// P3: a disk that completes no write for this long counts as hung. Nodes allow 4 s on their own
+/// A disk that completes no write for this long counts as hung. Nodes allow 4 s on their own
 /// drifting clocks.
 const DISK_HANG_THRESHOLD: Duration = Duration::from_millis(3_950);
-/// P3: the leader stops waiting for a member that only it cannot reach. It allows 6 s since the
-/// last response, and packet loss may have delayed the responses just before the partition.
+/// The time after which a put need not wait for a member that the leader cannot reach. The leader
+/// allows 6 s since the last response, and packet loss may have delayed the responses just before
+/// the partition.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(5_200);
 /// After a partition heals, the leader hears from all members within this time: one connect timeout
 /// plus the backoff before the next attempt.
 const RECONNECT_MAX: Duration = Duration::from_millis(1_500);
 /// A healthy disk completes every write within this time.
 const DISK_LATENCY_MAX: Duration = Duration::from_millis(500);
-/// P3: all nodes learn within this time that a disk has recovered.
+/// The time within which all nodes learn that a disk has recovered.
 const DISK_RECOVERY_MAX: Duration = Duration::from_secs(4);
-/// P2 and P3 cover a node once this much time has passed since it joined.
+/// How long after joining a node may still be removed, or skipped by a put, without a violation.
 const JOIN_GRACE: Duration = Duration::from_millis(500);
-/// The longest pause that P2 covers.
+/// The longest pause that must not cause the removal of a member (guarantee P2).
 const TOLERATED_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A node's internal invariants are checked once per this many inputs to the node thread.
 const CHECK_INTERVAL: u64 = 32;
-/// P1 covers this many simultaneous failures.
+/// The most simultaneous failures for which detection must be timely (guarantee P1).
 const FAILURES_MAX: usize = 3;
 
 /// A violated guarantee or invariant.
@@ -79,7 +85,7 @@ struct NodeRecord {
     /// When the current process became a member.
     joined_at: Option<Time>,
     is_leaving: bool,
-    /// The node has completed `leave`, so nothing depends on it, and it has not rejoined.
+    /// Whether the node has completed `leave` and not rejoined, so that nothing depends on it.
     has_left: bool,
     /// When the process last started, crashed, paused or resumed.
     disrupted_at: Option<Time>,
@@ -112,7 +118,7 @@ struct Partition {
 }
 
 impl NodeRecord {
-    /// The node's leadership intervals. An open one ends at `to`.
+    /// The node's leadership intervals. An open interval ends at `to`.
     fn leader_intervals(&self, to: Time) -> Vec<(Time, Time)> {
         let intervals = self.leaderships.iter();
         intervals.map(|(begin, end)| (*begin, end.unwrap_or(to))).collect()
@@ -161,7 +167,8 @@ pub struct InvariantChecker {
     pub stalled_until: Time,
     /// Number of wiped disks plus departed nodes.
     pub lost_disks: u64,
-    /// `rebuild` ran on one side of a partition, so there are two logs and P10 does not hold.
+    /// Whether `rebuild` ran on one side of a partition. There are then two logs, so Raft's safety
+    /// properties (guarantee P10) do not hold.
     pub is_split_brain: bool,
     /// When intact replicas were lost or corrupted.
     pub replicas_lost_at: Vec<Time>,
@@ -276,7 +283,8 @@ impl InvariantChecker {
         (0..self.nodes.len()).filter(|id| self.nodes[*id].has_left).collect()
     }
 
-    /// Records the start of a pause. One that P2 does not cover counts as a partition.
+    /// Records the start of a pause. A pause longer than [`TOLERATED_PAUSE_MAX`] counts as a
+    /// partition.
     pub fn on_pause(&mut self, now: Time, id: HostId, duration: Duration) {
         let node = &mut self.nodes[id];
         node.disrupted_at = Some(now);
@@ -410,7 +418,8 @@ fn newly_applied(process: &Process) -> Vec<Entry> {
 }
 
 impl Sim {
-    /// P10: checks a node after each input to its node thread.
+    /// Checks Raft's safety properties (guarantee P10) after each input to a node's node thread,
+    /// and periodically the node's internal invariants.
     pub fn check_node(&mut self, id: HostId) {
         let Some(process) = self.hosts[id].process_mut() else {
             return;
@@ -450,7 +459,8 @@ impl Sim {
         self.check_leader(id, server, size, is_leader.then_some(term));
     }
 
-    /// P10: all nodes apply the same entry at each index (Raft's State Machine Safety).
+    /// Checks that all nodes apply the same entry at each index (Raft's State Machine Safety,
+    /// guarantee P10).
     fn check_applied(&mut self, id: HostId, new: Vec<Entry>) {
         for entry in new {
             if !self.checker.applied.contains_key(&entry.index) {
@@ -467,8 +477,8 @@ impl Sim {
         }
     }
 
-    /// P10: each term has at most one leader (Raft's Election Safety). `leader_term` is the node's
-    /// term if it is currently the leader.
+    /// Checks that each term has at most one leader (Raft's Election Safety, guarantee P10).
+    /// `leader_term` is the node's term if it is currently the leader.
     fn check_leader(
         &mut self,
         id: HostId,
@@ -516,7 +526,7 @@ impl Sim {
         count.copied().unwrap_or(0)
     }
 
-    /// P3: a node only acknowledges log entries that are synced to its disk.
+    /// Checks that a node only acknowledges log entries that are synced to its disk (guarantee P3).
     pub fn check_send(&mut self, id: HostId, message: &PeerMessage) {
         let PeerMessage::Raft(message) = message else {
             return;

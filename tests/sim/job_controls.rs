@@ -18,7 +18,8 @@ use crate::network::HostId;
 #[derive(Clone, Copy, Default)]
 struct JobControls {
     started: u64,
-    /// Commands that may still take effect. An unanswered command may do so at any time.
+    /// The number of commands that may still take effect. An unanswered command may do so at any
+    /// time.
     in_flight: u64,
     /// Whether no other command was in flight when the last one started.
     is_alone: bool,

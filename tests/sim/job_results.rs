@@ -1,5 +1,6 @@
-//! Checks of the files of jobs: each is committed with its replicas (P3), and the parts of a job
-//! have exactly one correct row per input (P7), which is no error row if the input is readable (P19).
+//! Checks of the files that jobs write. Each file is committed with enough replicas (guarantee P3).
+//! The result files (parts) of a job have exactly one correct row per input (P7), and a readable
+//! input gets no error row (P19).
 
 use std::collections::BTreeSet;
 
@@ -62,7 +63,8 @@ impl Sim {
         self.devices.jobs_with_losses.insert(job);
     }
 
-    /// P3: when the file of a job is first applied, half of the members must have synced it.
+    /// Checks that a job's file, when its log entry is first applied, is synced to half of the
+    /// members or to [`REPLICAS`] disks, whichever is fewer (guarantee P3).
     fn check_job_file_durability(&mut self, file: Option<UploadedFile>) {
         let Some(UploadedFile { blob, .. }) = file else { return };
         self.count("files of jobs committed");
@@ -82,7 +84,8 @@ impl Sim {
         }
     }
 
-    /// P7: checks the results of an ended job, as the `leader` has them.
+    /// Checks that an ended job has exactly one correct row per input (guarantee P7), according to
+    /// the state of `leader`.
     pub fn find_result_error(&self, leader: HostId, job: JobId) -> Result<(), String> {
         let state = self.hosts[leader].process().expect("the leader runs").node.state();
         let record = state.jobs.job(job).expect("the job is in the history");

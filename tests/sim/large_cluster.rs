@@ -1,4 +1,4 @@
-//! A scripted scenario with 200 members, which the random seeds are too small to show.
+//! A scripted scenario with 200 members. The clusters of the random seeds have at most nine nodes.
 
 use std::time::Duration;
 
@@ -8,10 +8,11 @@ use crate::workload::{Operation, Plan};
 
 const MEMBERS: usize = 200;
 const FILES: u64 = 1_000;
-/// Each machine runs one node with this seed.
+/// The seed of the scenario, chosen so that no two nodes share a machine.
 const SEED: u64 = 1;
 
-/// Two jobs run while workers, and then the coordinator, crash, and five members are cut off.
+/// Replaces the random plan: two jobs run while workers, and then the coordinator, crash, and five
+/// members are cut off.
 fn apply_scenario(plan: &mut Plan) {
     let seconds = Duration::from_secs;
     plan.node_count = MEMBERS;

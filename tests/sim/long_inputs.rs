@@ -20,7 +20,7 @@ pub type Progress = BTreeMap<JobId, BTreeMap<u32, u32>>;
 
 /// The long inputs of a run. Only jobs with even ids have any.
 pub struct LongInputs {
-    /// How many tasks each takes.
+    /// The number of tasks that each long input takes.
     tasks: u32,
     /// One in this many inputs is long.
     rarity: u32,
@@ -29,7 +29,7 @@ pub struct LongInputs {
 }
 
 impl LongInputs {
-    /// Every fifth seed has long inputs.
+    /// Configures the long inputs of a run. Only every fifth seed has any.
     pub fn for_seed(seed: u64) -> LongInputs {
         let tasks = if seed % 5 == 2 { 4 } else { 1 };
         LongInputs { tasks, rarity: 7, starts: BTreeMap::new() }
@@ -108,7 +108,8 @@ fn long_inputs_stay_on_their_nodes_and_leave_time_for_another_job() {
     }
 }
 
-/// In this seed, a new coordinator must compute a long input again that has become a control.
+/// Replays a seed in which a new coordinator must have a long input computed again after it has
+/// become a control (an input that is reread to tell an outage from a bad file).
 #[test]
 fn a_long_control_that_has_lost_its_row_is_finished() {
     let mut sim = Sim::with_plan(82, false, |_| {});

@@ -43,6 +43,7 @@ mod poison;
 mod rebuild;
 mod scenarios;
 mod shares;
+mod skipped_checks;
 mod temporary_datasets;
 mod trace;
 mod transfers;
@@ -63,7 +64,7 @@ use dlc_protocol::types::Time;
 use self::event_loop::Sim;
 use self::invariants::Violation;
 
-/// The sizes of the sweeps in `make test`. `make extended-test` runs larger ones.
+/// The number of random seeds in `make test`. `make extended-test` runs more.
 const SEEDS: u64 = 36;
 const STEPS: u64 = 30;
 
@@ -73,7 +74,7 @@ type Counts = BTreeMap<(&'static str, &'static str), u64>;
 /// The result of one run.
 struct RunReport {
     hash: u64,
-    /// Number of events inside the crash window of the `steps` scenario.
+    /// Number of events inside the crash window of the scenario in [`crash_points`].
     steps: u64,
     violation: Option<Violation>,
     counts: Counts,
@@ -217,9 +218,11 @@ fn random_seeds() {
     assert!(report.seeds > 0, "nothing to run: SEEDS is 0");
     let failed = report.violations.len();
     assert_eq!(failed, 0, "{failed} seeds violated an invariant");
+    skipped_checks::assert_rare(&report.counts);
 }
 
-/// Crashes three nodes at each of [`STEPS`] evenly spaced steps of the scenario in [`crash_points`].
+/// Crashes three nodes at each of [`STEPS`] evenly spaced steps of the scenario in
+/// [`crash_points`].
 #[test]
 fn three_nodes_die_at_any_step() {
     let last = run(0, Some(0), false, None).steps;

@@ -1,4 +1,5 @@
-//! Injects known bugs, which the invariant checks must catch. This needs the cargo feature `failpoints`.
+//! Injects known bugs, which the invariant checks must catch. This needs the cargo feature
+//! `failpoints`.
 
 use clap::ValueEnum as _;
 use dlc_protocol::failpoints::Failpoint;
@@ -43,7 +44,8 @@ fn failpoints_are_caught() {
     }
 }
 
-/// Random testing needs hundreds of seeds for the first failpoint, and thousands for the second.
+/// Checks that a scripted scenario catches each of [`DISK_FAILPOINTS`]. Random testing needs
+/// hundreds of seeds for the first failpoint, and thousands for the second.
 #[test]
 fn disk_failpoints_are_caught() {
     for failpoint in DISK_FAILPOINTS {

@@ -28,10 +28,10 @@ pub struct LinkConditions {
 pub struct Network {
     rng: Rng,
     host_count: usize,
-    /// `blocked[from * host_count + to]`: all packets are dropped.
+    /// Whether each link drops all packets, indexed by `from * host_count + to`.
     blocked: Vec<bool>,
-    /// Indexed like `blocked`: a firewall drops new TCP connections. Established connections and
-    /// datagrams are unaffected.
+    /// Whether a firewall drops new TCP connections on each link, indexed by
+    /// `from * host_count + to`. Established connections and datagrams are unaffected.
     filtered: Vec<bool>,
     /// Per host: whether it is behind a 1 Mbit/s link with 100 ms latency.
     pub slow: Vec<bool>,

@@ -34,7 +34,7 @@ use crate::parts::PlainEncoder;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between progress events during a fetch.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
-/// Maximum number of pending fetches per node. Further ones fail immediately.
+/// Maximum number of pending fetches per node. Further fetches fail immediately.
 const FETCHES_MAX: usize = 64;
 
 /// Observations for the invariant checker.
@@ -44,9 +44,10 @@ pub struct Devices {
     pub failed_inputs: BTreeMap<(JobId, u32), BTreeSet<NodeId>>,
     /// When the upload of each file of a job began.
     pub pushed_at: BTreeMap<BlobId, Time>,
-    /// The jobs whose counts may fall, because the log has dropped some of their rows.
+    /// The jobs whose row counts may fall, because the log has dropped some of their rows.
     pub jobs_with_losses: BTreeSet<JobId>,
-    /// Whether the log has given up a part in SDFS, which its writer may have copied already.
+    /// Whether the log has dropped a part (a file of result rows) that was stored in SDFS. The
+    /// table's writer may have copied that part already.
     pub has_dropped_part: bool,
 }
 
@@ -55,9 +56,9 @@ pub fn expected_outcome(digest: Digest) -> Outcome {
     Outcome::Row(RowBytes([&[digest.0[0] % 10], &digest.0[1..5]].concat().into()))
 }
 
-/// What a node has made of the inputs of a task.
+/// The outcome of reading and classifying the inputs of one task.
 struct Attempt {
-    /// The time to read them.
+    /// The time that reading the inputs took.
     elapsed: Duration,
     rows: Vec<(u32, Outcome)>,
 }
@@ -319,7 +320,8 @@ impl Sim {
         let boot = self.boot_id(id);
         let suspended = self.suspend_long_inputs(id, &assignment, &mut rows);
         let task = assignment.id;
-        // Occasionally the model's sandbox process exits. It would take suspended inputs with it.
+        // Occasionally the model's sandbox process exits. That would lose the progress of suspended
+        // inputs, so it happens only if there are none.
         let has_exited = self.streams.devices.below(50) == 0 && suspended.is_empty();
         let exited_model = has_exited.then(|| assignment.model.clone());
         self.after_in_process(elapsed, boot, move |sim| {

@@ -1,7 +1,8 @@
 //! Poisonous inputs, which kill the process that decodes them, in a task or while prefetching.
 //!
-//! A death leaves no trace, like one by the OOM killer. Each such input may cost only a few nodes,
-//! and must get an error row. `job_results` checks that no other input gets one, whoever has died.
+//! A death leaves no trace, like a kill by the OOM killer. Each such input may cost only a few
+//! nodes, and must get an error row. `job_results` checks that no other input gets an error row,
+//! whichever nodes have died.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,11 +18,12 @@ use crate::node_io::expected_outcome;
 use crate::shares;
 use crate::workload::{Operation, Plan};
 
-/// One node may prefetch the input, and a second one may get it before the first death is known.
+/// The most nodes that one poisonous input may kill per job. One node may prefetch the input, and a
+/// second node may get it before the first death is known.
 const DEATHS_PER_INPUT_MAX: u32 = 2;
 /// One in this many stored images is poisonous.
 const RARITY: u8 = 32;
-/// The poisonous file in the shared directory.
+/// The index of the poisonous file in the shared directory.
 const SHARED_INDEX: u32 = 17;
 const DECODE_TIME_MAX: Duration = Duration::from_millis(5);
 
@@ -35,7 +37,8 @@ enum PoisonId {
 /// The poisonous inputs of a run.
 #[derive(Default)]
 pub struct Poison {
-    /// How long a node that has died of one stays down, or `None` if the run has none.
+    /// How long a node stays down after a poisonous input kills it, or `None` if the run has no
+    /// such inputs.
     downtime: Option<Duration>,
     deaths: BTreeMap<PoisonId, u32>,
 }
@@ -45,7 +48,7 @@ pub fn crash_row() -> Outcome {
 }
 
 impl Poison {
-    /// Every fourth seed has poisonous inputs.
+    /// Configures the poisonous inputs of a run. Only every fourth seed has any.
     pub fn for_seed(seed: u64) -> Poison {
         let downtime = (seed % 4 == 3).then(|| Duration::from_millis(seed / 4 % 8 * 700));
         Poison { downtime, ..Poison::default() }
@@ -79,8 +82,8 @@ impl Sim {
         }
     }
 
-    /// Lets node `id` decode the inputs that it has read, which have these `rows` if they are
-    /// healthy, and maybe the hinted ones. Returns whether it survives.
+    /// Lets node `id` decode the inputs of its task, and sometimes the inputs that it prefetches.
+    /// Gives each poisonous input an error row in `rows`. Returns whether the node survives.
     pub fn survives_decoding(
         &mut self,
         id: HostId,

@@ -15,7 +15,7 @@ use crate::event_loop::Sim;
 use crate::faults::Fault;
 use crate::network::HostId;
 
-/// P3 covers the loss of three disks.
+/// The most disks that may be lost. Acknowledged files survive the loss of three (guarantee P3).
 const LOST_MAX: usize = 3;
 /// Delay before each of the operator's attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -110,8 +110,8 @@ impl Sim {
             && (1..self.node_count).all(|id| last(id) == first)
     }
 
-    /// Waits until no member has a quorum, then makes the one with the most up-to-date log the sole
-    /// voter. Once that is done (`is_forced`), continues until the catalog is complete.
+    /// Waits until no member has a quorum, then makes the member with the most up-to-date log the
+    /// sole voter. Once that is done (`is_forced`), continues until the catalog is complete.
     fn rebuild(&mut self, is_forced: bool) {
         let retry =
             move |sim: &mut Sim| sim.after(RETRY_INTERVAL, move |sim| sim.rebuild(is_forced));

@@ -173,7 +173,8 @@ impl Scenario {
     }
 }
 
-/// As when Kubernetes scales a StatefulSet down to one pod or to none, and up again.
+/// All nodes, or all but one, leave together and return, as when Kubernetes scales a StatefulSet
+/// down to one pod or to none, and up again.
 #[test]
 fn nodes_that_leave_together_lose_no_file() {
     let cases =
@@ -237,7 +238,8 @@ fn a_shutdown_waits_three_seconds_at_most() {
     assert!(!scenario.0.hosts[voter].is_running());
 }
 
-/// Guarantee P17.
+/// A machine behind a slow link at most doubles the median latency of the other machines' puts
+/// (guarantee P17).
 #[test]
 fn one_slow_machine_of_five_does_not_slow_the_others() {
     for is_leader in [false, true] {
@@ -271,8 +273,8 @@ fn one_slow_machine_of_three_gets_its_replica_later() {
     assert_eq!(scenario.under_replicated(local).total, 0);
 }
 
-/// Guarantee P3. With half of the nodes slow, none is an outlier. And a single replica is never
-/// enough, however long the second one takes.
+/// A put waits for slow nodes if durability needs them (guarantee P3). With half of the nodes slow,
+/// none is an outlier. And a single replica is never enough, however long the second replica takes.
 #[test]
 fn puts_wait_for_slow_machines_that_are_needed() {
     let mut scenario = Scenario::with_nodes(4);

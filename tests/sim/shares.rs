@@ -29,12 +29,12 @@ use crate::workload::{HEAL_AT, Operation, Plan};
 const SHARE: &str = "/share";
 /// The directory of every job that reads in place.
 pub const ROOT: &str = "/share/images";
-/// The same files as the members of shards.
+/// The dataset that has the files of [`ROOT`] as members of tar shards.
 pub const SHARDS: &str = "/share/images/*.tar";
 const SHARD_FILES: u8 = 10;
-/// A section of a shard has at most this many.
+/// Maximum number of files in a section, the range of a shard that one request lists.
 const SECTION_FILES: u8 = 4;
-/// The number of files in it.
+/// The number of files in the shared directory.
 pub const FILES: u32 = 40;
 /// Maximum number of files in a page. Real pages are larger, which would hide their boundaries.
 const PAGE_FILES_MAX: u64 = 16;
@@ -46,7 +46,7 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum ShareEvent {
     /// The file with this index is overwritten.
     Change(u32),
-    /// The mount on a node gives this answer for some time.
+    /// The mount on this node fails with this status for this long.
     Break(HostId, Access, Duration),
     /// Nobody can ever read the file with this index again.
     Damage(u32),
@@ -61,9 +61,9 @@ pub enum ShareEvent {
 pub struct Shares {
     /// The number of times that each file was overwritten, which is also its modification time.
     versions: BTreeMap<u32, i64>,
-    /// The answer of each broken mount, and until when.
+    /// For each node with a broken mount, the status that the mount reports, and until when.
     broken: BTreeMap<HostId, (Access, Time)>,
-    /// The stamp with which each input was assigned.
+    /// The stamp (size and revision) with which each input was assigned.
     listed: BTreeMap<(JobId, u32), FileStamp>,
     /// The members of shards as each job has first found them. A real shard changes only as a
     /// whole.
@@ -73,14 +73,14 @@ pub struct Shares {
     /// The duration of an outage that has not begun.
     next_outage: Option<Duration>,
     outage_end: Time,
-    /// The inputs that a node has found changed or damaged. No other one may get an error row.
+    /// The inputs that a node has found changed or damaged. No other input may get an error row.
     unreadable: BTreeSet<(JobId, u32)>,
     /// Whether the directory has ever been missing on a node, which may fail a job.
     pub was_unusable: bool,
     pub web: Web,
 }
 
-/// Returns the shares of a node. One in three has none.
+/// Returns the directories that a node may read in place. One node in three has none.
 pub fn shares_of(id: HostId) -> Vec<String> {
     if id % 3 == 2 { Vec::new() } else { vec![SHARE.into()] }
 }
@@ -113,7 +113,8 @@ pub fn operations(rng: &mut Rng, nodes: usize) -> Vec<(Duration, Operation)> {
     operations
 }
 
-/// Generates a job with a limit, which may exceed its dataset. The fault at `fault_at` hits its listing.
+/// Generates a job with a limit, which may exceed its dataset. The fault at `fault_at` hits its
+/// listing.
 pub fn limited_job(rng: &mut Rng, fault_at: Duration) -> (Duration, Operation) {
     let lead = rng.duration_between(Duration::ZERO, Duration::from_secs(2));
     let dataset = if rng.chance(70) { SHARDS } else { ROOT };
@@ -231,7 +232,7 @@ impl Sim {
     }
 
     /// Lists some files or shards after the first `first` files. A full page may be followed by an
-    /// empty last one.
+    /// empty last page.
     fn list_root(&mut self, request: &ListRequest, first: u8) -> ListedPage {
         let count = 1 + self.streams.devices.below(PAGE_FILES_MAX) as u8;
         let count = request.lost_inputs.as_ref().map_or(count, |inputs| inputs.len() as u8);

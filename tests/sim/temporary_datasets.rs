@@ -1,7 +1,7 @@
 //! `infer` on local images: uploads a temporary dataset, and submits a job over it.
 //!
-//! Clients are slow, and die at any step. `convergence` checks that nothing of an upload remains, and
-//! `job_results` that a job has kept its inputs for as long as it needed them.
+//! Clients are slow, and die at any step. `convergence` checks that nothing of an upload remains,
+//! and `job_results` that a job has kept its inputs for as long as it needed them.
 
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -30,7 +30,8 @@ pub enum Step {
 
 pub const STEPS: [Step; 4] = [Step::Put, Step::Append, Step::Commit, Step::Submit];
 
-/// How one client behaves. A job needs nothing from its client, so every client ends after `Submit`.
+/// How one client behaves. A job needs nothing from its client, so every client ends after
+/// `Submit`.
 #[derive(Clone, Debug)]
 pub struct LocalInference {
     pub files: u64,
@@ -41,7 +42,8 @@ pub struct LocalInference {
 
 struct Client {
     plan: LocalInference,
-    /// The renewals end when this is dropped.
+    /// The upload in progress. The client stops renewing the temporary dataset when this is
+    /// dropped.
     upload: Rc<DatasetUpload>,
     files: Vec<DatasetEntry>,
 }
@@ -118,7 +120,8 @@ impl Sim {
         );
     }
 
-    /// Finds a temporary dataset, or a file or a tombstone of one.
+    /// Finds a temporary dataset that has not expired, or a file or tombstone that such a dataset
+    /// left.
     pub fn find_temporary_leftover(&self, leader: HostId) -> Option<Failure> {
         let state = self.hosts[leader].process()?.node.state();
         let names = self.clients.histories.iter().map(|(name, _)| name);

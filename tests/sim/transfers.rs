@@ -22,7 +22,7 @@ use crate::event_loop::Sim;
 use crate::network::{HostId, SLOW_LINK_MICROS_PER_BYTE};
 use crate::node_io::BlobPayload;
 
-/// Maximum number of locate attempts per `get`, and the delay between them.
+/// Maximum number of attempts to locate a file per `get`.
 const LOCATE_ATTEMPTS: u32 = 3;
 const LOCATE_BACKOFF: Duration = Duration::from_millis(500);
 

@@ -17,10 +17,10 @@ use crate::node_io::expected_outcome;
 use crate::shares::{FILES, file_number};
 use crate::workload::{Operation, Plan};
 
-/// The dataset. Its entries have the names of the shared files.
+/// The dataset of lists, whose entries have the names of the shared files.
 pub const LIST: &str = "/share/images/*.txt";
 const LATENCY_MAX: Duration = Duration::from_secs(1);
-/// Longer than the deadline of a task.
+/// How long a download from a silent server hangs. This is longer than the deadline of a task.
 const SILENCE: Duration = Duration::from_secs(12);
 const NO_ROUTE: &str = "no route";
 
@@ -73,7 +73,7 @@ fn url_number(url: &str) -> u32 {
     url.rsplit('/').next().and_then(|number| number.parse().ok()).expect("it was listed")
 }
 
-/// Returns what a node with a route makes of a URL.
+/// Returns the outcome or download error of the entry `number`, on a node that is not offline.
 fn answer(number: u32) -> Result<Outcome, &'static str> {
     match EntryKind::of(number) {
         EntryKind::Dead => Err("not found"),
@@ -89,7 +89,7 @@ pub fn explains_row(job: &Job, number: u32, outcome: &Outcome) -> bool {
     job.spec.dataset == LIST && EntryKind::of(number) != EntryKind::File && *outcome == expected
 }
 
-/// Turns the page of a shard into that of a list, if `request` asks for one.
+/// Replaces some files of `page` with URLs, if `request` lists the dataset [`LIST`].
 pub fn replace_with_urls(request: &ListRequest, page: &mut ListedPage) {
     if request.source.selection.glob.as_deref() != LIST.rsplit('/').next() {
         return;

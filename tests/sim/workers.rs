@@ -35,7 +35,7 @@ impl Sim {
         (self.storage_count()..self.node_count).contains(&id)
     }
 
-    /// Checks after each input that a worker has no vote and no replica.
+    /// Checks after each input to the node thread that a worker has no vote and no replica.
     pub fn check_worker(&mut self, id: HostId) {
         let host = &self.hosts[id];
         let Some(process) = host.process().filter(|_| self.is_worker(id)) else {
@@ -51,7 +51,8 @@ impl Sim {
     }
 }
 
-/// Three storage nodes and six workers, which start first, and run one long job.
+/// Creates a cluster of three storage nodes and six workers that runs one long job. The workers
+/// start first.
 fn spot_cluster(seed: u64) -> Sim {
     let seconds = Duration::from_secs;
     Sim::with_plan(seed, std::env::var_os("SHOW").is_some(), |plan| {
@@ -85,7 +86,8 @@ fn fail_all_workers(sim: &mut Sim, fault: fn(HostId, Duration) -> Fault) {
     sim.put(0, vec![content], Box::new(check));
 }
 
-/// The run checks that each input has one right row.
+/// Each input must get exactly one correct row although all workers fail twice. [`Sim::run`] checks
+/// the rows.
 #[test]
 fn all_workers_vanish_twice_during_a_job() {
     // A frozen worker is silent, like a machine that is switched off.
@@ -105,7 +107,8 @@ fn all_workers_vanish_twice_during_a_job() {
     }
 }
 
-/// The storage nodes find no monitor and no helper among the silent workers, and still remove them.
+/// The storage nodes remove the silent workers, although no worker can confirm a suspicion or relay
+/// an indirect probe.
 #[test]
 fn silent_workers_are_removed_although_they_are_the_majority() {
     let mut sim = spot_cluster(1);

@@ -33,14 +33,14 @@ const FILE_COUNT: u64 = 8;
 /// A client command. The first field of `Put`, `Get`, `Delete` and `List` selects the file.
 #[derive(Clone, Debug)]
 pub enum Operation {
-    /// The second field is the file size in bytes.
+    /// Puts the file with this index, with this size in bytes.
     Put(u64, u64),
-    /// The second field is the number of versions.
+    /// Gets the file with this index, in this many versions.
     Get(u64, u64),
     Delete(u64),
-    /// `keep-versions`
+    /// Runs `keep-versions` with this limit.
     KeepVersions(u64),
-    /// `ls`
+    /// Runs `ls` on the file with this index.
     List(u64),
     /// Puts this many files that match a pattern, all at once.
     PutMatching(String, u64),
@@ -56,7 +56,7 @@ pub enum Operation {
     JobStats,
     /// `infer` on images that no node shares.
     InferLocal(LocalInference),
-    /// Submits a job that writes parts.
+    /// Submits one run of the repeated job that writes a table with `--out DIR/`.
     Night(Night),
     /// Not a command, but an event in the shared directory.
     Share(ShareEvent),
@@ -64,9 +64,9 @@ pub enum Operation {
 
 /// Everything that is generated from the seed before a run.
 pub struct Plan {
-    /// Includes the node that may join late.
+    /// The number of nodes, including the node that may join late.
     pub node_count: usize,
-    /// How many of the nodes are workers. They are the last ones.
+    /// How many of the nodes are workers. The workers have the highest node indexes.
     pub worker_count: usize,
     pub introducer_count: usize,
     /// When each node starts.

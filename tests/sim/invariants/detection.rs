@@ -11,8 +11,8 @@ use crate::network::HostId;
 use crate::workload::HEAL_AT;
 
 impl Sim {
-    /// P1: schedules a check that all live members detect the failure of `id` within `limit`. Call
-    /// it immediately before a crash, or before a pause that ends in one.
+    /// Schedules a check that all live members detect the failure of `id` within `limit` (guarantee
+    /// P1). Call it immediately before a crash, or before a pause that ends in a crash.
     pub fn expect_detection(&mut self, id: HostId, limit: Duration) {
         let Some(process) = self.hosts[id].process() else {
             return;
@@ -45,8 +45,8 @@ impl Sim {
         if self.now > Time(0) + HEAL_AT {
             return;
         }
-        // A successor that is paused before it has joined keeps the port open, so the crash looks like
-        // silence (seed 259).
+        // A restarted process that is paused before it has joined keeps the port open, so the crash
+        // looks like silence (seed 259).
         let silent_at = started + DETECTION_MAX;
         if self.hosts[id].is_paused() && self.now < silent_at {
             let server = server.clone();
@@ -88,7 +88,7 @@ impl Sim {
         }
     }
 
-    /// P2: checks that every removal from the view of `id` is justified.
+    /// Checks that every removal from the view of `id` is justified (guarantee P2).
     pub fn check_view(&mut self, id: HostId, view: &View) {
         let old = std::mem::replace(&mut self.checker.nodes[id].view, view.clone());
         let removed_members =

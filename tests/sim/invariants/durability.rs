@@ -11,17 +11,19 @@ use super::{DETECTION_MAX, PARTITION_GRACE};
 use crate::clients::FileContent;
 use crate::event_loop::Sim;
 use crate::network::HostId;
+use crate::skipped_checks::{Coverage, PUT_LOG_ENTRY, PUT_REPLICAS};
 
 impl Sim {
-    /// P3: when a put is acknowledged, its replicas and log entry must be durable on enough disks.
+    /// Checks that the replicas and the log entry of a put that was just acknowledged are synced to
+    /// enough disks (guarantee P3).
     pub fn check_put_durability(&mut self, content: &FileContent, blob: BlobId, put: PutId) {
         let started = self.clients.histories.started_at(put);
         let now = self.now;
         if self.checker.replicas_lost_at.iter().any(|at| *at >= started) {
-            return;
+            return self.skip_put("skipped, because replicas were destroyed during the put");
         }
         if !self.clients.histories.must_exist(put) {
-            return;
+            return self.skip_put("skipped, because the file may be deleted already");
         }
         let Some(members) = self.checker.smallest_leader_view(started, now) else {
             return self.report_violation("P10", "a put was acknowledged without a leader".into());
@@ -49,10 +51,37 @@ impl Sim {
             );
             return self.report_violation("P3", message);
         }
-        let entry = self.check_entry_durability(blob, started, needed(without_entry));
-        if let Some(message) = entry.filter(|_| is_baseline) {
+        let coverage = |required: usize| {
+            if required == needed(0) {
+                Coverage::Full
+            } else if is_baseline {
+                Coverage::Skipped("relaxed for faulty or unreachable disks")
+            } else {
+                Coverage::Skipped("relaxed for a lossy network")
+            }
+        };
+        self.count_case(&PUT_REPLICAS, coverage(required));
+
+        let Some(entries) = self.count_durable_entries(blob, started) else {
+            return self.count_case(
+                &PUT_LOG_ENTRY,
+                Coverage::Skipped("skipped, because the entry is old or compacted"),
+            );
+        };
+        let required = if is_baseline { needed(without_entry) } else { 0 };
+        self.count_case(&PUT_LOG_ENTRY, coverage(required));
+        if entries < required {
+            let message = format!(
+                "the put of {blob} was acknowledged with its log entry on {entries} disks, \
+                 expected {required}"
+            );
             self.report_violation("P3", message);
         }
+    }
+
+    fn skip_put(&mut self, reason: &'static str) {
+        self.count_case(&PUT_REPLICAS, Coverage::Skipped(reason));
+        self.count_case(&PUT_LOG_ENTRY, Coverage::Skipped(reason));
     }
 
     /// The nodes whose disks count toward a put's durability: all except those already known to be
@@ -66,13 +95,9 @@ impl Sim {
         (0..self.storage_count()).filter(counts)
     }
 
-    /// Returns an error message if the log entry for `blob` is on fewer than `required` disks.
-    fn check_entry_durability(
-        &self,
-        blob: BlobId,
-        started: Time,
-        required: usize,
-    ) -> Option<String> {
+    /// Counts the disks that have the log entry for `blob`. Returns `None` if the entry is not
+    /// recent.
+    fn count_durable_entries(&self, blob: BlobId, started: Time) -> Option<usize> {
         let references_blob = |bytes: &[u8]| {
             matches!(
                 LogCommand::from_stored(bytes),
@@ -92,12 +117,6 @@ impl Sim {
             let disk = &self.hosts[*id].disk;
             disk.has_entry(index, term)
         };
-        let disks = self.eligible_disks(started).filter(has_entry).count();
-        (disks < required).then(|| {
-            format!(
-                "a put was acknowledged with log entry {} on {disks} disks, expected {required}",
-                index.0
-            )
-        })
+        Some(self.eligible_disks(started).filter(has_entry).count())
     }
 }

@@ -1,5 +1,5 @@
-//! Exemptions from guarantee P3: the disks that a put need not wait for, because they are faulty or
-//! unreachable from the leader.
+//! Exemptions from the durability guarantee (P3): the disks that a put need not wait for, because
+//! they are faulty or unreachable from the leader.
 
 use dlc_protocol::types::{DiskState, Health};
 
@@ -82,7 +82,8 @@ impl InvariantChecker {
         self.partitions.iter().map(|partition| partition.begin).max()
     }
 
-    /// The start of `partition`, or of an earlier one on the same links that it directly followed.
+    /// The start of `partition`, or of an earlier partition on the same links that it directly
+    /// followed.
     fn effective_start(&self, partition: &Partition) -> Time {
         let earlier = self.partitions.iter().filter(|other| {
             let mut links = other.links.iter();

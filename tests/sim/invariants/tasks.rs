@@ -7,7 +7,8 @@ use crate::event_loop::Sim;
 use crate::network::HostId;
 
 impl Sim {
-    /// P8: no task runs on two nodes. No input is part of more than two tasks, and two for each fault.
+    /// Checks that no task runs on two nodes (guarantee P8), and that no input is in more than two
+    /// tasks, plus two for each fault so far.
     pub fn check_task(&mut self, id: HostId, assignment: &Task) {
         for input in &assignment.inputs {
             if self.is_resumed(id, assignment.job, input.index) {
@@ -21,7 +22,8 @@ impl Sim {
             if *runs == 2 {
                 self.count("inputs re-executed");
             }
-            // After a failure, any input may be run again as a control.
+            // After a failed read, any input may run again as a control: an input that was read
+            // before, and so tells an outage from a bad file.
             let inputs = (assignment.job, 0)..=(assignment.job, u32::MAX);
             let has_failed = self.devices.failed_inputs.range(inputs).next().is_some();
             // Nodes drop the inputs of a cancelled job, and a leader with a slow disk assigns them

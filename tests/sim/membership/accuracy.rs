@@ -20,7 +20,8 @@ enum Fault {
     OneWay,
 }
 
-/// `HOURS` sets the simulated node-hours per configuration.
+/// Checks that no live member is removed, for several faults, cluster sizes and loss rates. `HOURS`
+/// sets the simulated node-hours per configuration.
 #[test]
 fn loss_pauses_and_broken_links_remove_nobody() {
     let hours: u64 = std::env::var("HOURS").map_or(2, |hours| hours.parse().unwrap());
@@ -51,7 +52,7 @@ fn loss_pauses_and_broken_links_remove_nobody() {
     });
 }
 
-/// Injects the next fault, and returns the time until the following one.
+/// Injects the next fault, and returns the time until the following fault.
 fn inject(cluster: &mut Cluster, fault: Fault, size: usize, rng: &mut Rng) -> Duration {
     let mut pick = || Cluster::addr(rng.below(size as u64) as usize);
     let one = pick();

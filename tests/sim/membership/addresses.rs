@@ -1,4 +1,5 @@
-//! Addresses that are assigned late, change, or are unreachable (guarantee P15).
+//! Nodes must become members although their addresses are assigned late, change, or are unreachable
+//! for a time (guarantee P15).
 
 use std::net::SocketAddr;
 

@@ -26,7 +26,8 @@ fn partitioned_cluster_merges_after_healing() {
     }
 }
 
-/// `SEED=n` runs only that seed and prints its trace. `SEEDS=n` sets the number of seeds.
+/// Checks that all views converge after a minute of random faults. `SEED=n` runs only that seed and
+/// prints its trace. `SEEDS=n` sets the number of seeds.
 #[test]
 fn extended_views_converge_after_churn() {
     let env_u64 = |name| std::env::var(name).map(|text| text.parse().expect("a number"));

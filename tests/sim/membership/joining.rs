@@ -209,7 +209,7 @@ fn a_stopped_member_is_removed_without_a_suspicion() {
 
 const PODS: usize = 3;
 
-/// Starts a node that hosts an introducer, on the disk that it had unless that is `wiped`.
+/// Starts a node that hosts an introducer. The node keeps its earlier disk unless `wiped` is set.
 fn start_pod(cluster: &mut Cluster, index: usize, wiped: bool) {
     let addr = Cluster::addr(index);
     cluster.start_introducer(index);
@@ -237,7 +237,7 @@ fn a_node_that_hosts_an_introducer_and_has_lost_its_disk_founds_no_second_cluste
             cluster.crash(Cluster::addr(index));
             cluster.stop_introducer(index);
         }
-        // Their last announcements must not reach the new introducer.
+        // The last announcements of the stopped nodes must not reach the new introducer.
         cluster.run(secs(1));
         start_pod(&mut cluster, 0, true);
         cluster.run(secs(40));

@@ -1,4 +1,5 @@
-//! Tests of the membership guarantees (P1, P2) on whole clusters in virtual time.
+//! Tests of membership on whole clusters in virtual time: failures are detected in time (guarantee
+//! P1), and no live member is removed (P2).
 
 mod accuracy;
 mod addresses;

@@ -67,11 +67,11 @@ pub struct Process {
     pub membership: Membership,
     pub state: ProcessState,
     pub paused_until: Time,
-    /// Until then, the listener of a crashed process is still open, and resets its connections.
+    /// The time until which the listener of a crashed process stays open and resets connections.
     exiting_until: Time,
     /// All outputs except datagrams, requests and view changes.
     pub outputs: Vec<Output>,
-    /// The members in its last view, and when each appeared.
+    /// The members in the process's last view, and when each appeared.
     view: BTreeMap<NodeId, Time>,
     sessions: DatagramSessions,
     boot: u64,
@@ -128,7 +128,7 @@ pub struct Cluster {
     /// Whether to encode and encrypt each datagram, to count and check its size.
     pub metered: bool,
     pub trace: Trace,
-    /// Ordered by time, then by scheduling order.
+    /// The pending events, ordered by time, then by scheduling order.
     queue: BTreeMap<(Time, u64), Box<NetworkEvent>>,
     sequence: u64,
     rng: Rng,
@@ -186,7 +186,7 @@ impl Cluster {
         SocketAddr::from(([10, 0, (index / 250) as u8, (index % 250) as u8], 7000))
     }
 
-    /// Introducer `index` runs on the machine of node `index`.
+    /// Returns the address of introducer `index`, which runs on the machine of node `index`.
     pub fn introducer_addr(index: usize) -> SocketAddr {
         SocketAddr::new(Self::addr(index).ip(), 6000)
     }
@@ -405,7 +405,7 @@ impl Cluster {
         self.now = end;
     }
 
-    /// Runs until `done` is true. Returns false if that takes longer than `span`.
+    /// Runs until `done` is true. Returns false if that takes longer than `duration`.
     pub fn run_until(&mut self, duration: Duration, done: impl Fn(&Cluster) -> bool) -> bool {
         let end = self.now + duration;
         while !done(self) {

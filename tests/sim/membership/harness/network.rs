@@ -17,7 +17,7 @@ use dlc_transport::secure::DatagramSessions;
 
 use super::{Cluster, ProcessState, millis};
 
-/// How long a process waits for the handshake, and then for the reply.
+/// How long a process waits for the TCP handshake.
 const CONNECT_TIMEOUT: Duration = millis(800);
 const REPLY_TIMEOUT: Duration = millis(1000);
 /// When a segment is sent and retransmitted, relative to the first transmission.
@@ -326,7 +326,7 @@ impl Cluster {
         self.schedule(pending.deadline, NetworkEvent::Result(pending, result));
     }
 
-    /// TCP needs both directions of a link.
+    /// Whether TCP between `a` and `b` is blocked, which it is if either direction is blocked.
     fn is_blocked(&self, a: SocketAddr, b: SocketAddr) -> bool {
         self.blocked_links.contains(&(a, b)) || self.blocked_links.contains(&(b, a))
     }

@@ -29,7 +29,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use test_support::{Process, TIMEOUT, wait_until};
 
-/// Held by the running test.
+/// The lock that each test holds, so that the tests run one at a time.
 static SERIAL: Mutex<()> = Mutex::new(());
 
 fn lock_serial() -> MutexGuard<'static, ()> {

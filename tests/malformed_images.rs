@@ -18,9 +18,9 @@ const MUTATIONS: usize = 10_000;
 /// Memory allowed in addition to the decoded image: the decoder's row buffers and tables, the
 /// resized image and the input tensor.
 const OVERHEAD_BYTES_MAX: usize = 32 << 20;
-/// Most files take milliseconds, and the largest a few seconds.
+/// The CPU time limit per file. Most files take milliseconds, and the largest a few seconds.
 const CPU_TIME_MAX: Duration = Duration::from_secs(20);
-/// The limits for each of the known bombs.
+/// The memory limit for each known decompression bomb.
 const BOMB_BYTES_MAX: usize = 112 << 20;
 const BOMB_CPU_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -459,7 +459,7 @@ fn check_bombs(harness: &mut Harness) {
         let time = Usage::of_current_thread().cpu_time - before;
         println!("{name}: {time:?}, {} MiB, {error:?}", harness.peak_bytes >> 20);
         assert!(time <= BOMB_CPU_TIME_MAX && harness.peak_bytes <= BOMB_BYTES_MAX, "{name}");
-        // Those segments are merely skipped.
+        // The decoder skips the EXIF segments, so only that file is accepted.
         assert_eq!(error.is_none(), name.ends_with("EXIF segments"), "{name}");
     }
 }

@@ -81,8 +81,8 @@ fn under_replicated() -> Result<UnderReplicated, String> {
     reply.map_err(|error: ClientError| error.to_string())
 }
 
-/// P5, P6: reads the disks. Each version must have four intact replicas, and nothing else may be
-/// left.
+/// Checks on the disks that each version has four intact replicas, and that no other blob is left
+/// (guarantees P5 and P6).
 pub fn check_replicas(run: &Run) {
     run.eventually("P5", || {
         let mut versions: BTreeMap<BlobId, (StoredVersion, Vec<bool>)> = BTreeMap::new();
@@ -132,7 +132,8 @@ fn read_replicas(run: &Run, node: usize) -> Result<Vec<(StoredVersion, bool)>, S
     }
 }
 
-/// Every node must have written a snapshot, or else the faults have not met log compaction.
+/// Checks that every node has written a snapshot, if the run was long enough. Otherwise log
+/// compaction has not been tested under faults.
 pub fn check_compaction(run: &Run) {
     let compacted = run.events().compacted.clone();
     run.events()
@@ -145,7 +146,7 @@ pub fn check_compaction(run: &Run) {
     }
 }
 
-/// No thread may panic, even if its process survives.
+/// Checks the logs for panics. No thread may panic, even if its process survives.
 pub fn check_logs(run: &Run) {
     for node in 0..=NODES {
         let log = std::fs::read(run.dir.join(format!("n{node}.log"))).expect("read the log");

@@ -1,4 +1,5 @@
-//! Clients that put, get and delete files, and the audit of their history (P3, P4, P6).
+//! Clients that put, get and delete files, and the audit of their history for durability (guarantee
+//! P3), order (P4) and integrity (P6).
 //!
 //! The clients compete for a few names, which change over time. That keeps each history short
 //! enough to check, and the stored data bounded.
@@ -17,7 +18,7 @@ use test_checkers::linearizability::Verdict;
 use crate::run::{RETRY_DELAY, Run, client, random_node};
 
 pub const CLIENTS: u64 = 4;
-/// This many names are in use at any time. Each period replaces the oldest one.
+/// The number of file names in use at any time. The oldest name is replaced every [`NAME_PERIOD`].
 const ACTIVE_NAMES: u64 = 3;
 const NAME_PERIOD: Duration = Duration::from_secs(5);
 /// A file is audited and deleted this many periods after its last use.
@@ -35,7 +36,8 @@ fn file_name(number: u64) -> FileName {
     FileName::new(&format!("file-{number}")).expect("a valid name")
 }
 
-/// Mostly a few kilobytes, and sometimes enough to be in transit when a fault begins.
+/// Generates the content of a file: mostly a few kilobytes, and sometimes enough to be in transit
+/// when a fault begins.
 fn random_content(rng: &mut Rng) -> Vec<u8> {
     let words_max = if rng.chance(4) { 256 << 10 } else { 2 << 10 };
     (0..2 + rng.below(words_max)).flat_map(|_| rng.next_u64().to_le_bytes()).collect()

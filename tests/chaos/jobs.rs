@@ -1,5 +1,6 @@
-//! Keeps three jobs running, and checks their rows (P7, P11, P20): one over SDFS, one over a share,
-//! and one that writes parts, each time to the same directory from another list.
+//! Keeps three jobs running: a job over SDFS, a job over a shared directory, and a job that updates
+//! the same `--out` table from changing lists. Checks that each input has one row (guarantee P7),
+//! that no job is lost (P11), and that the table is what a first run would write (P20).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,18 +21,20 @@ use test_support::{namespaces, onnx};
 use crate::run::{RETRY_DELAY, Run, client, random_node};
 
 const INPUTS: u32 = 1_500;
-/// The model predicts the brightest of this many columns.
+/// The number of classes. The model predicts the brightest of this many columns.
 const CLASSES: u32 = 16;
-/// Small tasks make a job last long enough to meet faults.
+/// The number of images per task. Small tasks make a job last long enough to meet faults.
 const BATCH_SIZE: u32 = 4;
-/// The lists name the same images, with other true labels for some, which keep their results, and
-/// other paths for some, which are removed and computed again.
+/// The number of input lists. All lists name the same images. Some images differ in their true
+/// label, and keep their results. Others differ in their path, so their rows are removed and
+/// computed again.
 const LISTS: u32 = 3;
 const MODEL: &str = "columns";
 
 pub struct Jobs<'a> {
     run: &'a Run,
-    /// The same images as an uploaded dataset, and in place.
+    /// Two datasets with the same images: an uploaded dataset, and a directory that is read in
+    /// place.
     datasets: [String; 2],
     /// The paths of the lists.
     lists: Vec<String>,
@@ -44,11 +47,12 @@ struct Ledger {
     pending: BTreeSet<JobId>,
     /// Jobs whose rows are checked.
     checked: BTreeSet<JobId>,
-    /// Those of them whose results are deleted.
+    /// Checked jobs whose results have been deleted.
     deleted: BTreeSet<JobId>,
 }
 
-/// A hash, so that a row which is attributed to a neighboring input is noticed.
+/// Returns the correct class of an input. The class is a hash, so that a row which is attributed to
+/// a neighboring input is noticed.
 fn class_of(input: u32) -> u32 {
     (input.wrapping_mul(2_654_435_761) >> 16) % CLASSES
 }

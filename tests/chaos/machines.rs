@@ -27,7 +27,7 @@ pub fn libfaketime() -> Option<PathBuf> {
 pub struct Machine {
     index: usize,
     dir: PathBuf,
-    /// `None` while the nemesis has killed it.
+    /// The node's process, or `None` while a fault has killed it.
     pub process: Option<Process>,
     pub disk: Disk,
 }
@@ -100,7 +100,7 @@ impl Machine {
         self.process.iter().for_each(|process| process.signal(signal));
     }
 
-    /// `kill -9`. What the node has written still reaches the disk.
+    /// Kills the node as `kill -9` does. What the node has written still reaches the disk.
     pub fn kill(&mut self) {
         self.process = None;
     }
@@ -123,7 +123,7 @@ impl Machine {
     }
 
     /// Fills the disk once the data directory is complete, because a new node refuses to start on a
-    /// full disk. A node that only restarts gets no such time.
+    /// full disk. A restarting node has a complete directory, so its disk is filled at once.
     pub fn fill_disk(&self) {
         let created_last = self.disk.path().join("unreadable");
         wait_until("the data directory is complete", TIMEOUT, || created_last.exists());

@@ -73,7 +73,7 @@ fn execute(run: &Run, machines: Machines) {
     let jobs = Jobs::prepare(run);
     let mut nemesis = Nemesis::new(run, machines);
     std::thread::scope(|scope| {
-        // Also after a panic, or the scope would wait forever.
+        // The guard stops the clients even after a panic. Otherwise the scope would wait forever.
         let _stop = run.stop_on_drop();
         for client in 0..files::CLIENTS {
             let files = &files;

@@ -11,7 +11,8 @@ use crate::run::{Run, client};
 
 pub const POLL_PERIOD: Duration = Duration::from_millis(500);
 
-/// Polls one node until the run ends. Each node has its own thread, because a paused one blocks it.
+/// Polls one node until the run ends. Each node has its own thread, because a paused node blocks
+/// its poller.
 pub fn watch(run: &Run, node: usize) {
     let mut client = client(node);
     while !run.is_stopped() {

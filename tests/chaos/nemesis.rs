@@ -12,12 +12,13 @@ use crate::machines::{Machines, NODES, STORAGE_NODES, WORKERS};
 use crate::run::{FaultRecord, Run, random_node};
 use crate::{audit, resources};
 
-/// Faults overlap during a storm. After each storm, the cluster must recover.
+/// The duration of a *storm*, a period of overlapping faults after which the cluster must recover.
 const STORM: Duration = Duration::from_secs(60);
 const ONSET_GAP: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(6)];
 const FAULT_DURATION: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(15)];
 const TICK: Duration = Duration::from_millis(100);
-/// After the first third of a run these nodes are not restarted, which would hide a leak.
+/// The nodes that keep running after the first third of a long run, because a restart would hide a
+/// resource leak.
 pub const LONG_LIVED: [usize; 2] = [STORAGE_NODES - 1, STORAGE_NODES];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +71,8 @@ impl Kind {
         matches!(self, Kind::Kill | Kind::PowerLoss | Kind::RestartAll | Kind::KillWorkers)
     }
 
-    /// A machine has one such fault at a time: a process on a frozen disk cannot even be killed.
+    /// Returns whether this fault affects a machine's process or disk. A machine has one such fault
+    /// at a time: a process on a frozen disk cannot even be killed.
     pub fn is_exclusive(self) -> bool {
         self.restarts() || matches!(self, Kind::Pause | Kind::FullDisk | Kind::FrozenDisk)
     }
@@ -79,7 +81,7 @@ impl Kind {
 struct Fault {
     kind: Kind,
     nodes: Vec<usize>,
-    /// The nftables rules that it adds, by the node whose arriving packets they drop.
+    /// The nftables rules that this fault adds, by the node whose arriving packets they drop.
     rules: Vec<(usize, String)>,
     freeze: Option<FreezeGuard>,
     started: Time,
@@ -88,11 +90,12 @@ struct Fault {
 
 pub struct Nemesis<'a> {
     run: &'a Run,
-    /// Dropped before `machines`, so that no process is stuck on a frozen disk.
+    /// The faults in effect. Dropped before `machines`, so that no process is stuck on a frozen
+    /// disk.
     active: Vec<Fault>,
     machines: Machines,
     rng: Rng,
-    /// The kinds that are left in this round. Each round has every kind once.
+    /// The kinds of fault that are left in this round. Each round has every kind once.
     deck: Vec<Kind>,
     sampler: resources::Sampler,
 }
@@ -139,7 +142,7 @@ impl<'a> Nemesis<'a> {
         self.sampler.poll(self.run, &mut self.machines, &nodes);
     }
 
-    /// P13: no fault may end a process.
+    /// Checks that no node has exited by itself, which no fault may cause (guarantee P13).
     pub fn check_processes(&mut self) {
         for node in 1..=NODES {
             let process = &mut self.machines.get(node).process;

@@ -12,14 +12,14 @@ use crate::nemesis::LONG_LIVED;
 use crate::run::Run;
 
 const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
-/// A shorter run is still warming up when it ends.
+/// The shortest run that is checked for leaks. A shorter run is still warming up when it ends.
 const DURATION_MIN: Duration = Duration::from_secs(600);
 /// A resource may grow by this factor, plus its [`Resource::slack`].
 const GROWTH_MAX: f64 = 1.25;
 
 pub struct Resource {
     pub name: &'static str,
-    /// How much its median varies without a leak.
+    /// How much the median use of this resource may vary without a leak.
     slack: f64,
 }
 
@@ -33,7 +33,7 @@ pub const RESOURCES: [Resource; 4] = [
 pub struct Sample {
     pub at: Time,
     pub node: usize,
-    /// In the order of [`RESOURCES`].
+    /// The use of each resource, in the order of [`RESOURCES`].
     pub values: [f64; 4],
 }
 
@@ -43,7 +43,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// Samples those of `nodes` that run, if it is time.
+    /// Samples each of `nodes` that is running, at most once per [`SAMPLE_PERIOD`].
     pub fn poll(&mut self, run: &Run, machines: &mut Machines, nodes: &[usize]) {
         let at = run.now();
         if at < self.next {
@@ -77,7 +77,8 @@ pub fn steady_since(run: &Run) -> Option<Time> {
     (run.duration >= DURATION_MIN).then(|| Time(0) + run.duration / 3)
 }
 
-/// Compares the medians of the long-lived nodes in the second and last quarters of their life.
+/// Checks the nodes in [`LONG_LIVED`] for leaks, by comparing their median use of each resource in
+/// the second and last quarters of the time since [`steady_since`].
 pub fn check_growth(run: &Run) {
     let Some(start) = steady_since(run) else { return };
     let quarter = (Time(0) + run.duration).since(start) / 4;

@@ -20,7 +20,7 @@ const RECOVERY_TIME_MAX: Duration = Duration::from_secs(180);
 pub const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 pub struct Run {
-    /// Holds the disk images, the logs and the timeline.
+    /// The directory with the disk images, the logs and the timeline.
     pub dir: PathBuf,
     pub seed: u64,
     /// How long faults are injected.
@@ -41,7 +41,7 @@ pub struct Events {
     pub operations: Vec<Time>,
     /// When the latest put was acknowledged.
     pub last_put: Time,
-    /// How many new rows the coordinator reported.
+    /// When the coordinator reported new rows, and how many.
     pub rows: Vec<(Time, u64)>,
     /// The most rows that were reported for each job.
     pub job_rows: BTreeMap<JobId, u64>,
@@ -49,7 +49,7 @@ pub struct Events {
     pub compacted: BTreeSet<usize>,
     pub samples: Vec<Sample>,
     pub violations: Vec<(Time, String)>,
-    /// Evidence that the checks had something to check.
+    /// Coverage counters by name, which show that the checks had something to check.
     pub counts: BTreeMap<String, u64>,
 }
 
@@ -166,8 +166,8 @@ impl Run {
     }
 }
 
-/// Returns a client of `node`. Clients run in the hub, from where they reach both sides of a
-/// partition.
+/// Returns a client of `node`. Clients run in the hub network namespace, from where they reach both
+/// sides of a partition.
 pub fn client(node: usize) -> Client {
     Client::new(namespaces::addr(node), keyring())
 }

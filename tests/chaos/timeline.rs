@@ -107,7 +107,8 @@ impl Axis {
         format!(r#"<rect {shape} fill="{color}"><title>{title}, at {from:.1} s</title></rect>"#)
     }
 
-    /// One row per node: faults of the machine, then those of its network and clock, then its role.
+    /// Renders one row per node: faults of the machine, then faults of its network and clock, then
+    /// its role.
     fn node_rows(&self, events: &Events) -> String {
         let top = |node: usize| (node - 1) as f64 * ROW_HEIGHT;
         let label = |node| format!(r#"<text y="{}">n{node}</text>"#, top(node) + 16.0);

@@ -1,4 +1,5 @@
-//! Per-file operation histories, with an incremental check of each response (P4).
+//! Per-file operation histories, with an incremental check of each response (guarantee P4, the
+//! order of versions).
 //!
 //! Versions must be unique, no read may return an older version than an earlier response, deleted
 //! files must stay deleted, and each version must have the content of some put. An unanswered put
@@ -55,7 +56,7 @@ pub struct Put {
 struct Delete {
     started: Time,
     answered_at: Option<Time>,
-    /// The file did not exist, so nothing was deleted.
+    /// Whether the delete found no file, and so had no effect.
     found_nothing: bool,
 }
 
@@ -73,12 +74,12 @@ pub struct History {
     deletes: Vec<Delete>,
     /// Versions whose content is known, with the time each first appeared in a response.
     seen: BTreeMap<Version, (Time, Digest)>,
-    /// Likewise for versions whose content was not read.
+    /// Versions that `ls` returned without their content, with the time each first appeared.
     listed: BTreeMap<Version, Time>,
     /// The smallest `keep-versions` limit that any client has requested. `None` keeps all.
     retention: Option<u64>,
-    /// All operations in invocation order. `None` for those without an effect: unanswered reads
-    /// and failed puts.
+    /// All operations in invocation order. `None` for operations without an effect: unanswered
+    /// reads and failed puts.
     operations: Vec<Option<Operation>>,
 }
 
@@ -296,7 +297,7 @@ impl Histories {
         self.files[id.file].1.puts[id.put].started
     }
 
-    /// See [`History::must_exist`].
+    /// Whether the version written by the put `id` must still exist. See [`History::must_exist`].
     pub fn must_exist(&self, id: PutId) -> bool {
         let history = &self.files[id.file].1;
         history.must_exist(&history.puts[id.put])

@@ -17,7 +17,7 @@ pub mod rows;
 /// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Such as `P4`.
+    /// The id of the violated guarantee, such as `P4`, or the name of another check.
     pub guarantee: &'static str,
     pub message: String,
 }

@@ -19,7 +19,7 @@ const STEPS_MAX: usize = 200_000;
 /// The response to an operation. For unanswered puts and deletes, the result field is `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// The digest and the assigned version.
+    /// A put, with the digest of its content and the assigned version.
     Put(Digest, Option<Version>),
     /// The number of versions that a delete removed.
     Deleted(Option<u64>),
@@ -32,7 +32,7 @@ pub enum Response {
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub started: Time,
-    /// `None` if the operation was not answered.
+    /// When the response arrived, or `None` if the operation was not answered.
     pub ended: Option<Time>,
     pub response: Response,
 }
@@ -48,7 +48,7 @@ pub enum Verdict {
 /// The state of the sequential specification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
-    /// Versions below this one are deleted.
+    /// The lowest version number that is not deleted.
     first_live: u64,
     /// The digests of all versions, including deleted ones.
     digests: Vec<Digest>,
@@ -107,7 +107,7 @@ struct Search<'a> {
     operations: &'a [Operation],
     /// The operations linearized on the current search path.
     linearized: Vec<bool>,
-    /// Memoized dead ends.
+    /// The combinations of linearized operations and state that the search has already explored.
     visited: HashSet<(Vec<bool>, State)>,
     steps: usize,
 }
@@ -176,7 +176,7 @@ mod tests {
         operation(started, ended, Response::Deleted(ended.map(|_| count)))
     }
 
-    /// Tests the checker on histories with known verdicts: a broken one might accept anything.
+    /// Tests the checker on histories with known verdicts: a broken checker might accept anything.
     #[test]
     fn checker_gives_the_known_verdicts() {
         let first = || put(0, Some(1), 6, 0);

@@ -6,9 +6,9 @@ use dlc_protocol::types::{FileName, REPLICAS, Version};
 pub struct ReplicaCount<'a> {
     pub name: &'a FileName,
     pub version: Version,
-    /// How many the catalog lists.
+    /// The number of replicas that the catalog lists.
     pub listed: usize,
-    /// How many of these are on their disks with the right content.
+    /// The number of listed replicas that are on their disks with the right content.
     pub intact: usize,
 }
 
@@ -16,7 +16,7 @@ impl ReplicaCount<'_> {
     /// Checks the counts in a cluster of this many `nodes`.
     ///
     /// # Errors
-    /// There are too few or too many.
+    /// Fails unless exactly min(4, `nodes`) replicas are listed and intact.
     pub fn check(&self, nodes: usize) -> Result<(), String> {
         let ReplicaCount { name, version: Version(version), listed, intact } = *self;
         let expected = REPLICAS.min(nodes);

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use dlc_protocol::results::Row;
 
-/// Checks the `rows` of a job. `inputs` is their number, or `None` if the job was cancelled.
+/// Checks that a job has exactly one correct row per input. `inputs` is the number of inputs, or
+/// `None` if the job was cancelled and so may lack rows.
 ///
 /// # Errors
 /// A row is repeated, missing or not correct.

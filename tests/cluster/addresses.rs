@@ -43,7 +43,7 @@ fn assert_works(cluster: &Cluster, nodes: &[&str], prefix: &str) {
     }
 }
 
-/// Machine 3 gets a new, unused address while its node is running.
+/// Checks that the cluster still works after the running machine 3 gets a new, unused address.
 fn check_address_change(cluster: &mut Cluster) {
     set_address(3, 3, false);
     set_address(3, 9, true);
@@ -51,7 +51,7 @@ fn check_address_change(cluster: &mut Cluster) {
     assert_works(cluster, &["n3", "n1"], "moved");
 }
 
-/// Machine 5 is a clone of machine 4, including its data directory.
+/// Checks that machine 5, a clone of machine 4 and its data directory, joins as a separate node.
 fn check_cloned_data_directory(cluster: &mut Cluster, dir: &Path) {
     cluster.kill("n4");
     let copied = std::process::Command::new("cp");
@@ -69,7 +69,8 @@ fn check_cloned_data_directory(cluster: &mut Cluster, dir: &Path) {
     assert_eq!(names, ["n1", "n2", "n3", "n4", "n4-2"]);
 }
 
-/// After a power cut, all machines boot before the DHCP server, and start without addresses.
+/// Checks recovery from a power cut, after which all machines boot before the DHCP server and so
+/// start without addresses.
 fn check_power_cut(cluster: &mut Cluster, dir: &Path) {
     cluster.introducer.kill();
     cluster.kill_all(&["n1", "n2", "n3", "n4", "n4-copy"]);

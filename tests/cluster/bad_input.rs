@@ -71,7 +71,7 @@ fn a_node_waits_for_an_introducer_that_does_not_answer() {
     let dir = dir.path();
     let mut cluster = Cluster::new(dir);
     let introducer = cluster.introducer.addr.to_string();
-    // If it were killed, another test could take its port.
+    // Suspend the introducer. If it were killed, another test could take its port.
     cluster.introducer.signal(Signal::STOP);
     cluster.start_with("n1", &[]).unwrap();
     let waiting = format!("waiting for an introducer or a member at {introducer}");

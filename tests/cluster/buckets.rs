@@ -36,7 +36,7 @@ fn read_log(dir: &Path, node: &str) -> String {
 
 #[test]
 fn a_job_reports_the_faults_of_objects_and_outlasts_those_of_the_store() {
-    // More than one response lists.
+    // More objects than fit in one response to a list request.
     const DIGITS: usize = 1_100;
     let dir = tempfile::tempdir().unwrap();
     let Some(digits) = read_digits(Split::Test, DIGITS) else { return };
@@ -57,7 +57,7 @@ fn a_job_reports_the_faults_of_objects_and_outlasts_those_of_the_store() {
     }
     minio.put("digits/README", b"no image");
     minio.put("digits/empty/", b"");
-    // These are listed last, so they change long before the job comes to them.
+    // These objects are listed last, so the test changes them long before the job reads them.
     let [same_size, deleted] = ["digits/z/overwritten.png", "digits/z/deleted.png"];
     let padded =
         |index: usize| [&digits[index].1[..], &[0; 1000][digits[index].1.len()..]].concat();

@@ -46,7 +46,8 @@ fn the_console_prints_the_specified_tables() {
     check_leave_and_join(&mut cluster);
 }
 
-/// All three commands are in the pipe before the node restarts.
+/// Checks that the console runs `leave`, `list_mem` and `join`, although all three commands are
+/// already in the pipe when `leave` restarts the node.
 fn check_leave_and_join(cluster: &mut Cluster) {
     let listening = format!("listening {}", cluster.nodes["n2"].addr);
     let lines = type_command(cluster, "n2", "leave\nlist_mem\njoin", 4);

@@ -325,7 +325,7 @@ fn the_task_of_one_job_does_not_become_that_of_a_repository() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     draw_bars(&dir.join("bars"));
-    // The labels do not fit the four outputs, so the files leave the task open.
+    // Two labels do not fit the four outputs, so dlc cannot infer the task from the files.
     let repository = dir.join("hub/some/bars");
     write_model(&repository.join("onnx"), r#"{"0": "a", "1": "b"}"#);
     std::fs::rename(repository.join("onnx/config.json"), repository.join("config.json")).unwrap();

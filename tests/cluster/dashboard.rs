@@ -173,7 +173,7 @@ fn other_machines_need_the_token() {
     let bearer = format!("GET / HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
     assert_eq!(send(addr, &bearer).0, 200);
 
-    // Probes need no token, and that of Prometheus opens nothing but the metrics.
+    // Health checks need no token, and the metrics token gives access only to `/metrics`.
     wait_until("the node is ready", TIMEOUT, || get(addr, "/healthz").0 == 200);
     assert_eq!([get(addr, "/livez").0, get(addr, "/metrics").0], [200, 401]);
     let metrics_token = std::fs::read_to_string(dir.path().join("n1/metrics-token")).unwrap();
@@ -212,7 +212,8 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
         page.wait_for("document.querySelectorAll('[data-state=alive]').length === 5");
     }
     cluster.json("n1", &["train", "lenet"]);
-    // It keeps the jobs in progress, and the cluster under-replicated until it is left out.
+    // The unreadable file keeps the jobs in progress, and counts as under-replicated for as long as
+    // it is in the dataset.
     cluster.upload_with_unreadable("n1", "digits/digit.png", 100);
     let shows = |job, text| {
         format!("document.querySelector('.job[data-job=\"{job}\"]')?.innerText.includes('{text}')")
@@ -282,7 +283,8 @@ fn open_with_token(cluster: &mut Cluster, dir: &Path) -> Option<(Browser, Socket
     Some((page, addr, token))
 }
 
-/// Another account may serve an asset, or may have left one in the browser's cache.
+/// The dashboard must reject a modified script, which another account on the machine could serve or
+/// could have left in the browser's cache.
 #[test]
 fn the_dashboard_does_not_run_a_module_that_was_tampered_with() {
     let dir = tempfile::tempdir().unwrap();
@@ -321,7 +323,7 @@ fn another_account_that_takes_over_the_port_does_not_get_the_token() {
     let mut cluster = Cluster::without_models(dir.path());
     let Some((mut page, addr, token)) = open_with_token(&mut cluster, dir.path()) else { return };
     let is_refused = "health.textContent.includes('does not know this token')";
-    // A proof that was relayed from a node on another port has another signed text.
+    // Change the signed text, to imitate a proof that was relayed from a node on another port.
     page.evaluate(
         "crypto.subtle.sign = (algorithm, key, text) => SubtleCrypto.prototype.sign.call(
             crypto.subtle, algorithm, key,

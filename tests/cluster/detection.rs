@@ -10,17 +10,17 @@ use test_support::{Browser, Cluster, TIMEOUT, dlc_command, skipped, wait_until};
 
 use crate::stall::Stall;
 
-/// Would add an element to the report if it were not escaped.
+/// Text that would inject an HTML element into the report if it were not escaped.
 const MARKUP: &str = "\"><hr id='injected'>";
 
-/// Returns the rectangle of image `index`, which differs from those of the other images.
+/// Returns the corners of the rectangle in image `index`. Each image has a different rectangle.
 fn corners(index: usize) -> [u32; 4] {
     let x = 10 * (index % 10) as u32;
     let y = 10 * (index / 10) as u32;
     [x, y, x + 60, y + 40]
 }
 
-/// Writes `yolo.onnx` and `count` images in `photos`, and starts nodes that share those.
+/// Writes `yolo.onnx` and `count` images in `photos`, and starts nodes that share `photos`.
 fn start_cluster(dir: &Path, nodes: usize, count: usize) -> Cluster {
     fs::write(dir.join("yolo.onnx"), yolov8()).unwrap();
     let photos = dir.join("photos");
@@ -46,7 +46,7 @@ fn each_image_has_its_box_although_the_coordinator_is_killed() {
     let coordinator = cluster.wait_for_coordinator("n1");
     let survivor = if coordinator == "n1" { "n2" } else { "n1" };
 
-    // The job cannot end before the failure.
+    // Block the last image, so that the job cannot end before the failure.
     let stall = Stall::new([dir.join(format!("photos/{}.png", IMAGES - 1))].into_iter());
     let infer = ["infer", "yolo.onnx", "photos", "2", "--out", "boxes.jsonl"];
     let mut command = dlc_command(cluster.nodes[survivor].addr, dir, &infer);
@@ -71,7 +71,8 @@ fn each_image_has_its_box_although_the_coordinator_is_killed() {
     }
 }
 
-/// Image 0 has its true box. Image 1 has another class there, 2 is not annotated, and 9 is absent.
+/// Returns COCO annotations. Image 0 has its true box, image 1 has a box of another class, image 2
+/// is not annotated, and image 9 is not in the dataset.
 fn annotations() -> Value {
     let image = |id: u8| json!({ "id": id, "file_name": format!("val/{id}.png") });
     json!({

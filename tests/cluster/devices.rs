@@ -46,7 +46,7 @@ fn start(cluster: &mut Cluster, dir: &Path, name: &str, configure: impl FnOnce(&
     cluster.nodes.insert(name.into(), node);
 }
 
-/// What a job on one node has given.
+/// The results and messages of an embedding job on one node.
 struct Run {
     embeddings: Vec<f64>,
     stderr: String,
@@ -177,7 +177,8 @@ fn a_node_does_not_start_without_the_device_that_it_was_given() {
     }
 }
 
-/// The driver fails with error 304 if the sandbox denies it something, and with 100 for lack of a GPU.
+/// NVIDIA's real driver must start in the sandbox. The driver fails with error 304 if the sandbox
+/// denies it something, and with error 100 if it only lacks a GPU.
 #[test]
 fn extended_nvidias_own_driver_starts_in_the_sandbox() {
     let Some(driver) = std::env::var_os("LIBCUDA").filter(|path| !path.is_empty()) else {
@@ -195,7 +196,8 @@ fn extended_nvidias_own_driver_starts_in_the_sandbox() {
     SimulatedGpus::ONE.attach(&mut node, &libraries);
     fs::remove_file(libraries.join("cuda/libcuda.so.1")).unwrap();
     std::os::unix::fs::symlink(driver, libraries.join("cuda/libcuda.so.1")).unwrap();
-    // As root and without Landlock, it would create devices that make other nodes look for a GPU.
+    // As root and without Landlock, the driver would create device files that make other nodes look
+    // for a GPU.
     let calls = [
         libc::SYS_mknodat,
         #[cfg(target_arch = "x86_64")]

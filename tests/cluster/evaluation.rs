@@ -9,7 +9,7 @@ use serde_json::json;
 use test_support::onnx::columns;
 use test_support::{Browser, Cluster, TIMEOUT, skipped};
 
-/// Would add an element to the report if it were not escaped.
+/// Text that would inject an HTML element into the report if it were not escaped.
 const MARKUP: &str = "\"><hr id='injected'>";
 
 /// A file of a dataset.
@@ -170,7 +170,8 @@ fn absent_files_foreign_labels_and_twelve_bit_images_are_reported() {
     );
 }
 
-/// The model has labels that are no true class, and lacks some that are.
+/// Compares the metrics with scikit-learn's, for a model whose labels only partly overlap with the
+/// true classes.
 #[test]
 fn the_metrics_match_scikit_learn() {
     let python = test_support::Reference::Data.program("python");

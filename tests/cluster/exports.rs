@@ -20,7 +20,8 @@ use crate::custom_models::{draw_bars, serve_hub};
 use crate::dashboard::start;
 use crate::http_jobs::call;
 
-/// Records its process id, waits while `hold` exists, and copies the prepared files to the output.
+/// A script that stands in for the exporter. It records its process id, waits while the file `hold`
+/// exists, and copies the prepared files to the output.
 const EXPORTER: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 echo $$ >>calls
@@ -39,7 +40,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// `output` is the name of the exported model's output.
+    /// Creates the fixture, with an exported model whose output is named `output`.
     fn new(output: &str) -> Fixture {
         let directory = tempfile::tempdir().unwrap();
         let fixture = Fixture { cluster: Cluster::with_nodes(directory.path(), 1), directory };
@@ -115,7 +116,7 @@ impl Fixture {
         command
     }
 
-    /// Publishes `model`, whose name must be `name`, and removes it again.
+    /// Publishes `model`, whose name must be `name`, removes it again, and returns its identity.
     fn identity(&self, model: &str, name: &str, endpoint: &str) -> ModelIdentity {
         let output = self.infer(model, endpoint).output().unwrap();
         assert!(output.status.success(), "{output:?}");
@@ -138,7 +139,7 @@ impl Fixture {
     }
 }
 
-/// Returns the label of each row, and the messages.
+/// Returns the concatenated labels of all rows, and the command's stderr.
 fn labels(output: Output) -> (String, String) {
     let rows = String::from_utf8(output.stdout).unwrap();
     let labels = rows.lines().skip(1).map(|row| row.split(',').nth(1).unwrap());

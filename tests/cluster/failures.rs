@@ -8,8 +8,8 @@ use rustix::process::Signal;
 use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, Process, TIMEOUT, dlc, wait_until};
 
-/// With a batch size of 1, a job has this many tasks. That is enough for a kill after the first row
-/// to interrupt it. A kill that comes too late makes one run prove less, and does not fail it.
+/// The number of inputs of a job. With a batch size of 1, the job lasts long enough for a kill
+/// after the first row to interrupt it. A late kill weakens the test, but does not fail it.
 const INPUTS: usize = 1000;
 
 fn start_job(cluster: &Cluster, node: &str) {

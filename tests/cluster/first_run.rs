@@ -19,7 +19,7 @@ const LABELS: &str = "a\nb\nc\nd\n";
 /// A user without Python, a cache or a cluster, who has four images in `photos`.
 struct User {
     home: TempDir,
-    /// Replaces Hugging Face.
+    /// The URL of a server that stands in for Hugging Face.
     hub: Option<String>,
 }
 
@@ -39,7 +39,7 @@ impl User {
         fs::write(self.path(name), content).unwrap();
     }
 
-    /// Returns the exit status, and all that the command prints.
+    /// Runs `dlc` with the arguments in `line`. Returns its exit status and all that it prints.
     fn run(&self, line: &str) -> (i32, String) {
         let mut command = dlc(self.home.path(), &Vec::from_iter(line.split(' ')));
         command.env("PATH", "/nonexistent").env_remove("DLC_PYTHON").env_remove("HF_HOME");

@@ -1,4 +1,5 @@
-//! The tutorial and the concept pages work as typed, and the reference of the commands equals their help.
+//! Checks that the commands of the tutorial and the concept pages work as typed, and that the
+//! command reference matches the help texts.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -10,11 +11,11 @@ use test_support::{Process, TIMEOUT, executable, root, wait_until};
 
 use crate::transcript::{self, Step};
 
-/// The part of the reference after this line is generated.
+/// The line of the command reference after which the generated part begins.
 const MARKER: &str =
     "<!-- `make docs` writes the rest of this page from the help texts. Edit those. -->\n";
 const COLUMNS: usize = 100;
-/// A reader takes some seconds to type these, and repeats them if the servers are not up yet.
+/// Prefixes of the commands that the test may retry, as a reader would while the servers start.
 const REPEATABLE: [&str; 2] = ["$ cat ", "$ dlc list_mem"];
 
 /// Removes the lines of tables, and the numbers that differ between runs: times, ports, confidences
@@ -59,7 +60,7 @@ impl Shell {
         Some(shell)
     }
 
-    /// Returns the output, and whether the command has succeeded.
+    /// Runs `command` in the shell, and returns its output and whether it succeeded.
     fn run(&mut self, command: &str) -> (String, bool) {
         const END: &str = "exit status: ";
         self.0.write_line(&format!("{command}\necho \"{END}$?\""));
@@ -114,7 +115,7 @@ fn replay_page(page: &str) {
     steps.iter().for_each(|step| shell.replay(step));
 }
 
-/// Continues a long description in its own column. clap wraps only on a terminal.
+/// Wraps a line of help, and keeps the description in its column. clap wraps only on a terminal.
 fn wrap(line: &str) -> String {
     let column = line.rfind("  ").map_or(0, |gap| gap + 2);
     let (name, description) = line.split_at(column);

@@ -75,7 +75,7 @@ fn a_script_submits_a_job_and_gets_its_table() {
         assert!(metrics.keys().any(|series| series.starts_with(name)), "{name} is missing");
     }
 
-    // This job cannot end.
+    // One input is unreadable, so this job cannot end.
     cluster.upload_with_unreadable("n1", "digits/digit.png", 3);
     let submission =
         json!({ "model": "lenet", "dataset": "digit.png", "batch": 2, "embeddings": true });

@@ -25,7 +25,7 @@ pub fn write_model_and_photos(dir: &Path) {
     }
 }
 
-/// Returns once the job of `command` is blocked on the last of the photos.
+/// Starts `command`, and returns once its job is blocked on the last image in `photos`.
 pub fn start_stalled(dir: &Path, mut command: Command) -> (Child, Stall) {
     let stall = Stall::new([dir.join(format!("photos/{}.png", IMAGES - 1))].into_iter());
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -81,7 +81,7 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
     cluster.wait_for_members(1);
     let words = |line: &'static str| Vec::from_iter(line.split(' '));
 
-    // The model is missing, so these checks come before it is prepared.
+    // The model does not exist, which shows that these checks run before the model is prepared.
     for (line, reason) in [
         ("infer no.onnx photos --out rows.txt", "cannot tell the format"),
         ("infer no.onnx photos --out rows.csv --embeddings", "CSV cannot hold"),
@@ -108,7 +108,8 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
     assert!(error.contains("job 1 has failed"), "{error}");
     assert_eq!(fs::read_to_string(dir.join("rows.csv")).unwrap(), table);
 
-    // An uploaded dataset comes before a directory of the same name, unless that is a path.
+    // A dataset takes precedence over a directory of the same name, unless the argument is written
+    // as a path.
     cluster.ok("n1", &["upload_data", "photos", "2"]);
     assert_eq!(cluster.ok("n1", &words("infer net photos --out -")).lines().count(), 1 + 2);
     assert_eq!(cluster.ok("n1", &words("infer net ./private/../photos --out -")), table.trim_end());
@@ -129,7 +130,7 @@ fn a_private_node_is_offered_and_works_beside_a_running_cluster() {
     let error = cluster.refused("n1", &["infer", "net.onnx", "photos", "--out", "table/"]);
     assert!(error.contains("DLC_NODE=private"), "{error}");
 
-    // With a key, `dlc` would otherwise start no node.
+    // When a cluster key is set, `dlc` starts a private node only with `DLC_NODE=private`.
     let private = |arguments| {
         let mut command = dlc(dir, arguments);
         command.env("DLC_NODE", "private").env("DLC_CLUSTER_KEY", key_file(dir)).output().unwrap()

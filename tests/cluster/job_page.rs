@@ -14,7 +14,7 @@ use crate::dashboard::{get, send};
 use crate::shards::{parquet_shard, png, tar_shard};
 use crate::stall::Stall;
 
-/// Would add an element to the page if it were taken for HTML.
+/// Text that would inject an HTML element into the page if it were not escaped.
 const MARKUP: &str = "\"><hr id='injected'>";
 const IMAGES: usize = 30;
 
@@ -52,7 +52,7 @@ fn choose(page: &mut Browser, id: &str, value: &str) {
     ));
 }
 
-/// Writes a detector whose label is hostile, images with hostile names, and a corrupt one.
+/// Writes a detector with a malicious label, images with malicious names, and a corrupt image.
 fn write_hostile_job(dir: &Path) {
     fs::write(dir.join("yolo.onnx"), yolov8()).unwrap();
     fs::write(dir.join("labels.txt"), format!("ball\n{MARKUP}")).unwrap();
@@ -65,7 +65,7 @@ fn write_hostile_job(dir: &Path) {
     red_rectangle(180, 120, [0; 4]).save(dir.join("photos/last.png")).unwrap();
 }
 
-/// Returns whether each image shows red in the middle of its box, and gray right beside it.
+/// JavaScript that tests whether each image is red in the middle of its box, and gray beside it.
 const BOXES_FIT: &str = "
 Promise.all([...document.querySelectorAll('.picture:has(rect)')].map(async (picture) => {
     const image = picture.querySelector('img');
@@ -89,7 +89,7 @@ fn the_page_follows_a_detection_job_through_a_failover() {
     let Some(mut page) = Browser::open(&url, 1280) else {
         return skipped("chromium is not installed");
     };
-    // The job cannot end before it is paused.
+    // Block the last image, so that the job cannot end before it is paused.
     let stall = Stall::new([dir.join("photos/last.png")].into_iter());
     cluster.ok(viewed, &["infer", "yolo.onnx", "./photos", "1"]);
     page.wait_for("!!document.querySelector('.job a')");
@@ -183,7 +183,7 @@ fn true_labels_and_an_accuracy_are_shown_if_the_model_has_most_classes() {
     let dir = dir.path();
     fs::write(dir.join("net.onnx"), columns(3, 2)).unwrap();
     fs::write(dir.join("labels.txt"), "cat\ndog").unwrap();
-    // The model calls each of them a cat.
+    // The model classifies each of these images as a cat.
     let image = image::GrayImage::from_fn(2, 2, |x, _| [if x == 0 { 255 } else { 0 }].into());
     for class in ["pets/cat", "pets/dog", "pets/fox", "zoo/cat", "zoo/elk", "zoo/fox"] {
         fs::create_dir_all(dir.join("photos").join(class)).unwrap();
@@ -215,7 +215,7 @@ fn get_image(addr: SocketAddr, path: &str) -> image::RgbImage {
     image.unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&jpeg))).into_rgb8()
 }
 
-/// Makes the page see its real status with 100 nodes and 100 jobs.
+/// JavaScript that expands the status that the page fetches to 100 nodes and 100 jobs.
 const ENLARGE: &str = "const real = fetch; window.fetch = async (...request) => {
     const status = await (await real(...request)).json();
     const hundred = (make) => Array.from({ length: 100 }, (_, index) => make(index));

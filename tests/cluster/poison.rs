@@ -1,5 +1,5 @@
-//! Images that crash a node. A faulty libjpeg stands in for a bug in a native decoder, which makes
-//! every JPEG file poisonous.
+//! Images that crash a node. A faulty libjpeg stands in for a bug in a native decoder, so that
+//! every JPEG file causes a crash.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,7 @@ use test_support::{Cluster, Process, TIMEOUT, executable, wait_until};
 
 const INPUTS: usize = 40;
 const POISONOUS: [usize; 2] = [13, 30];
-/// All functions that the node looks up.
+/// The libjpeg functions that the node looks up, without their prefix `jpeg_`.
 const LIBJPEG_FUNCTIONS: &str = "std_error CreateDecompress destroy_decompress mem_src read_header \
     start_decompress read_scanlines crop_scanline has_multiple_scans calc_output_dimensions";
 

@@ -35,7 +35,7 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     write_class(&home.join("elsewhere"), 3, 6);
     std::os::unix::fs::symlink("../../elsewhere", home.join("sides/train/right")).unwrap();
     write_class(&home.join("sides/val/left"), 0, 3);
-    // This one is mislabelled, so only the held-out accuracy is below 100 %.
+    // This image is mislabelled, so only the held-out accuracy is below 100 %.
     write_class(&home.join("sides/val/right"), 0, 1);
     fs::write(home.join("sides/val/broken.png"), "no image").unwrap();
     let train = "--json train mine sides --model columns.onnx";
@@ -43,7 +43,7 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     assert_eq!(trained["labels"], json!(["left", "right"]));
     assert_eq!([&trained["images"], &trained["accuracy"]], [16.0, 0.75]);
 
-    // A probe stands for its backbone, and no longer needs the first probe afterwards.
+    // Training on a linear probe uses its backbone, so the new probe does not depend on the first.
     run(home, "train second sides --model mine", 0);
     let saved = fs::read_to_string(home.join(".local/share/dlc/models/second.toml")).unwrap();
     assert!(saved.contains("/columns.onnx\""), "{saved}");

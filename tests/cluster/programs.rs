@@ -3,7 +3,7 @@
 use dlc_protocol::failpoints::MARKER;
 use test_support::executable;
 
-/// Cargo unifies features, so building the programs together with the simulator would enable them.
+/// Cargo unifies features, so building the programs with the simulator would enable failpoints.
 #[test]
 fn programs_contain_no_failpoints() {
     for name in ["dlc", "introducer", "node", "torch-runner"] {

@@ -58,7 +58,7 @@ fn a_leaving_node_hands_off_its_replicas_first() {
     });
 }
 
-/// Success would tell the operator that the node's data directory is safe to delete.
+/// A successful `leave` would tell the operator that the node's data directory is safe to delete.
 #[test]
 fn leave_fails_if_no_other_live_node_has_a_replica() {
     let dir = tempfile::tempdir().unwrap();
@@ -160,7 +160,7 @@ fn the_scrubber_finds_a_corrupt_replica_in_the_background() {
     assert!(dir.join("n2/corrupt").join(file.file_name().unwrap()).exists());
 }
 
-/// Nothing reads the file and scrubbing is off, so only the check after the start can find it.
+/// Nothing reads the file and scrubbing is off, so only the startup check can find the damage.
 #[test]
 fn a_replica_that_was_truncated_while_its_node_was_down_is_replaced() {
     let dir = tempfile::tempdir().unwrap();

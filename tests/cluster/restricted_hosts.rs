@@ -26,7 +26,7 @@ pub fn without<'a>(command: &'a mut Command, calls: &[libc::c_long]) -> &'a mut 
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, missing, architecture).unwrap();
     let filter = BpfProgram::try_from(filter).unwrap();
     let install = move || seccompiler::apply_filter(&filter).or(Err(io::Error::last_os_error()));
-    // SAFETY: it makes two system calls, and allocates nothing.
+    // SAFETY: the closure makes two system calls, and allocates nothing.
     unsafe { command.pre_exec(install) }
 }
 
@@ -36,7 +36,7 @@ fn write_inputs(dir: &Path) {
     fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
 }
 
-/// Returns the output and the messages of `command`.
+/// Runs `command` with a private node, and returns its stdout and stderr.
 fn run(command: &mut Command) -> [String; 2] {
     let output = command.env("DLC_NODE", "private").output().unwrap();
     [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap())
@@ -95,7 +95,7 @@ fn a_private_node_names_what_its_machine_lacks() {
     ] {
         let limit = Rlimit { current: Some(limit), maximum: Some(limit) };
         let mut command = dlc(home, &INFER);
-        // SAFETY: it makes one system call.
+        // SAFETY: the closure makes one system call.
         unsafe { command.pre_exec(move || Ok(setrlimit(resource, limit)?)) };
         let [_, messages] = run(&mut command);
         assert!(messages.contains(name), "{messages}");

@@ -83,7 +83,7 @@ fn every_subprocess_is_confined_and_dies_with_its_node() {
                 assert_eq!(filters(status), inherited.map(|count| count + 1), "{workload}");
             }
         }
-        // Now it cannot notice that its socket closes.
+        // A stopped runner cannot notice that its socket closes.
         signal(*pid, Signal::STOP);
     }
     cluster.kill("n1");
@@ -112,7 +112,7 @@ fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
         signal(runner, Signal::STOP);
         runner
     };
-    // Without a kill, the node must notice by itself.
+    // With no kills, the node must detect the stopped runner by itself.
     for (batch, kills) in [("1", 3), ("8", 3), ("8", 0)] {
         let mut runner = stop_runner();
         let number = cluster.json("n1", &["infer", "columns", "bar.png", batch])["job"].take();
@@ -184,7 +184,8 @@ fn a_node_without_libtorch_runs_onnx_models_and_says_what_lenet_needs() {
     let position = runner.windows(name.len()).position(|bytes| bytes == name).unwrap();
     runner[position..][..name.len()].copy_from_slice(b"libtorch_not.so\0");
     fs::write(dir.join("changed"), runner).unwrap();
-    // If this process wrote them, a concurrent `fork` could keep them open, and so unexecutable.
+    // Copy in a subprocess. If this process wrote the programs, a concurrent `fork` could keep them
+    // open for writing, and executing them would fail.
     for (from, to) in [(dir.join("changed"), "torch-runner"), (executable("node"), "node")] {
         assert!(Command::new("install").arg(from).arg(dir.join(to)).status().unwrap().success());
     }

@@ -22,7 +22,7 @@ use test_support::{
 
 const OTHER_KEY: [u8; 32] = [7; 32];
 
-/// Replaces the file atomically, because running processes read it.
+/// Writes a key file atomically, because running processes read it.
 fn write_keys(path: &Path, keys: &[[u8; 32]]) {
     let new = path.with_extension("new");
     fs::write(&new, keys.concat()).unwrap();
@@ -30,7 +30,8 @@ fn write_keys(path: &Path, keys: &[[u8; 32]]) {
     fs::rename(new, path).unwrap();
 }
 
-/// A busy machine may cause a suspicion, which raises an incarnation number, but never a removal.
+/// Asserts that no running node was removed from the membership. Suspicions are allowed, because a
+/// busy machine can cause them.
 fn assert_no_running_node_was_removed(cluster: &Cluster) {
     cluster.wait_for_members(cluster.nodes.len());
     for observer in cluster.nodes.keys() {

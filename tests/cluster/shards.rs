@@ -21,7 +21,7 @@ use crate::standalone::{dlc, text};
 const SHARDS: usize = 4;
 pub const SHARD_IMAGES: usize = 30;
 
-/// Returns an image for which the model gives other values than for all others.
+/// Returns a gray PNG of brightness `number`, so that the model's output identifies the image.
 pub fn png(number: usize) -> Vec<u8> {
     let mut file = Cursor::new(Vec::new());
     let image = RgbImage::from_pixel(4, 4, Rgb([number as u8; 3]));
@@ -78,7 +78,7 @@ pub fn infer<'a>(dataset: &'a str, options: &[&'a str]) -> Vec<&'a str> {
     [&["--json", "infer", "net.onnx", dataset, "--task", "raw", "--out", "-"], options].concat()
 }
 
-/// Returns the rows of a command that has ended with this `status`, by their files.
+/// Asserts that a command exited with `status`, and returns its rows, keyed by file.
 pub fn rows(output: Output, status: i32) -> BTreeMap<String, Value> {
     assert_eq!(output.status, status, "{}", output.stderr);
     let parse = |line| serde_json::from_str::<Value>(line).unwrap();
@@ -86,7 +86,7 @@ pub fn rows(output: Output, status: i32) -> BTreeMap<String, Value> {
     rows.map(|row| (row["file"].as_str().unwrap().into(), row)).collect()
 }
 
-/// Returns the brightness of a row's image. The last bits depend on the size of its batch.
+/// Returns the brightness of a row's image, rounded because the last bits vary with the batch size.
 fn brightness(row: &Value) -> i64 {
     (row["columns"][0].as_f64().unwrap() * 200.0).round() as i64
 }

@@ -104,7 +104,8 @@ fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
     lab.start("n1");
     lab.cluster.wait_for_members(1);
 
-    // This file is in the first task, which waits for some seconds, and is no witness.
+    // Block a file of the first task, which then waits for some seconds. The file is not among the
+    // sample files (witnesses) by which nodes recognize the directory.
     let stall = Stall::new([lab.at("share/root/digit1.png")].into_iter());
     lab.cluster.ok("n1", &["infer", "lenet", &lab.text("share/root"), "4"]);
     wait_until("all is listed", TIMEOUT, || lab.first_job("job_stats")["total"] == DIGITS + 2);
@@ -225,7 +226,7 @@ fn each_file_has_its_row_after_a_worker_and_the_coordinator_are_killed() {
     let mut others = lab.cluster.nodes.keys().filter(|name| **name != coordinator).cloned();
     let [worker, survivor] = [(); 2].map(|()| others.next().unwrap());
 
-    // The job cannot end before the failures.
+    // Block the last image, so that the job cannot end before the failures.
     let stall = Stall::new([lab.at("share/last.png")].into_iter());
     lab.cluster.ok(&survivor, &["infer", "lenet", &lab.text("share"), "--top", "3"]);
     wait_until("the job runs", TIMEOUT, || lab.classified() > DIGITS as u64);

@@ -1,4 +1,5 @@
-//! The tasks of a Slurm step, as processes with its variables. `make platform-test` has real Slurm.
+//! Imitates the tasks of a Slurm step with processes that have Slurm's environment variables. `make
+//! platform-test` uses real Slurm.
 
 use std::fs;
 use std::path::Path;

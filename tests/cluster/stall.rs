@@ -6,12 +6,13 @@ use std::path::PathBuf;
 
 use test_support::{TIMEOUT, wait_until};
 
-/// Write leases, which block whoever opens the files, as a hanging share does.
+/// Linux write leases that block any process that opens the files, as a hanging file server would.
 pub struct Stall(Vec<File>);
 
 impl Stall {
     pub fn new(paths: impl Iterator<Item = PathBuf>) -> Stall {
-        // SAFETY: no test handles this signal, which announces that a lease is wanted.
+        // SAFETY: no test handles SIGIO, which tells a lease's holder that the file is being
+        // opened.
         unsafe { libc::signal(libc::SIGIO, libc::SIG_IGN) };
         let lease = |path| {
             let file = File::open(path).unwrap();

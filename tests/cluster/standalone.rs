@@ -36,14 +36,14 @@ pub fn directories(home: &Path) -> usize {
     names.filter(|name| name.to_string_lossy().starts_with("dlc-node-")).count()
 }
 
-/// An `infer` that keeps its node, because its rows do not fit into the pipe that nobody reads.
+/// An `infer` command that is blocked on a full stdout pipe, so its temporary node stays alive.
 struct BlockedCommand {
     command: Child,
     node: Pid,
 }
 
 impl BlockedCommand {
-    /// Needs 300 images in `home/digits`.
+    /// Starts the command, and waits for its first output. `home/digits` must have 300 images.
     fn start(home: &Path) -> BlockedCommand {
         let others = nodes(home);
         let infer = ["--json", "infer", "lenet", "digits", "--embeddings", "--out", "-"];

@@ -114,7 +114,7 @@ fn a_job_gives_labels_and_embeddings_from_one_pass() {
     let csv = std::fs::read_to_string(at("job.csv")).unwrap();
     assert!(csv.starts_with("file,label,confidence,error\nbar0.png,a,"), "{csv}");
 
-    // libtorch computes both from one pass too.
+    // libtorch also computes the label and the embedding in one forward pass.
     let digit = parse_lines(&run(&cluster, "--json infer lenet bar.png --embeddings --out -"));
     assert!(digit[0]["label"].is_string(), "{}", digit[0]);
     assert_eq!(digit[0]["embedding"].as_array().unwrap().len(), 84);
@@ -125,7 +125,7 @@ fn an_embedding_model_is_not_given_labels() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = start(dir.path());
     std::fs::write(dir.path().join("net.onnx"), model(&["tokens", "pooler_output"])).unwrap();
-    // These belong to the classifier that the model was cut from.
+    // These labels belong to the classifier that the model was cut from.
     std::fs::write(dir.path().join("labels.txt"), "cat\ndog\n").unwrap();
     assert_refused(&cluster, "infer net.onnx bar.png --out -", "\"pooler_output\" as an embedding");
     assert_refused(&cluster, "infer net bar.png --top 2", "--top does not apply");

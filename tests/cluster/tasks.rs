@@ -28,7 +28,7 @@ fn write_model(directory: &Path, model: &[u8], files: &[(&str, &str)]) {
     }
 }
 
-/// Encodes `upright` as a camera does that is held on its side.
+/// Encodes `upright` as a rotated JPEG with an EXIF orientation, like a camera held on its side.
 fn rotated_jpeg(upright: &RgbImage) -> Vec<u8> {
     let mut jpeg = Cursor::new(Vec::new());
     rotate270(upright).write_to(&mut jpeg, ImageFormat::Jpeg).unwrap();

@@ -39,7 +39,7 @@ fn a_whole_session_fits_a_terminal_and_log_lines_leave_the_typed_line_alone() {
     assert!(terminal.settings().contains(" echo "));
 }
 
-/// Another node joins while a line is half typed.
+/// Checks the console when another node joins, and so causes a log line, during a half-typed line.
 fn check_log_lines(terminal: &mut Terminal, cluster: &mut Cluster) {
     terminal.wait_for_prompt();
     terminal.type_keys("help lea");
@@ -56,7 +56,7 @@ fn check_log_lines(terminal: &mut Terminal, cluster: &mut Cluster) {
     assert!(log_line.starts_with('['), "{log_line}");
 }
 
-/// Each line runs, whether or not the terminal marks the text as pasted.
+/// Checks that each pasted line runs, with and without bracketed paste.
 fn check_pasted_lines(terminal: &mut Terminal) {
     let count_outputs =
         |terminal: &Terminal| terminal.rows().iter().filter(|row| row.starts_with("me:")).count();
@@ -68,7 +68,7 @@ fn check_pasted_lines(terminal: &mut Terminal) {
     }
 }
 
-/// A single Ctrl-C or Ctrl-D does not stop the node.
+/// Checks that a single Ctrl-C or Ctrl-D does not stop the node.
 fn check_keys(terminal: &mut Terminal) {
     for key in ["\x03", "\x04"] {
         terminal.wait_for_prompt();

@@ -55,6 +55,6 @@ pub fn mask_measurements(text: &str) -> String {
         let parenthesis = if number.starts_with('(') { "(" } else { "" };
         masked.push(format!("{parenthesis}{mask}{}", &word[unit.len()..]));
     }
-    // A long time has two units.
+    // A long duration has two units, such as minutes and seconds.
     masked.concat().replace("TIME TIME", "TIME")
 }

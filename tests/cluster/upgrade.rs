@@ -19,7 +19,7 @@ use test_support::{Cluster, TIMEOUT, keyring, root, wait_until};
 
 const NODE: &str = "n1";
 const IMAGES: u32 = 8;
-/// The model's classes, which are the columns of an image.
+/// The number of the model's classes: one for each pixel column of an image.
 const CLASSES: u32 = 4;
 
 /// Returns the `file` of an image of the dataset. Its directory is its true label.

@@ -11,7 +11,8 @@ use crate::shards::{infer, png, rows, write_model_and_photos};
 
 const URLS: usize = 40;
 
-/// Serves `/NUMBER` if that is even. Returns its address, and the numbers that were requested.
+/// Starts an HTTP server that serves `/NUMBER` for even numbers. Returns the server's address, and
+/// a channel of the requested numbers.
 fn serve() -> (String, Receiver<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,5 +1,5 @@
-//! Workers hold their rows, and write them as parts: what that costs, and what a stopped node
-//! loses.
+//! Workers buffer their rows and write them as Parquet files (parts). These tests check what that
+//! costs, and what is lost when a node stops.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -15,7 +15,7 @@ use test_support::{Cluster, Process, TIMEOUT, wait_until};
 use crate::parts::{counts, files, infer};
 use crate::stall::Stall;
 
-/// A model and its images, of which the last cannot be read while a test holds the stall.
+/// A model and its images. A test can block reads of the last image with a [`Stall`].
 struct Dataset {
     path: String,
     images: Vec<PathBuf>,
@@ -83,7 +83,8 @@ fn no_embedding_reaches_the_coordinator_or_the_lease_holder() {
     }
     cluster.wait_for_members(3);
 
-    // Without a destination, n1 stores the parts. This shows that the counts would notice rows.
+    // Without a destination, n1 stores the parts. This control case shows that the byte counters
+    // detect rows that pass through n1.
     let row_bytes = 4 * LENGTH as u64;
     cluster.ok("n1", &["infer", "net.onnx", &dataset.path, "50", "--task", "embedding"]);
     cluster.ok("n1", &["wait", "0"]);

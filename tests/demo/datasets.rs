@@ -18,7 +18,8 @@ pub struct Dataset {
     pub name: &'static str,
     /// The label of each image, indexed by the number in its file name.
     pub labels: Vec<String>,
-    /// In percent. `None` for synthetic images and random weights, where accuracy is meaningless.
+    /// The lowest acceptable accuracy, in percent. `None` for synthetic images and random weights,
+    /// where accuracy is meaningless.
     pub accuracy_min: Option<f64>,
 }
 

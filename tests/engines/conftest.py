@@ -32,14 +32,16 @@ class Case:
     expected: pa.Table
 
     def check(self, rows):
-        """Engines have their own types of lists and texts, so it compares values."""
+        """Asserts that `rows` has the expected values. Types are ignored, because each engine has
+        its own list and string types."""
         assert rows.column_names == self.expected.column_names
         actual = rows.sort_by("id").to_pylist()
         assert rounded(actual) == rounded(self.expected.to_pylist(), pytest.approx)
 
 
 def rounded(value, wrap=None):
-    """The size of a batch can change the last bit of a float."""
+    """Applies `wrap`, such as `pytest.approx`, to each float in a nested value, because the batch
+    size can change a float's last bit."""
     if isinstance(value, dict):
         return {key: rounded(item, wrap) for key, item in value.items()}
     if isinstance(value, list):
@@ -49,7 +51,8 @@ def rounded(value, wrap=None):
 
 @pytest.fixture(scope="session", autouse=True)
 def environment(tmp_path_factory):
-    """The engines' workers inherit it. Ray needs a home, but dlc can have no directory in it."""
+    """Sets the environment that the engines' workers inherit. Ray needs a home directory, so only
+    the XDG directories, which dlc uses, are made unusable."""
     for name in ["XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME"]:
         os.environ[name] = "/dev/null/directory"
     for name in ["OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES"]:
@@ -91,7 +94,7 @@ def inputs(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def cases(inputs, tmp_path_factory):
-    """By the names of `MODELS`, whose files no longer exist."""
+    """A test case for each name in `MODELS`. The models' files are already deleted."""
     cases = {}
     for name, (write, options) in MODELS.items():
         model = tmp_path_factory.mktemp(name) / "model.onnx"
@@ -115,7 +118,7 @@ def case(request, cases):
 
 @pytest.fixture(scope="session")
 def large_predictor(tmp_path_factory):
-    """Its weights have 2.4 MB, and its rows are small."""
+    """A predictor with 2.4 MB of weights and small rows."""
     model = tmp_path_factory.mktemp("large") / "model.onnx"
     write_model(model, "logits", np.random.default_rng(0).normal(size=(3, 200_000)))
     return dlc.Predictor(model, column="bytes", progress=False)

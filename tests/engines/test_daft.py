@@ -33,7 +33,7 @@ def test_a_named_prediction_is_one_column_of_structs(case, inputs):
 
 
 def without_file_metadata(rows):
-    """A decoded image has lost the format, the size and the hash of its file."""
+    """Clears each row's file format, size and hash, which a decoded image does not have."""
     for row in rows:
         if row.get("metadata"):
             row["metadata"].update(format=None, bytes=None, sha256=None)

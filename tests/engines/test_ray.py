@@ -1,4 +1,4 @@
-"""Ray Data, and Daft on Ray, with two nodes of one CPU. The second one claims two GPUs."""
+"""Ray Data, and Daft on Ray, on two nodes with one CPU each. The second advertises two GPUs."""
 
 import json
 import pickle
@@ -107,7 +107,7 @@ def test_a_job_survives_a_killed_worker(cases, inputs, tmp_path):
 
 
 def test_daft_on_ray_sends_no_weights_with_its_tasks(cluster, large_predictor, inputs, tmp_path):
-    """A process can choose the runner of Daft only once."""
+    """Runs in a subprocess, because a process can choose Daft's runner only once."""
     code = """
 import pickle, sys, daft, pyarrow.parquet, ray.cloudpickle
 address, inputs, output = sys.argv[1:]

@@ -1,4 +1,4 @@
-"""What the tests observe in an engine's workers, and do to them."""
+"""Helpers that inspect and kill an engine's workers."""
 
 import contextlib
 import json
@@ -13,7 +13,8 @@ ORPHAN_SECONDS = 3
 
 
 def describe_subprocess():
-    """Returns the worker's only subprocess that serves the predictor that has started last."""
+    """Returns the pids of this worker and its newest predictor subprocess, and the subprocess's
+    thread and device settings."""
     children = [child for child in psutil.Process().children() if "predict" in child.cmdline()]
     child = max(children, key=psutil.Process.create_time)
     names = ["DLC_THREADS", "DLC_DEVICE", "CUDA_VISIBLE_DEVICES"]
@@ -22,13 +23,14 @@ def describe_subprocess():
 
 
 def check_loaded_once(descriptions):
-    """Takes results of `describe_subprocess` from more tasks than there are workers."""
+    """Asserts that each worker used one subprocess for all its tasks. `descriptions` has the
+    results of `describe_subprocess` from more tasks than there are workers."""
     workers = {row["worker"] for row in descriptions}
     assert len({row["subprocess"] for row in descriptions}) == len(workers) < len(descriptions)
 
 
 def die_once(marker):
-    """The first worker that calls it lists its descendants in the file `marker`, and is killed."""
+    """Kills the first worker that calls this, after listing its descendants in `marker`."""
     own = marker.with_suffix(f".{os.getpid()}")
     own.write_text(json.dumps([child.pid for child in psutil.Process().children(recursive=True)]))
     with contextlib.suppress(FileExistsError):
@@ -43,7 +45,8 @@ def is_alive(pid):
 
 
 def run_and_check_orphans(job, marker):
-    """Returns the result of a `job` whose function calls `die_once`."""
+    """Runs `job`, which must call `die_once`, and returns its result. Asserts that the killed
+    worker's descendants exit too."""
     with ThreadPoolExecutor(1) as thread:
         result = thread.submit(job)
         while not marker.exists() and not result.done():

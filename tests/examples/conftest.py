@@ -79,7 +79,7 @@ def sample(flowers):
 
 @pytest.fixture(autouse=True)
 def workspace(tmp_path, monkeypatch):
-    """Without the key of the user, dlc finds none of the user's nodes."""
+    """Isolates the test in a temporary directory, without the user's cluster key and nodes."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.delenv("DLC_NODE", raising=False)

@@ -20,7 +20,7 @@ def normalize(text):
 
 
 def check_output(shown, output):
-    """A line that the page has shortened in its middle with `…` is not compared."""
+    """Asserts that `output` has the `shown` lines, except lines shortened in the middle by `…`."""
     for line in shown:
         if line != "^C" and "…" not in line.removesuffix(" in …"):
             assert normalize(line) in normalize(output), f"{line!r} is not in:\n{output}"
@@ -32,7 +32,8 @@ def kill_group(process):
 
 
 class Page(ExitStack):
-    """Each method takes the next block. Leaving the context ends all processes."""
+    """A how-to page whose code blocks a test runs in order. Leaving the context ends all
+    processes."""
 
     def __init__(self, name):
         super().__init__()
@@ -54,7 +55,7 @@ class Page(ExitStack):
         assert self.take("sh", "python").startswith(start)
 
     def run_python(self, **variables):
-        """`variables` are the names that the page assumes."""
+        """Runs the next Python block. `variables` defines the names that the page assumes."""
         self.variables.update(variables)
         code = self.take("python")
         if code.startswith(">>>"):
@@ -92,5 +93,5 @@ class Page(ExitStack):
         return process
 
     def start_server(self, script):
-        """Returns the address on which it listens."""
+        """Starts a server with `script`, and returns the address on which it listens."""
         return self.start(script).stdout.readline().split()[1]

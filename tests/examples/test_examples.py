@@ -23,7 +23,7 @@ EXAMPLES = ROOT / "bin/examples"
 
 
 def run(name, *arguments):
-    """Returns the lines of the example's standard output."""
+    """Runs an example, and returns the lines of its standard output."""
     command = [sys.executable, EXAMPLES / name, *arguments]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
     print(output)
@@ -65,7 +65,7 @@ def test_classify_table(store, sample):
 
 
 def tar_shard(paths):
-    """Each photograph has its class as the caption."""
+    """Builds a tar shard of the photographs, each with its class as the caption."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as shard:
         for path in paths:

@@ -209,7 +209,7 @@ def test_rotate_key(page, introducer):
     page.run()
     for step in page.take("sh").splitlines():
         page.run_script(step)
-        # As the page says.
+        # The page tells the reader to wait here.
         time.sleep(2)
         assert "coordinator" in members()
     wait_until(lambda: Path("first/token").read_text() != token)

@@ -34,21 +34,21 @@ use crate::{exif, shard_bombs, shards};
 
 const MIB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
-/// These targets read an input in several formats, and the instrumentation traces several
-/// comparisons for each byte of text.
+/// The CPU time limit of the targets that parse text. These targets read an input in several
+/// formats, and the instrumentation traces several comparisons for each byte of text.
 const TEXT_TIME_MAX: Duration = Duration::from_secs(120);
 
 pub struct Decoder {
     pub name: &'static str,
     pub decode: fn(&[u8]),
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Further seeds, which would exceed the limits if the decoder had none of its own.
+    /// Further seeds, which would exceed the limits if the decoder had no limits of its own.
     pub bombs: fn() -> Vec<Vec<u8>>,
     pub limits: Limits,
 }
 
 impl Decoder {
-    /// `bytes` is the maximum size of a single allocation.
+    /// Creates a fuzz target without seeds. `bytes` is the maximum size of a single allocation.
     const fn new(name: &'static str, decode: fn(&[u8]), bytes: usize) -> Decoder {
         let limits = Limits { bytes, cpu_time: Duration::from_secs(10) };
         Decoder { name, decode, seeds: Vec::new, bombs: Vec::new, limits }
@@ -130,7 +130,7 @@ pub const DECODERS: [Decoder; 16] = [
         bombs: shard_bombs::compressed_files,
         limits: Limits { bytes: 256 * MIB, cpu_time: TEXT_TIME_MAX },
     },
-    // Its sandbox limits the memory.
+    // In production, the Parquet reader's sandbox limits its memory.
     Decoder {
         seeds: shards::parquet_seeds,
         bombs: shard_bombs::parquet_files,

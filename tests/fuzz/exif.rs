@@ -15,7 +15,7 @@ pub fn read(bytes: &[u8]) {
     }
 }
 
-/// Returns a block with a time and a position, alone and in a JPEG and a PNG file.
+/// Returns an EXIF block with a time and a position, alone and in a JPEG and a PNG file.
 pub fn seeds() -> Vec<Vec<u8>> {
     let first = forge::tiff_directory(&[(0x9003, 2, 20, 92), (0x8825, 4, 1, 38)]);
     let [north, west] = [b"N\0\0\0", b"W\0\0\0"].map(|text| u32::from_be_bytes(*text));
@@ -34,7 +34,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![[b"\xff\xd8", &segment[..]].concat(), png.concat(), block]
 }
 
-/// Returns a block whose directories overlap, and a block whose date is millions of empty texts.
+/// Returns an EXIF block whose directories overlap, and a block whose date is millions of empty
+/// texts.
 pub fn bombs() -> Vec<Vec<u8>> {
     // The count of each further directory is the low half of the value of an entry.
     let pointers = Vec::from_iter((0..5_000).map(|entry| (0x8769, 4, 1, 20 + 12 * entry)));

@@ -1,4 +1,5 @@
-//! Aborts the process when one input takes too much time or memory. A decoder could catch a panic.
+//! Aborts the process when one input takes too much time or memory. A panic would not do, because a
+//! decoder could catch it.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::AtomicUsize;
@@ -7,14 +8,16 @@ use std::time::Duration;
 
 use dlc_sandbox::TimeLimit;
 
-/// All allocations for one input may total this much, or as much as a single one.
+/// The most heap memory that one input may use. A higher limit for a single allocation overrides
+/// it.
 const HEAP_BYTES_MAX: usize = 128 << 20;
 
 #[derive(Clone, Copy)]
 pub struct Limits {
     /// Maximum size of a single allocation.
     pub bytes: usize,
-    /// Unlike libFuzzer's timeout, it does not depend on the load of the machine.
+    /// Maximum CPU time per input. Unlike libFuzzer's timeout, this limit does not depend on the
+    /// load of the machine.
     pub cpu_time: Duration,
 }
 
@@ -37,7 +40,7 @@ extern "C" fn on_time_limit(_signal: i32) {
     std::process::abort();
 }
 
-/// All values are in bytes.
+/// An allocator that limits single allocations and their total. All values are in bytes.
 struct LimitedAllocator {
     single_max: AtomicUsize,
     total_max: AtomicUsize,

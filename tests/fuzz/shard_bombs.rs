@@ -9,10 +9,11 @@ use tar::{Builder, EntryType, Header};
 
 use crate::shards::compress;
 
-/// Beyond the limit of a record. A longer record would only leave less time for mutations.
+/// The size of an oversized record in MiB, which exceeds the parsers' limit. A longer record would
+/// only leave less time for mutations.
 const RECORD_MIB: usize = 9;
 
-/// Records of endless fields, an unclosed quote, an endless line, and deep or wide JSON.
+/// Returns lists with endless fields, an unclosed quote, an endless line, and deep or wide JSON.
 pub fn lists() -> Vec<Vec<u8>> {
     let endless =
         |start: &str, filler: &str| (start.to_owned() + &filler.repeat(RECORD_MIB << 20)).into();
@@ -26,7 +27,7 @@ pub fn lists() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A gigabyte of zeros, a huge line, and members without content.
+/// Returns gzip and zstd files with a gigabyte of zeros, a huge line, and members without content.
 pub fn compressed_files() -> Vec<Vec<u8>> {
     let repeated = |content: &[u8], count| compress(content).map(|member| member.repeat(count));
     [
@@ -37,7 +38,8 @@ pub fn compressed_files() -> Vec<Vec<u8>> {
     .concat()
 }
 
-/// A huge name, huge extensions and huge sidecars: present, or only declared.
+/// Returns tar archives with a huge name, huge extension headers or huge sidecar files, whose bytes
+/// are either present or only declared.
 pub fn archives() -> Vec<Vec<u8>> {
     const BYTES: usize = 32 << 20;
     let archive = |kind, name, declared: u64, present: usize| {
@@ -63,7 +65,7 @@ pub fn archives() -> Vec<Vec<u8>> {
     members.into_iter().flat_map(both).collect()
 }
 
-/// A file of a few kilobytes with an image of 200 MiB.
+/// Returns a Parquet file of a few kilobytes with an image of 200 MiB.
 pub fn parquet_files() -> Vec<Vec<u8>> {
     let write = || {
         let mut image = b"\x89PNG\r\n\x1a\n".to_vec();

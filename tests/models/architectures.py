@@ -51,7 +51,7 @@ class Architecture:
 
 
 def randomize(model):
-    """The usual initialization gives every image nearly the same output, whatever its pixels."""
+    """Reinitializes the weights, because the defaults give every image nearly the same output."""
     for parameter in model.parameters():
         if parameter.ndim > 1:
             torch.nn.init.normal_(parameter, std=parameter[0].numel() ** -0.5)
@@ -60,7 +60,7 @@ def randomize(model):
 
 @torch.no_grad()
 def calibrate(model):
-    """Gives the batch normalizations statistics, without which a deep model's signal vanishes."""
+    """Sets the batch normalization statistics, without which a deep model's signal vanishes."""
     layers = [layer for layer in model.modules() if isinstance(layer, torch.nn.BatchNorm2d)]
     for layer in layers:
         layer.reset_parameters()

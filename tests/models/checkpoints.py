@@ -62,7 +62,7 @@ def pickled_code(photographs):
 
 
 def adapter_with_a_new_head(photographs):
-    """As in PEFT's guide to image classification, the base model has no head at all."""
+    """Checks a PEFT adapter whose base model has no head, as in PEFT's classification guide."""
     base = Path("checkpoints/backbone").absolute()
     randomize(transformers.ViTModel(transformers.ViTConfig(**VIT))).save_pretrained(base)
     processor = transformers.ViTImageProcessor()
@@ -90,7 +90,7 @@ def adapter_of_another_model(photographs):
 
 
 def save_open_clip(name, towers=OPEN_CLIP, **preprocess):
-    """Returns the directory, and the model and the transform as open_clip loads them."""
+    """Saves an open_clip checkpoint. Returns its directory, and the loaded model and transform."""
     directory = Path("checkpoints", name).absolute()
     directory.mkdir(parents=True)
     config = {"model_cfg": towers, "preprocess_cfg": preprocess}
@@ -118,7 +118,7 @@ def open_clip_with_labels(photographs):
 
 @torch.no_grad()
 def open_clip_with_a_cached_text_tower(photographs):
-    """The checkpoint names a repository, of which only the Hugging Face cache has the settings."""
+    """Checks a checkpoint whose text tower has its settings only in the Hugging Face cache."""
     repository = Path("checkpoints/hub/models--team--words").absolute()
     snapshot = repository / "snapshots" / ("a" * 40)
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "vocab_size": 99}

@@ -16,14 +16,14 @@ CONFIDENCE_DIFFERENCE_MAX = 0.02
 COSINE_MIN = 0.999
 BOX_PIXELS_MAX = 4
 THRESHOLD = 0.5
-# However low their scores are, so that a detector with random weights is tested too.
+# This many top boxes are compared whatever their scores, so that random detectors are tested too.
 BEST_BOXES = 3
 START_SECONDS_MAX = 60
 LABELS = ["a daisy", "a dandelion", "roses", "sunflowers", "tulips", "a bee on a flower"]
 
 
 class Refused(Exception):
-    """dlc has refused the model, with this sentence."""
+    """dlc has refused the model. The message is dlc's reason."""
 
 
 class Wrong(Exception):
@@ -40,7 +40,7 @@ def program(name):
 
 
 def dlc(*arguments, **environment):
-    """Returns the standard output. The working directory and the cache are those of `main.py`."""
+    """Runs `dlc` with the working directory and cache of `main.py`, and returns its stdout."""
     words = (os.fspath(one) if isinstance(one, os.PathLike) else str(one) for one in arguments)
     command = [program("dlc"), *words]
     environment = {**os.environ, "XDG_CACHE_HOME": os.path.abspath("cache"), **environment}
@@ -65,7 +65,7 @@ def start(processes, name, *options):
 
 
 def start_cluster(processes, share, nodes):
-    """Returns a function like `dlc` for a new cluster, once that has all its nodes."""
+    """Starts a cluster, waits for its nodes, and returns a function that runs `dlc` on it."""
     options = ["--introducer", start(processes, "introducer"), "--http", "off", "--share", share]
     for number in range(nodes):
         names = ["--name", f"n{number}", "--data-dir", f"{Path(share).name}-n{number}"]
@@ -84,7 +84,7 @@ def start_cluster(processes, share, nodes):
 
 
 def infer(model, photographs, *options, **environment):
-    """Returns the rows, and the images in the same order."""
+    """Runs `dlc infer`, and returns the rows, and the images in the same order."""
     dlc("infer", model, photographs, "--out", "rows.jsonl", *options, **environment)
     rows = [json.loads(line) for line in Path("rows.jsonl").read_text().splitlines()]
     os.remove("rows.jsonl")
@@ -146,7 +146,7 @@ def check_zero_shot(model, photographs):
 
 
 def check_detector(model, photographs):
-    """Each confident box of one side must be among all boxes of the other."""
+    """Checks that each confident box of dlc is among the original's boxes, and vice versa."""
     rows, images = infer(model, photographs, "--threshold", 0)
     distances = []
     for row, expected in zip(rows, originals.detect(model, images)):

@@ -87,7 +87,8 @@ def export_torchvision():
 
 
 def export_huggingface():
-    """A multi-label prediction consists of the top five labels whose probability exceeds 0.5."""
+    """Exports models of transformers. A multi-label prediction consists of the top five labels
+    whose probability exceeds 0.5."""
     import transformers
 
     repository = "microsoft/resnet-50"
@@ -115,7 +116,7 @@ def export_huggingface():
 
 
 def export_keras():
-    """Follows TensorFlow's image classification tutorial."""
+    """Exports a Keras model that follows TensorFlow's image classification tutorial."""
     import tensorflow as tf
 
     layers = tf.keras.layers
@@ -161,7 +162,7 @@ def export_ultralytics():
 
 
 def export_custom_vision():
-    """Imitates this paid service with ResNet-18: BGR input from 0 to 255, and a map as output."""
+    """Imitates Azure Custom Vision with ResNet-18: BGR input from 0 to 255, and a map output."""
     import onnx
     import torch
 

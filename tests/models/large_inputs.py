@@ -63,7 +63,7 @@ def runner_peaks():
 
 
 def check_large_model(photographs):
-    """The image tower of ViT-H/14, with fewer patches, so that two cores can run it."""
+    """Checks the image tower of ViT-H/14, with fewer patches so that two cores can run it."""
     torch.manual_seed(0)
     module = timm.create_model("vit_huge_patch14_224", img_size=56, num_classes=0).eval()
     size = sum(parameter.nbytes for parameter in module.parameters())

@@ -52,7 +52,8 @@ HUB_MODELS = {
     "google/siglip2-base-patch16-224": comparison.check_zero_shot,
 }
 AGREEING_ARCHITECTURES_MIN = 22
-# By pycocotools, for transformers on the 15 images of COCO val2017 that tests/README.md names.
+# The mAP of DETR in transformers, by pycocotools, on the 15 images of COCO val2017 that
+# tests/README.md names.
 DETR_MAP = 0.445
 MAP_DIFFERENCE_MAX = 0.005
 TABLE = re.compile(r"(?<=<!-- make model-test -->\n).*?(?=<!-- end -->)", re.DOTALL)
@@ -96,7 +97,7 @@ def judge(name, check, *arguments):
 
 
 def save(architecture):
-    """Returns the model's directory, and the name of its processor."""
+    """Saves a random model, and returns its directory and the name of its processor."""
     torch.manual_seed(0)
     directory = Path("models", architecture.name).absolute()
     return str(directory), architecture.save(directory)
@@ -120,7 +121,7 @@ def update_table(new_rows):
 
 
 def test_architectures():
-    """With ONLY, the earlier results of the other architectures count."""
+    """Checks each architecture. Architectures that ONLY excludes keep their recorded results."""
     for architecture in ARCHITECTURES:
         if is_selected(architecture.name):
             directory, processor = save(architecture)
@@ -148,7 +149,7 @@ def test_wrong_crop():
     comparison.check_embedding(directory, photographs(5))
     [manifest] = Path("cache").glob("dlc/export/exports/cropped-*/cropped.toml")
     manifest.write_text(manifest.read_text().replace("cover = [224, 224]", "cover = [256, 256]"))
-    # dlc would notice the change, and export the model again.
+    # With the digest, dlc would notice the change and export the model again.
     manifest.with_name(".digest").unlink()
     check = comparison.check_embedding
     verdict = judge("a wrong crop after the verification is", check, directory, photographs(5))
@@ -219,7 +220,7 @@ def test_maps():
 
 
 def test_exporters():
-    """Only this part needs TensorFlow, which therefore has its own environment."""
+    """Runs exporters.py. Keras has its own environment, because nothing else needs TensorFlow."""
     keras = subprocess.check_output([ROOT / "tests/support/environment.sh", "keras"], text=True)
     program = Path(os.environ["DLC_BIN"], "dlc")
     script = [ROOT / "tests/models/exporters.py", program, ROOT / "data/flowers", "exporters"]
@@ -300,7 +301,7 @@ def main():
         sys.exit(f"the parts are {', '.join(PARTS)}")
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
-    # These libraries would otherwise install packages, or ask their makers for news.
+    # These libraries would otherwise install packages, or check online for updates.
     os.environ.update(NO_ALBUMENTATIONS_UPDATE="1", YOLO_OFFLINE="1", YOLO_AUTOINSTALL="false")
     os.environ.setdefault("YOLO_VERBOSE", "false")
     work = tempfile.mkdtemp(prefix="dlc-model-test-")

@@ -29,7 +29,7 @@ from torch_modules import with_weights
 LABELS = [f"class {index}" for index in range(12)]
 EQUAL_SHARE_MIN = 0.995
 CLASSES_MIN = 3
-# As a share of the range of a map.
+# The tolerance for depths, as a fraction of a depth map's range.
 DEPTH_DIFFERENCE_MAX = 0.01
 MEMORY_BYTES_MAX = 1e9
 ORIENTATION = 0x112
@@ -98,7 +98,8 @@ def decode(png):
 
 
 def compare_masks(rows, expected):
-    """A planted shift by two pixels must fail. One pixel can change too little of a smooth mask."""
+    """Compares the masks with `expected`, and checks that a shift by two pixels would fail. A shift
+    by one pixel can change too little of a smooth mask."""
     masks = [decode(row["mask"]) for row in rows]
     share = min(np.mean(ours == theirs) for ours, theirs in zip(masks, expected))
     shifted = min(
@@ -113,7 +114,7 @@ def compare_masks(rows, expected):
 
 
 def compare_depths(rows, expected, quantile=1):
-    """Judges this `quantile` of the differences in each image."""
+    """Compares the depth maps with `expected`, by this `quantile` of each image's differences."""
     differences = []
     for row, theirs in zip(rows, expected):
         span = row["depth_max"] - row["depth_min"]
@@ -165,7 +166,8 @@ def segmenter(name, config, family, settings, photographs):
 
 @torch.no_grad()
 def deeplab(photographs):
-    """A random backbone would amplify rounded pixels, so this has the start of a trained one."""
+    """Checks DeepLabV3 on the first layers of a trained ResNet. A random backbone would amplify the
+    rounding of pixels."""
     torch.manual_seed(0)
     models = torchvision.models.segmentation
     resnet = with_weights(torchvision.models.resnet18(), "resnet18.a1_in1k")
@@ -196,7 +198,7 @@ def depth_anything(photographs):
 
 
 def prepare_for_depth_anything(image):
-    """What the original repository does: it covers a square, with OpenCV on floats."""
+    """Preprocesses as Depth Anything does: resizes to cover a square, with OpenCV on floats."""
     scale = 518 / min(image.size)
     size = [round(scale * side / 14) * 14 for side in image.size]
     pixels = cv2.resize(np.asarray(image.convert("RGB")) / 255, size, interpolation=cv2.INTER_CUBIC)
@@ -219,7 +221,7 @@ def depth_anything_script(photographs):
 
 
 def camera_sized(photographs):
-    """Sums the peaks of all processes of a job with 150 classes at 12 megapixels."""
+    """Checks the summed peak memory of a job's processes, with 150 classes at 12 megapixels."""
     labels = list(map(str, range(150)))
     processor = transformers.SegformerImageProcessor()
     model, _ = save("SegformerForSemanticSegmentation", SEGFORMER, processor, labels)
@@ -241,7 +243,7 @@ def camera_sized(photographs):
 
 
 def peaks_below(process):
-    """Returns the peak resident size in bytes of each process of a tree, unless one just ends."""
+    """Returns the peak resident bytes by pid in a process tree, or {} if a process just exited."""
     try:
         statuses = {
             one.pid: Path(f"/proc/{one.pid}/status").read_text()

@@ -11,7 +11,7 @@ import transformers
 
 
 def as_confidences(predictions):
-    """Of classes that share a label, the best one counts."""
+    """Returns the score of each label. If classes share a label, the highest score counts."""
     ascending = sorted(predictions, key=lambda prediction: prediction["score"])
     return {prediction["label"]: prediction["score"] for prediction in ascending}
 
@@ -28,7 +28,7 @@ def zero_shot(model, images, labels):
 
 @torch.no_grad()
 def classify_with_timm(source, images):
-    """`source` has the prefix `hf-hub:` or `local-dir:`."""
+    """Classifies the images with the timm model `source`, which is `hf-hub:…` or `local-dir:…`."""
     model = timm.create_model(source, pretrained=True).eval()
     transform = timm.data.create_transform(**timm.data.resolve_model_data_config(model))
     labels = model.pretrained_cfg.get("label_names")

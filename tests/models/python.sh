@@ -4,11 +4,11 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-# If no Python has them, dlc creates its environment.
+# If no Python has these packages, have dlc create the exporter's environment.
 if [ -z "${DLC_PYTHON:-}" ]; then
     DLC_PYTHON=python3
     if ! python3 -c 'import onnxscript, open_clip, peft, scipy, timm, transformers' 2>/dev/null; then
-        # No shipped graph fits this checkpoint, and only timm can tell that it is none.
+        # No shipped graph fits this fake checkpoint, so dlc must install timm to reject it.
         checkpoint=$(cache_dir)/no-checkpoint
         mkdir -p "$checkpoint"
         echo '{"architecture": "none"}' >"$checkpoint/config.json"

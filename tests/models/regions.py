@@ -44,7 +44,7 @@ def with_objects(name, others):
 
 
 def compare_boxes(rows, expected):
-    """A box near the threshold may be on only one side."""
+    """Compares dlc's boxes with `expected`. A box near the threshold needs no match."""
     distances = []
     for row, theirs in zip(rows, expected, strict=True):
         for boxes, others in [(row["boxes"], theirs), (theirs, row["boxes"])]:
@@ -81,7 +81,7 @@ def crop(image, box):
 
 @torch.inference_mode()
 def plain_loop(files):
-    """Yields the boxes of each file. Like dlc's time, its time includes loading the models."""
+    """Yields each file's boxes without dlc. Loading the models is included, as in dlc's timing."""
     processor = transformers.AutoImageProcessor.from_pretrained(DETR)
     detector = transformers.AutoModelForObjectDetection.from_pretrained(DETR)
     classifier = timm.create_model(f"hf-hub:{RESNET}", pretrained=True).eval()

@@ -49,7 +49,7 @@ def check_original(repository, photographs):
 
 @torch.no_grad()
 def perturb(model):
-    """Changes every weight, as training does, so that a graph must keep none of the original's."""
+    """Changes every weight, as training does, to expose a graph that keeps an original weight."""
     for tensor in model.state_dict().values():
         if tensor.is_floating_point():
             tensor.mul_(1 + 0.02 * torch.randn_like(tensor))
@@ -84,7 +84,8 @@ def edit(path, **settings):
 
 
 def check_both_routes(directory, photographs):
-    """Each route continues the table of the other route. Returns the two ONNX files."""
+    """Checks that the shipped graph and the exported graph of a checkpoint can each continue the
+    other's table. Returns the two ONNX files."""
     shutil.rmtree("cache/dlc/export/exports", ignore_errors=True)
     exported = directory.with_name("exported")
     for path in [exported, "table", "growing"]:
@@ -134,7 +135,8 @@ def check_fine_tuned(repository, head, photographs):
 
 
 def check_task(labels, problem_type, photographs):
-    """The identity of a table includes its task, its labels and their activation."""
+    """Checks that the shipped and the exported graph get the same task, labels and activation.
+    Otherwise they could not continue the same table."""
     directory = save_fine_tuned("timm/resnet18.a1_in1k", "", labels, problem_type=problem_type)
     return compare_graphs(check_both_routes(directory, photographs))
 

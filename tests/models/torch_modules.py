@@ -19,7 +19,8 @@ NORMALIZE = {"mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
 
 
 def with_weights(module, timm_name):
-    """torchvision's own weights are not on the hub, but timm's are in the same order."""
+    """Loads timm's weights into a torchvision module, whose own weights are not on the hub. Both
+    libraries store the tensors in the same order."""
     weights = timm.create_model(timm_name, pretrained=True).state_dict().values()
     module.load_state_dict(dict(zip(module.state_dict(), weights)))
     return module
@@ -63,7 +64,7 @@ def compare_scores(rows, probabilities, labels):
 
 
 def check(module, transform, task, photographs):
-    """Returns how closely dlc agrees."""
+    """Compares dlc's rows with the module's outputs, and returns how closely they agree."""
     if task == "embedding":
         rows, images = infer(dlc.Model.from_torch(module, transform, task=task), photographs)
         return compare_embeddings(rows, apply(module, transform, images).tolist())
@@ -74,7 +75,7 @@ def check(module, transform, task, photographs):
 
 
 class Heads(nn.Module):
-    """Returns `pack(logits, embedding)`."""
+    """A module whose output is `pack(logits, embedding)`."""
 
     def __init__(self, pack):
         super().__init__()
@@ -92,7 +93,8 @@ Pair = namedtuple("Pair", ["tags", "vector"])
 
 
 def check_outputs(photographs):
-    """Each case has a module's ending, its arguments, and what its logits mean."""
+    """Checks modules with various outputs. Each case has the function that packs the outputs, the
+    arguments of `from_torch`, and the expected activation of the logits."""
 
     def softmax(logits):
         return logits.softmax(1)

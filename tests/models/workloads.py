@@ -42,7 +42,8 @@ def resized(photographs, name, sizes):
 
 
 def compare_boxes(rows, expected, labels):
-    """`expected` has [boxes, 6] for each image: the corners, the confidence and the class."""
+    """Compares dlc's boxes with `expected`, which has an array of [boxes, 6] for each image: the
+    corners, the confidence and the class."""
     distances = []
     for row, found in zip(rows, expected):
         theirs = [
@@ -58,7 +59,7 @@ def compare_boxes(rows, expected, labels):
 
 
 def ray_and_daft(photographs):
-    """Ray's and Daft's benchmark, and Ray's example for Imagenette, have this transform."""
+    """Checks the transform of Ray's and Daft's benchmark, and of Ray's Imagenette example."""
     weights = ResNet18_Weights.DEFAULT
     module = with_weights(torchvision.models.resnet18(), "resnet18.a1_in1k")
     transform = transforms.Compose([transforms.ToTensor(), weights.transforms()])
@@ -97,7 +98,7 @@ def retinanet(photographs):
 
 
 def open_clip_tower(photographs):
-    """clip-retrieval and LanceDB's guide embed images with open_clip's own transform."""
+    """Checks embeddings with open_clip's transform, as in clip-retrieval and LanceDB's guide."""
     _, clip, transform = save_open_clip("clip-retrieval")
     model = dlc.Model.from_torch(clip.encode_image, transform, task="embedding")
     rows, images = infer(model, photographs)
@@ -156,7 +157,8 @@ class Species(torch.nn.Module):
 
 
 def import_speciesnet():
-    """Its logging, its downloads and its geofence are not needed, and not installed."""
+    """Imports SpeciesNet, with mocks for the dependencies of its logging, downloads and
+    geofence."""
     for name in ["absl", "cloudpathlib", "humanfriendly", "kagglehub", "reverse_geocoder"]:
         sys.modules.setdefault(name, mock.MagicMock())
     import speciesnet
@@ -166,7 +168,7 @@ def import_speciesnet():
 
 @torch.no_grad()
 def species_net(photographs):
-    """The package's own code detects and crops. Only the weights of its two models are others."""
+    """Compares dlc with SpeciesNet's own detection and cropping code, with substitute weights."""
     library = import_speciesnet()
     module, _, model = build_megadetector(photographs)
     detector = object.__new__(library.SpeciesNetDetector)
@@ -246,7 +248,8 @@ def ultralytics_file(photographs):
 
 
 def prepare_for_tagger(image, side=448):
-    """What sd-scripts does for WD14: a white square, and a filter that depends on the direction."""
+    """Preprocesses as sd-scripts does for WD14: pads to a white square, and resizes with one filter
+    for shrinking and another for enlarging."""
     if image.has_transparency_data:
         white = Image.new("RGBA", image.size, "white")
         image = Image.alpha_composite(white, image.convert("RGBA"))

@@ -92,7 +92,7 @@ def describe(agreements):
 
 
 def check_generated_outputs():
-    """Also rewrites the answers of Ultralytics that `make test` uses."""
+    """Compares dlc with Ultralytics on generated outputs, and records answers for `make test`."""
     recorded = json.dumps(
         [postprocess(yolo_cases.Case(seed)) for seed in yolo_cases.RECORDED_SEEDS]
     )
@@ -137,7 +137,8 @@ def check_trained_model(architecture):
 
 
 def check_training_labels(checkpoint, work):
-    """Ultralytics must accept every label, and find that the model agrees with its own labels."""
+    """Checks that Ultralytics accepts the training labels made from dlc's rows, and finds that the
+    model agrees with them."""
     dataset = work / "dataset"
     subprocess.run(
         [sys.executable, EXAMPLE, work / "table-0", work / "photos", dataset], check=True

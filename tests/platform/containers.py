@@ -21,7 +21,7 @@ VARIABLES = {
 
 
 def start_store():
-    """Start MinIO with digits, behind a link that needs 30 s for them. Return their labels."""
+    """Start MinIO behind a link that takes 30 s to transfer its digits. Return their labels."""
     for command in [
         "ip netns add store",
         "ip link add to-store type veth peer name eth0 netns store",
@@ -57,7 +57,9 @@ def start_store():
 
 
 class Scenarios:
-    """A subclass supplies the fixture `cluster`, with `execute`, `scale`, `delete_node` and
+    """The tests that Compose and Kubernetes share.
+
+    A subclass supplies the fixture `cluster`, with `execute`, `scale`, `delete_node` and
     `restart_in_turn`, and the fixture `labels` from `start_store`."""
 
     files = 0
@@ -78,7 +80,7 @@ class Scenarios:
         wait_until(f"there are {count} nodes", is_settled)
 
     def scale(self, cluster, count):
-        """Scale. Then check that no file is lost, and add some."""
+        """Scale to `count` nodes. Then check that no file is lost, and add more files."""
         cluster.scale(count)
         if count > 0:
             self.wait_for(cluster, count)

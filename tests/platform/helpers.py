@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # The unpacked archive, and an empty directory.
 ARCHIVE = Path(os.environ["DLC_ARCHIVE"])
 WORK = Path(os.environ["DLC_WORK"])
-# Nothing that works takes this many seconds.
+# In seconds. Only an operation that has failed takes this long.
 TIMEOUT = 240
 
 

@@ -19,7 +19,8 @@ wait_until() {
 }
 
 prepare_machine() {
-    # The kubelet would change these settings of the whole kernel. It finds what it wants instead.
+    # The kubelet would change these settings for the whole kernel, so fake the values that it
+    # wants.
     local setting
     local file
     for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \

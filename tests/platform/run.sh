@@ -60,7 +60,7 @@ tools=$(cache_dir)/platform
 mkdir -p "$tools"
 install_programs
 
-# Slurm's user must be able to enter it.
+# Slurm's user must be able to enter the working directory.
 make_work_dir "${TMPDIR:-/tmp}/dlc-platform"
 tar --extract --file target/dist/dlc-*-linux-*.tar.gz --directory "$WORK"
 if [[ " ${parts[*]} " =~ \ (compose|kubernetes)\  ]]; then

@@ -34,7 +34,7 @@ if [ $$ = 1 ]; then
     exit
 fi
 
-# They are below the caller's, whose limits therefore still hold.
+# The new cgroups are children of the caller's cgroups, whose limits therefore still hold.
 groups=()
 while read -r name path; do
     group=/sys/fs/cgroup/${name#name=}${path%/}/dlc-platform-$$

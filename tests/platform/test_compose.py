@@ -42,7 +42,7 @@ class Compose:
             wait_until(f"{node} serves", lambda it=node: compose("exec", "-T", it, "dlc", "models"))
 
     def crash_and_lose_first_volume(self):
-        # Paused first, so that none sees another one fail.
+        # Pause the nodes first, so that no node sees another node fail.
         compose("pause", *NODES)
         remove_containers()
         run("podman", "volume", "rm", "dlc_node1")

@@ -13,9 +13,9 @@ import pytest
 from helpers import ARCHIVE, ROOT, TIMEOUT, WORK, run, start, wait_until
 
 HOME = WORK / "home"
-# With ResNet-50 they take long enough for the other tasks to join, and for a fault.
+# Enough images that a ResNet-50 job lasts until the other tasks have joined and a fault occurs.
 IMAGES = 200
-# These outlast the first part of a table, which is written after 35 s.
+# Enough images that a job still runs when the table's first Parquet file is written, after 35 s.
 MANY_IMAGES = 1600
 AS_USER = [
     *["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "env", "-i", "-C", HOME],
@@ -48,7 +48,7 @@ def fresh_home():
 
 
 class Node:
-    """The node of a task."""
+    """The dlc node that a Slurm task runs."""
 
     def __init__(self, pid, arguments):
         self.pid = pid

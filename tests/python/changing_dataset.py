@@ -26,7 +26,7 @@ KINDS = {
     "parquet": ("*.parquet", ".parquet"),
 }
 GROUPS = "012"
-# In place of the number of an image. In a table, BAD is any error row.
+# Markers that replace the number of an image. In a table, BAD stands for any error row.
 BAD = "bad"
 UNREADABLE = "unreadable"
 ROOT = Path("outer/dataset")
@@ -38,7 +38,7 @@ LARGE_GROUP_RECORDS = 12
 class Record:
     group: str
     name: str
-    # Its kept value, or in a directory its true label.
+    # The value of the record's kept column, or its true label if the dataset is a directory.
     tag: str
     image: int | str
 
@@ -132,7 +132,7 @@ class Dataset:
         return bool(self._group(group)) or group in self.intact or group in self.emptied
 
     def inputs(self):
-        """Returns the rows that a listing promises."""
+        """Returns a row for each input that dlc can list."""
         groups = [enumerate(self._group(group)) for group in GROUPS]
         return [self._row(position, record) for group in groups for position, record in group]
 
@@ -147,14 +147,14 @@ class Dataset:
 
     def unread_paths(self):
         """Returns the paths that are damaged, unmounted, or missing from a range."""
-        gaps = [group for group in GROUPS if ".." in self.glob and not self._exists(group)]
-        return [group + self.extension for group in [*self.intact, *gaps]]
+        missing = [group for group in GROUPS if ".." in self.glob and not self._exists(group)]
+        return [group + self.extension for group in [*self.intact, *missing]]
 
     def is_below_unread_path(self, file, append):
         if append and not self.extension:
-            # Its inputs may be deleted on purpose, which leaves empty directories.
+            # A directory's inputs may be deleted on purpose, which leaves empty subdirectories.
             return False
-        # A broken link and a null are findings of the listing, and no inputs to read.
+        # The listing already reports broken links and nulls, so they are not inputs to read.
         records = [record for group in GROUPS for record in self._group(group)]
         has_faults = not self.is_list and self.extension != ".tar"
         if not append and all(has_faults and record.image == UNREADABLE for record in records):
@@ -238,7 +238,7 @@ def _encode(image):
 
 
 def _write(name, content):
-    """The time of a file follows from its content. Without content it is a broken link."""
+    """Writes a file whose mtime depends only on `content`, or a broken link for `None`."""
     path = ROOT / name
     path.parent.mkdir(exist_ok=True)
     path.unlink(missing_ok=True)

@@ -19,7 +19,7 @@ def png(number):
 
 
 def write_number_model(path="model/number.onnx", factor=1, length=3):
-    """Its embedding begins with the image's number times `factor`."""
+    """Writes a model whose embedding begins with the image's number times `factor`."""
     directory = Path(path).parent
     directory.mkdir(exist_ok=True)
     write_model(path, "embedding", 255 * factor * np.eye(3, length))
@@ -34,7 +34,7 @@ def infer_command(dataset, *options, model="model/number.onnx", node="private", 
 
 
 def read_rows(directory):
-    """Reads each part. A row's `number` is that of its image, or `None` after an error."""
+    """Returns a table's rows, each with its image's `number`, which is `None` for an error row."""
     parts = sorted(Path(directory).glob("*.parquet"))
     rows = [row for part in parts for row in pq.ParquetFile(part).read().to_pylist()]
     return [{**row, "number": None if row["error"] else round(row["embedding"][0])} for row in rows]

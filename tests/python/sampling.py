@@ -9,7 +9,7 @@ MINUTES = float(os.environ.get("PROPERTY_MINUTES", 0))
 
 
 def samples(tests, **sizes):
-    """Yields the settings of each round of one test. That many `tests` share the time."""
+    """Yields Hypothesis settings for each round of a test. `tests` tests share the time budget."""
     sample = settings(
         derandomize=not MINUTES,
         database=None,

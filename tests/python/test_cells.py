@@ -1,4 +1,4 @@
-"""Whatever one cell of images holds, it gets a row of its own, and leaves the other rows alone."""
+"""Each cell of an image column gets its own row, and a bad cell does not affect other rows."""
 
 import io
 import os

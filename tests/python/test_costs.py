@@ -1,4 +1,4 @@
-"""A job costs what its data costs. Requests and bytes are exact even on a busy machine."""
+"""Counts a job's requests and downloaded bytes, which are exact even on a busy machine."""
 
 import io
 import json
@@ -43,7 +43,7 @@ def write_list(addresses):
 
 
 def run(bucket, dataset, *options):
-    """Returns the exit status, and the numbers of computed inputs and of errors."""
+    """Runs a job. Returns the exit status, and the numbers of computed inputs and of errors."""
     bucket.counts.clear()
     process = subprocess.run(infer_command(dataset, *options), stdout=subprocess.PIPE, check=False)
     counts = json.loads(process.stdout)

@@ -23,7 +23,7 @@ RF_DETR = {"num_classes": 4, "class_id_to_name": {"1": "bee", "4": "dog"}}
 
 
 def logits(empty_query, bee_query=None):
-    """The odds of the bee are 9 to 1, against the last class or against nothing."""
+    """Returns logits whose first query finds a bee with odds of 9 to 1, by softmax or sigmoid."""
     values = np.tile(np.float32(empty_query), (QUERIES, 1))
     values[0] = bee_query or empty_query
     values[0, 1] = np.log(9)

@@ -116,7 +116,8 @@ def by_file(table):
 
 
 def check_like_separate_jobs(table, first, also, **options):
-    """Returns the names of the files that some models accept and other models refuse."""
+    """Asserts that `table` matches a separate job for each model. Returns the names of the files
+    that some models accept and other models refuse."""
     own = by_file(dlc.infer(first, "./photos", **options))
     extras = {column: by_file(dlc.infer(model, "./photos")) for column, model in also.items()}
     rows = by_file(table)

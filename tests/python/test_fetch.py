@@ -53,7 +53,7 @@ def hub(tmp_path, monkeypatch):
 
 @pytest.fixture
 def empty_cache(tmp_path, monkeypatch):
-    """Only libtorch stays available, which is large."""
+    """Switches to an empty cache. Only libtorch stays available, because it is large."""
     monkeypatch.setenv("LIBTORCH", str(cache.provide(COMPONENTS["libtorch"])))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from conftest import command, wait_until
 
-# It takes minutes.
+# The arguments of a job that takes minutes.
 LONG_JOB = '"colors.onnx", ["photos/00.png"] * 2_000_000, batch_size=1'
 SIGNALS = [signal.SIGINT, signal.SIGKILL]
 

@@ -139,7 +139,7 @@ NULLS = [None] * 20_000
     ],
 )
 def test_a_list_of_nulls_does_not_grow_with_the_fields_of_its_elements(files):
-    """Each null takes room for all 400 fields in the encoder. So one input must give way."""
+    """Each null takes room for all 400 fields in the encoder, so one input gets an error row."""
     Path("1.png").write_bytes(png(1))
     for number, values in enumerate(files):
         lines = [json.dumps({"path": "1.png", "tags": value}) + "\n" for value in values]

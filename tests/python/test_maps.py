@@ -32,7 +32,7 @@ def write_model(body, planes="c", sides="h, w"):
 
 
 def write_mixer(weights, then="Identity"):
-    """Each plane of the model's output is a mixture of the input's colors."""
+    """Writes a model whose output planes are weighted sums of the input's color channels."""
     weights = np.float32(weights)
     constant = f"float[{len(weights)}, 3, 1, 1] {{{', '.join(map(str, weights.ravel()))}}}"
     body = f"k = Constant<value = {constant}>() z = Conv(x, k) y = {then}(z)"
@@ -68,7 +68,7 @@ def pad(image, size, position):
     return padded
 
 
-# For each: a resize, and the padding after it.
+# Each geometry is a resize, and the padding after it.
 GEOMETRIES = {
     "stretch": (lambda image: image.convert("RGB").resize((SIDE, 40)), lambda image: image),
     "letterbox": (fit, lambda image: pad(image, (SIDE, SIDE), 0.5)),

@@ -27,7 +27,7 @@ paths = {PATHS}
 images = [Image.open(path).convert("RGB") for path in paths]
 dataset = datasets.Dataset.from_dict({{"image": images[::-1], "label": [2, 1, 0]}})
 """
-# Each of them has a red, a green and a blue image.
+# Each of these inputs has a red, a green and a blue image.
 INPUTS = [
     "images",
     "numpy.stack(images)",

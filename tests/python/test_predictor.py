@@ -204,7 +204,7 @@ def test_a_killed_runner_is_replaced(predictor):
 
 
 def test_an_image_that_crashes_every_decoder_costs_one_row(predictor):
-    """This test plays the crash: it kills whichever process holds the large image."""
+    """Simulates a decoder's crash by killing whichever process holds the large image."""
     Image.new("RGB", (7000, 7000)).save("large.png", compress_level=1)
     assert labels(predictor) == LABELS
     with ThreadPoolExecutor(1) as thread:

@@ -44,7 +44,7 @@ CLASSIFIER = (
 
 
 def to_tensor(image, side):
-    """Without interpolation, dlc's pixels are exactly the same, and so are the boxes."""
+    """Preprocesses with the nearest filter, so that dlc's pixels and boxes match exactly."""
     resized = image.convert("RGB").resize((side, side), Image.Resampling.NEAREST)
     return np.float32(resized).transpose(2, 0, 1) / 255
 
@@ -152,7 +152,8 @@ def test_tiles_give_the_boxes_of_sahi(detector, tile, overlap, threshold):
 
 
 def check_crops(rows, directory, classifier):
-    """Removes the field `crop` from the boxes of `rows`, which have `top=2`."""
+    """Checks each box's field `crop` against `classifier`, and removes that field. `rows` must come
+    from a job with `top=2`."""
     for row in rows:
         image = upright(directory, row)
         for box in row["boxes"]:
@@ -243,7 +244,7 @@ def test_an_image_with_endless_tiles_leaves_time_for_another_job(cluster, detect
     Path("photos/large").mkdir()
     for node in range(3):
         Image.new("L", (6_000, 6_000)).save(f"photos/large/{node}.png")
-    # It has 35 million tiles.
+    # This job has 35 million tiles.
     endless = cluster.submit(detector.path, "./photos/large", tile=SIDE, overlap=0.97)
     wait_until(lambda: endless.status().state == "IN_PROGRESS")
     other = cluster.submit("colors.onnx", "./photos/*.png", batch_size=1)
@@ -252,7 +253,8 @@ def test_an_image_with_endless_tiles_leaves_time_for_another_job(cluster, detect
 
 
 def test_an_image_that_takes_several_tasks_gets_the_same_boxes(cluster, detector):
-    """A predictor never suspends an image. A node that started over each time would never end."""
+    """A node must resume the image in each task, or the job would never end. The reference is
+    `dlc.Predictor`, which never suspends an image."""
     image = Image.new("L", (6_400, 6_400))
     for corner in range(0, 6_400, 320):
         image.paste(255, (corner, corner, corner + 20, corner + 20))

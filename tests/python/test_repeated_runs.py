@@ -53,10 +53,10 @@ def is_too_few(count, baseline):
 
 
 def expect(dataset, before, append):
-    """The model. Returns the rows after a run, the number of stale rows, and the removed rows.
+    """The reference model of a run. Returns the rows after the run, the number of stale rows, and
+    the removed rows.
 
-    The table may shrink here, and `--append` copies no replaced result.
-    """
+    It assumes that the table may shrink, and that `--append` copies no replaced result."""
     rows, stale, removed = [], 0, []
     earlier = sorted(before, key=lambda row: row.image == BAD)
     for new in dataset.inputs():
@@ -102,7 +102,7 @@ class Nights(stateful.RuleBasedStateMachine):
         # Whether an interrupted run may have left rows that newer ones replace.
         self.has_duplicates = False
         self.interrupted_inputs = []
-        # The number of results that the last completed run without protection has left.
+        # The number of results after the last completed run that the shrink limit did not affect.
         self.baseline = 0
 
     @stateful.initialize(
@@ -152,11 +152,11 @@ class Nights(stateful.RuleBasedStateMachine):
         rows, stale, removed = expect(self.dataset, before, self.append)
         actual = self.rows()
         if self.has_duplicates:
-            # The model cannot tell which of two earlier rows counts. The next run checks the rest.
+            # `expect` cannot tell which of two earlier rows counts. The next run checks the rest.
             self.has_duplicates = False
             self.interrupted_inputs = []
             assert self.dataset.is_list or len({row.file for row in actual}) == len(actual)
-            # Nor can it tell whether the interrupted run has completed.
+            # `expect` also cannot tell whether the interrupted run has completed.
             baseline = max(self.baseline, results(before).total())
             may_protect = not may_shrink and is_too_few(results(rows).total(), baseline)
             assert stale or self.append or may_protect or results(actual) == results(rows), notices
@@ -185,7 +185,7 @@ class Nights(stateful.RuleBasedStateMachine):
     @stateful.precondition(lambda self: not self.append)
     @stateful.rule(group=groups, changes=st.lists(changes, max_size=1))
     def lose_a_large_group(self, group, changes):
-        """Single changes rarely make a table shrink by more than ten results."""
+        """Fills and empties a group, because single changes rarely remove more than ten results."""
         self.run([("fill", group)], may_shrink=False)
         self.run([("empty", group), *changes], may_shrink=False)
 
@@ -195,7 +195,8 @@ class Nights(stateful.RuleBasedStateMachine):
         self.run([("toggle_nesting",), ("reuse_paths", group)], may_shrink=False)
 
     def read_baseline(self):
-        """Takes the word of the table for it, after a run that the model cannot follow."""
+        """Reads the baseline from the table's manifest, after a run that `expect` cannot
+        predict."""
         manifest = TABLE / "_manifest.json"
         if manifest.exists():
             self.baseline = json.loads(manifest.read_text()).get("baseline_results") or 0
@@ -232,14 +233,16 @@ class Nights(stateful.RuleBasedStateMachine):
         kept |= {row.file for row in read if row.image == BAD}
         for file in {row.file for row in results(before)} - kept:
             assert file in files(self.rows(TABLE / "_removed")), f"{file} has lost its result"
-            assert file not in files(inputs) and not self.dataset.is_below_unread_path(file, self.append)
+            assert file not in files(inputs) and not self.dataset.is_below_unread_path(
+                file, self.append
+            )
             assert not self.append
         if self.append:
             everywhere = self.rows() + self.rows(TABLE / "_removed")
             assert set(versions(before)) <= set(versions(everywhere)), "a result was overwritten"
 
     def check_rows(self, before, actual, expected):
-        # The occurrences of an entry are interchangeable, so which one gets a result is open.
+        # The occurrences of a list entry are interchangeable, so any of them may get the result.
         occurrences = files(before) | files(self.dataset.inputs())
         repeated = {file for file, count in occurrences.items() if count > 1}
         read = results(row for row in self.dataset.inputs() if row.image != UNREADABLE)
@@ -267,7 +270,8 @@ class Nights(stateful.RuleBasedStateMachine):
 
 
 def stop(process, how):
-    """After SIGKILL it releases the lease, for which the next run would wait 30 s."""
+    """Stops a run with the signal `how`. After SIGKILL, also releases the table's lease, for which
+    the next run would otherwise wait 30 s."""
     if how == signal.SIGINT:
         process.send_signal(how)
         return

@@ -17,7 +17,7 @@ COMPLETED, INTERRUPTED = 0, 1
 
 
 def model_of(text):
-    """`save` only copies the files, so they need not be a real export."""
+    """Returns a model whose files all contain `text`. `save` only copies them, so that suffices."""
     model = dlc.Model("tiny")
     for name in FILES:
         Path(model, "dlc-export", name).write_text(text)
@@ -36,7 +36,8 @@ def fail_with(error):
 
 
 def save_in_fork(model, step, fault):
-    """Calls `fault` before the given operation on files. Returns whether `save` got that far."""
+    """Saves `model` in a child process, and calls `fault` before file operation number `step`.
+    Returns whether `save` got that far."""
     if child := os.fork():
         return os.WEXITSTATUS(os.waitpid(child, 0)[1]) == INTERRUPTED
     steps = itertools.count()

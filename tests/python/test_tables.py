@@ -38,7 +38,7 @@ def write_shard(path, *numbers):
 
 
 def run(*arguments, status=0, **settings):
-    """Returns the counts of a run, or its notices if it should not succeed."""
+    """Runs a job. Returns its counts, or its stderr if the expected `status` is not 0."""
     ended = subprocess.run(infer_command(*arguments, **settings), capture_output=True, text=True)
     assert ended.returncode == status, ended.stderr
     return ended.stderr if status else json.loads(ended.stdout)

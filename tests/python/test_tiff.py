@@ -45,7 +45,7 @@ def sparse_tiles(planes):
 
 
 def write_random_tiff(path, random):
-    """Returns its options, and its upright pixels in [3, height, width]."""
+    """Writes a random TIFF. Returns its options, and its upright pixels as [3, height, width]."""
 
     def pick(*choices):
         return choices[random.integers(len(choices))]

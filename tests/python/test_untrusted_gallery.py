@@ -1,4 +1,4 @@
-"""What a stranger's rows and images can make `dlc.show` do."""
+"""`dlc.show` on untrusted rows and images."""
 
 import gzip
 import io

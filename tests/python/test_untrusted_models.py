@@ -158,7 +158,7 @@ def test_only_a_model_counts_as_a_local_text_tower(home):
 
 
 def test_the_exporter_finds_each_kind_of_installed_package(home, monkeypatch, tmp_path):
-    """Its environment is the home directory itself, and a script starts its Python."""
+    """The virtual environment is the home directory itself, and a script starts its Python."""
     venv.create(home, system_site_packages=True, symlinks=True)
     [packages] = home.glob("lib/python*/site-packages")
     script = write("python", f'#!/bin/sh\nexec "{home}/bin/python" "$@"\n')

@@ -8,7 +8,8 @@ from onnx import helper, numpy_helper
 
 
 def write_model(path, output, weights, shape=None, metadata=None, side=8):
-    """The model multiplies that color by `weights`, [3, values], and reshapes the result."""
+    """Writes a model that multiplies an image's mean color by `weights`, [3, values], and reshapes
+    the result."""
     shape = shape or [len(weights[0])]
     nodes = [
         helper.make_node("GlobalAveragePool", ["image"], ["pooled"]),

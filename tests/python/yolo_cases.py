@@ -43,7 +43,7 @@ class Case:
         self.outputs = self.generate_outputs(random, 16 if is_small else 60)
 
     def generate_outputs(self, random, count):
-        """The boxes come in clusters, so that NMS has work. Some reach beyond the image."""
+        """Generates outputs with clustered boxes, to exercise NMS. Some reach beyond the image."""
         extent = np.array(self.input_size[::-1])
         cluster = np.arange(count) // 4
         sizes = random.uniform(0.05, 0.6, (count, 2))[cluster] * extent

@@ -32,7 +32,7 @@ impl Attackers {
         attackers
     }
 
-    /// Like [`Attackers::attack`], without the datagrams.
+    /// Attacks `targets` with `connections` slow connections, and sends no datagrams.
     fn besiege(targets: &[SocketAddr], connections: usize) -> Attackers {
         raise_descriptor_limit();
         let is_stopped = Arc::new(AtomicBool::new(false));

@@ -6,7 +6,7 @@ use flate2::{Compress, Compression, FlushCompress};
 use crate::forge::{FlatJpeg, chunk, deflate, png, png_header, segment};
 use crate::onnx::{message, node, value};
 
-/// Returns image files, each with a description.
+/// Returns image files that are built to exhaust a decoder's time or memory, with descriptions.
 pub fn images() -> Vec<(&'static str, Vec<u8>)> {
     let headers = b"\xff\xd8\xff\xe0\xff\xfa".repeat(20_000);
     let raw = [&b"FOVb"[..], &headers, &vec![0xff; 4 << 20]].concat();
@@ -16,7 +16,8 @@ pub fn images() -> Vec<(&'static str, Vec<u8>)> {
     let scans =
         FlatJpeg { progressive: true, refinements: 5_000, ..FlatJpeg::new(8192, 8192, &[0]) };
     vec![
-        // First, because it would reuse the memory that the others free, which is not metered.
+        // This file comes first. Otherwise its decoder would reuse memory freed after the other
+        // files, which the measurement does not see.
         ("WebP with 65,536 groups of Huffman tables", webp_with_many_tables()),
         ("raw file whose JPEG headers lead into fill bytes", raw),
         ("PNG with 256 MiB of EXIF text", small_png(chunk(b"zTXt", &text))),
@@ -60,7 +61,8 @@ fn small_png(chunks: Vec<u8>) -> Vec<u8> {
     png(&[png_header(8, 8, 8, 2, false), chunks, chunk(b"IDAT", &deflate(&[0; 200]))])
 }
 
-/// The tag, the type, the count, and the value or its offset (TIFF 6.0, section 2).
+/// An entry of a TIFF directory: the tag, the type, the count, and the value or its offset (TIFF
+/// 6.0, section 2).
 type TiffEntry = (u16, u16, u32, u32);
 const BYTE: u16 = 1;
 const LONG: u16 = 4;
@@ -110,7 +112,7 @@ fn tiff_with_shared_strips() -> Vec<u8> {
 fn tiff_with_huge_tile() -> Vec<u8> {
     // Three 32-bit floats per pixel with their predictor, for which a whole row is buffered.
     let samples = [long(258, 32), long(262, 2), long(277, 3), long(339, 3), long(317, 3)];
-    // Its width, height, offset and length.
+    // The tile's width, height, offset and length.
     let tile = [long(322, u32::MAX - 15), long(323, 16), long(324, DATA_OFFSET), long(325, 8)];
     tiff(&[0; 8], &[&samples[..], &tile].concat())
 }
@@ -137,14 +139,15 @@ fn webp(chunks: &[Vec<u8>]) -> Vec<u8> {
     riff_chunk(b"RIFF", &[b"WEBP", &chunks.concat()[..]].concat())
 }
 
-/// The canvas has one pixel, and the frame 16,383 x 16,383.
+/// Builds a WebP file whose canvas has one pixel, and whose frame has 16,383 x 16,383 pixels.
 fn webp_with_huge_frame() -> Vec<u8> {
     let mut frame = b"\xf0\xff\xff\x9d\x01\x2a\xff\x3f\xff\x3f".to_vec();
     frame.resize(4 << 20, 0);
     webp(&[riff_chunk(b"VP8X", &[0; 10]), riff_chunk(b"VP8 ", &frame)])
 }
 
-/// A valid lossless image of one pixel, which uses only the last group (RFC 9649, section 3.7).
+/// Builds a valid lossless WebP image of one pixel with 65,536 groups of Huffman tables, of which
+/// it uses only the last (RFC 9649, section 3.7).
 fn webp_with_many_tables() -> Vec<u8> {
     // Each field is a value and its number of bits.
     let single_symbol = [(0b101, 3), (255, 8)];

@@ -22,7 +22,8 @@ pub struct Browser {
     session: Option<Value>,
     /// The console messages, exceptions and log entries of the page.
     pub console: Vec<Value>,
-    /// Holds all files of the browser, which cannot delete them when killed.
+    /// The directory for all files of the browser, which cannot delete them itself when it is
+    /// killed.
     _profile: TempDir,
 }
 

@@ -37,7 +37,8 @@ pub enum Failure {
 
 /// An introducer and its nodes. Dropping the cluster kills them all.
 pub struct Cluster {
-    /// Holds the cluster key, logs and data directories. Also the working directory of `dlc`.
+    /// The directory with the cluster key, logs and data directories. Also the working directory of
+    /// `dlc`.
     pub dir: PathBuf,
     /// The introducer process.
     pub introducer: Process,

@@ -20,7 +20,7 @@ pub fn red_rectangle(width: u32, height: u32, [x0, y0, x1, y1]: [u32; 4]) -> Rgb
 }
 
 /// A YOLOv8 model with an input of 160 x 160 pixels. It reports the rectangle as a `brick` with the
-/// confidence 0.9, and once more with 0.8. An image without one has no box.
+/// confidence 0.9, and once more with 0.8. An image without a rectangle has no box.
 pub fn yolov8() -> Vec<u8> {
     let mut nodes = find_rectangle(false);
     nodes.extend([
@@ -76,8 +76,9 @@ fn constants() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Computes `found`, `[images, 5]`: the rectangle's center and size, and 1 if there is one. They
-/// are in pixels, or from 0 to 1.
+/// Returns the ONNX nodes that compute the tensor `found` of shape `[images, 5]`: the rectangle's
+/// center and size, and 1 if there is a rectangle. Coordinates range from 0 to 1 if `is_relative`,
+/// and are in pixels otherwise.
 fn find_rectangle(is_relative: bool) -> Vec<Vec<u8>> {
     let to_float = [integer("to", 1)];
     let mut nodes = vec![

@@ -12,7 +12,8 @@ use crate::{TIMEOUT, wait_until};
 
 /// `EXT4_IOC_SHUTDOWN` in Linux's `ext4.h`.
 const SHUTDOWN: libc::Ioctl = 0x8004_587d;
-/// Its flag `EXT4_GOING_FLAGS_NOLOGFLUSH`: neither data nor the journal are flushed.
+/// The flag `EXT4_GOING_FLAGS_NOLOGFLUSH` of [`SHUTDOWN`]: neither data nor the journal are
+/// flushed.
 const NO_LOG_FLUSH: u32 = 2;
 
 /// A mounted file system. Dropping it unmounts it.

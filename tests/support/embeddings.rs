@@ -1,4 +1,4 @@
-//! A model that costs nothing, and whose embeddings are as large as real ones.
+//! A model that needs almost no CPU time, but whose embeddings have a realistic size.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,15 +46,17 @@ pub fn write_images(directory: &Path, count: usize) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns a destination below `parent`, with its final slash, whose lease the coordinator gives to
-/// the first of these many `writable_nodes` by name. [`writer_thread`] can confirm that.
+/// Returns an `--out` directory below `parent`, with a final slash. The name is chosen so that, of
+/// `writable_nodes` nodes that can write there, the first by name becomes the table's writer.
+/// [`writer_thread`] can confirm that.
 pub fn destination_of_first_node(parent: &str, writable_nodes: u8) -> String {
     let mut roots = (0..).map(|number| format!("{parent}/table-{number}"));
     let root = roots.find(|root| Digest::of(root.as_bytes()).0[0].is_multiple_of(writable_nodes));
     root.expect("the iterator is endless") + "/"
 }
 
-/// Returns the directory in `/proc` of the thread with which `node` holds the lease of a table.
+/// Returns the directory in `/proc` of the `writer` thread of `node`, if the node is writing a
+/// table.
 pub fn writer_thread(node: &Process) -> Option<PathBuf> {
     let threads = fs::read_dir(format!("/proc/{}/task", node.child.id())).ok()?;
     let mut paths = threads.flatten().map(|thread| thread.path());

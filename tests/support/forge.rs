@@ -45,7 +45,8 @@ pub fn exif(orientation: u8) -> Vec<u8> {
 /// The start of a big-endian TIFF file or EXIF block, which its first directory must follow.
 pub const TIFF_HEADER: &[u8] = b"MM\0*\0\0\0\x08";
 
-/// Encodes the last directory of a chain. Each entry is a tag, a type, a count, and a value or its offset.
+/// Encodes the last directory of a chain. Each entry is a tag, a type, a count, and a value or its
+/// offset.
 pub fn tiff_directory(entries: &[(u16, u16, u32, u32)]) -> Vec<u8> {
     let mut bytes = (entries.len() as u16).to_be_bytes().to_vec();
     for (tag, kind, count, value) in entries {

@@ -73,7 +73,8 @@ pub fn skipped(reason: &str) {
     let is_required = std::env::var_os("ALL_TESTS").is_some_and(|value| value == "1");
     let is_optional = OPTIONAL_SKIP_REASONS.iter().any(|word| reason.contains(word));
     assert!(is_optional || !is_required, "ALL_TESTS=1 forbids skipping this test: {reason}");
-    // The harness names each thread after its test. One write keeps the line whole for tests/run.sh.
+    // The harness names each thread after its test. One write keeps the line whole for
+    // tests/run.sh.
     let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
     std::io::stderr().write_all(line.as_bytes()).expect("failed to write to stderr");
 }

@@ -11,16 +11,16 @@ use rusty_s3::{Bucket, Credentials, S3Action as _, UrlStyle};
 
 use crate::process::{TIMEOUT, in_new_session, wait_until};
 
-/// The only bucket.
+/// The name of the only bucket of every test server.
 pub const BUCKET: &str = "images";
 /// The access key of every test server.
 pub const ACCESS_KEY: &str = "the-access-key";
-/// Its secret.
+/// The secret key that belongs to [`ACCESS_KEY`].
 pub const SECRET_KEY: &str = "a-secret-only-for-tests";
 
 /// A MinIO server with one bucket. Dropping it kills the server.
 pub struct Minio {
-    /// Where it listens, also after a restart.
+    /// The server's listening address, which stays the same after a restart.
     pub addr: SocketAddr,
     directory: PathBuf,
     process: Option<Child>,
@@ -124,8 +124,8 @@ pub fn configure(command: &mut Command, endpoint: SocketAddr, secret: &str) {
     command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", secret);
 }
 
-/// Starts a proxy that delays each new connection to `server`, and each request on it, by `latency`.
-/// It runs until the process exits.
+/// Starts a proxy that delays each new connection to `server`, and each request on it, by
+/// `latency`. It runs until the process exits.
 pub fn add_latency(server: SocketAddr, latency: Duration) -> SocketAddr {
     let listener = TcpListener::bind((server.ip(), 0)).expect("a free port");
     let addr = listener.local_addr().expect("it is bound");

@@ -16,7 +16,7 @@ use crate::key_file;
 use crate::process::{Process, executable};
 
 const HUB: &str = "dlc-bench-hub";
-/// The address of the hub, which every node can reach.
+/// The address of the hub (the namespace in which the test runs), which every node can reach.
 const HUB_ADDR: std::net::Ipv4Addr = std::net::Ipv4Addr::new(10, 77, 0, 254);
 /// Environment variable that is set for the process inside the hub.
 const IN_HUB: &str = "DLC_IN_HUB";

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::namespaces::is_in_hub;
 
-/// A part that takes longer is hanging.
+/// The time after which a part of a benchmark is considered hung.
 const PART_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The name of a part, and its function, which gets an empty temporary directory.
@@ -47,7 +47,8 @@ pub fn run_parts(parts: &[Part]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Ends the process, and with it the nodes, unless the result is dropped within [`PART_TIMEOUT`].
+/// Starts a watchdog that ends the process, and with it the nodes, unless the returned guard is
+/// dropped within [`PART_TIMEOUT`].
 fn start_watchdog(name: &'static str) -> Sender<()> {
     let (guard, dropped) = channel();
     std::thread::spawn(move || {

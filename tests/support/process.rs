@@ -174,8 +174,8 @@ impl Drop for Process {
 /// Polls `is_done` until it returns `true`.
 ///
 /// Most polls spawn a process, so the interval grows during a long wait. It stays small enough for
-/// benchmarks: 2% of the elapsed time, between 20 and 200 ms. On a busy machine a poll is slow, and a
-/// longer pause leaves the cores to the work that it waits for.
+/// benchmarks: 2% of the elapsed time, between 20 and 200 ms. On a busy machine a poll is slow, and
+/// a longer pause leaves the cores to the work that it waits for.
 ///
 /// # Panics
 ///

@@ -10,14 +10,15 @@ use crate::process::{executable, root};
 pub enum Reference {
     /// The libraries for tables and metrics, which the tests of the wheel use too.
     Data,
-    /// torch, timm and transformers. They have gigabytes, so only extended tests use them.
+    /// torch, timm and transformers. They take gigabytes of disk space, so only extended tests use
+    /// them.
     Models,
     /// img2dataset, whose dependencies conflict with the others.
     Img2dataset,
 }
 
 impl Reference {
-    /// Returns the path of one of its programs.
+    /// Returns the path of the program `name` in this environment, which is installed if necessary.
     pub fn program(self, name: &str) -> PathBuf {
         let mut install = Command::new(root().join("tests/support/environment.sh"));
         install.arg(format!("{self:?}").to_lowercase()).stderr(Stdio::inherit());

@@ -1,4 +1,5 @@
-//! Simulated NVIDIA GPUs: builds `simulated_gpu.c` in place of the libraries of `make gpu-libraries`.
+//! Simulated NVIDIA GPUs: builds `simulated_gpu.c` in place of the libraries of
+//! `make gpu-libraries`.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -19,20 +20,20 @@ const OTHER_LIBRARIES: [&str; 6] = [
 /// The GPUs of one machine.
 #[derive(Clone, Copy)]
 pub struct SimulatedGpus {
-    /// Their number.
+    /// The number of GPUs.
     pub count: usize,
-    /// What each takes per image.
+    /// The seconds that a GPU takes per image.
     pub image_seconds: f64,
-    /// A larger batch runs out of memory.
+    /// The largest batch that fits into a GPU's memory.
     pub batch_max: usize,
-    /// After this many runs of a process, only a single image fits.
+    /// The number of model runs in a process after which only a single image fits into GPU memory.
     pub roomy_runs: u32,
-    /// The first output is multiplied by this, so any other value than 1 gives wrong results.
+    /// The factor applied to the model's first output. Any value but 1 gives wrong results.
     pub factor: f32,
 }
 
 impl SimulatedGpus {
-    /// One that works, and costs no time.
+    /// A single GPU that gives correct results and adds no latency.
     pub const ONE: SimulatedGpus = SimulatedGpus {
         count: 1,
         image_seconds: 0.0,

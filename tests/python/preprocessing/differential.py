@@ -70,7 +70,8 @@ def write_photographs(directory, random):
 
 
 def run_in_python(function, path, notices):
-    """A user converts an image first if the function fails on it, or gives it other channels."""
+    """Applies `function` to an image file. Converts the image to RGB first if dlc's `notices` say
+    so, or if the function would otherwise fail or return another shape."""
     image = ImageOps.exif_transpose(Image.open(path))
     converted = function(image.convert("RGB"))
     named = notices.partition("transparency")[2].partition("unlike in Python")[0]
@@ -84,7 +85,7 @@ def run_in_python(function, path, notices):
 
 
 def differences(function, actual, expected):
-    """Returns the mean difference in levels, and the largest one along the last axes."""
+    """Returns the mean difference in 8-bit levels: overall, and in the worst row or column."""
     scale = 255 * np.mean(np.abs(function.std))
     errors = abs(np.reshape(actual, expected.shape) - expected).squeeze() * scale
     spatial = [axis for axis, size in enumerate(errors.shape) if size > 3]

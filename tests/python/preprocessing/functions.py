@@ -19,7 +19,7 @@ STATISTICS = [
 
 @dataclass(eq=False)
 class Function:
-    """Is called with a Pillow image, and returns an array."""
+    """A generated preprocessing function, which maps a Pillow image to an array."""
 
     operations: list
     mean: tuple

@@ -35,7 +35,8 @@ marks (float[AXES] x) => (float[3, 4] boxes, float[3] scores, int64[3] labels) {
 
 
 def write_model(path, layout, shape):
-    """A flat tensor does not show its `shape`, [channels, height, width], but always has it."""
+    """Writes the model that marks fixed boxes. A flat input does not reveal its dimensions, so the
+    model then uses `shape`, [channels, height, width]."""
     is_flat = layout.startswith("flat")
     text = GRAPH.replace("AXES", "1, values" if is_flat else "1, a, b, c")
     text = text.replace(
@@ -69,7 +70,7 @@ def measure_axis(function, size, axis):
         plane = function(Image.fromarray(pixels.T if axis else pixels).convert("RGB"))[0]
         return plane.T if axis else plane
 
-    # Padding is the same for both, and the edges of the content are blurred.
+    # Padding is the same for both gray levels, and the edges of the content are blurred.
     is_content = abs(apply(200) - apply(50) - 150) < 1.5
     row = int(np.median(np.nonzero(is_content)[0]))
     columns = np.flatnonzero(is_content[row])[2:-2]
@@ -89,7 +90,8 @@ def draw(size, boxes):
 
 
 def find_fault(function, size, detected, segmented):
-    """`segmented` is `None` if dlc has refused masks for this function."""
+    """Returns what is wrong with an image's boxes or mask, if anything. `segmented` is `None` if
+    dlc has refused masks for this function."""
     start, end, pixel = np.transpose([measure_axis(function, size, axis) for axis in (0, 1)])
     expected = np.tile(start, 2) + BOXES * np.tile(end - start, 2)
     slack = np.tile(ERROR_PIXELS_MAX * np.maximum(pixel, 1), 2)
@@ -120,7 +122,7 @@ def check(function, random, program, work):
     for orientation in range(1, 9):
         exif = Image.Exif()
         exif[ORIENTATION] = orientation
-        # A level of a ramp is a position, so no side exceeds 256 pixels.
+        # A ramp encodes each position as an 8-bit level, so no side may exceed 256 pixels.
         image = Image.new("RGB", random.integers(100, 256, 2).tolist())
         image.save(directory / f"{orientation}.{random.choice(['png', 'jpg'])}", exif=exif)
 

@@ -80,7 +80,7 @@ def libraries(draw):
 
 
 def resizer(draw, library, compute_size, title):
-    """`compute_size` maps a width and a height to new ones."""
+    """Draws a resize. `compute_size` maps a width and a height to the new size."""
     if library == "Pillow":
         name = pick(draw, PILLOW_FILTERS)
         method = Image.Resampling[name]
@@ -119,7 +119,7 @@ def stretches(draw, height, width):
 
 @st.composite
 def scalings(draw, choose_side, target, may_skip=False):
-    """Resizes the side that `choose_side`, `min` or `max`, returns."""
+    """Draws a resize of the shorter or longer side to `target`. `choose_side` is `min` or `max`."""
     library = libraries(draw)
     if library == "torchvision" and choose_side is min:
         return torchvision_resize(draw, target)
@@ -134,7 +134,8 @@ def scalings(draw, choose_side, target, may_skip=False):
     rounding = pick(draw, ROUNDINGS)
     only_shrinks = may_skip and pick(draw, [False, False, True])
 
-    # Some code computes only the other side. This one gets the target in a square.
+    # Some code sets the chosen side to `target`, and computes only the other side. `exact` is then
+    # the axis that counts as chosen in a square image.
     exact = pick(draw, [None, None, 0, 1])
 
     def compute_size(*size):
@@ -160,7 +161,7 @@ def crop_edges(formula, side, length):
 
 
 def crop_center(image, formula, width, height):
-    """`formula` is a key of `CROP_STARTS` or of `CROP_EDGES`."""
+    """Crops the center of `image` by `formula`, a key of `CROP_STARTS` or of `CROP_EDGES`."""
     left, right = crop_edges(formula, image.width, width)
     top, bottom = crop_edges(formula, image.height, height)
     return image.crop((left, top, right, bottom))
@@ -209,7 +210,7 @@ def relative_crops(draw):
 
 @st.composite
 def pads(draw, compute_size, title):
-    """`compute_size` maps a width and a height to those after the padding."""
+    """Draws a padding step. `compute_size` maps a width and a height to the padded size."""
     color = pick(draw, COLORS)
     place = pick(draw, ["floor", "floor", "ceil", "start", "end"])
     before = {
@@ -264,7 +265,7 @@ def pillow_helpers(draw, height, width):
 
 @st.composite
 def conversions(draw):
-    """What a function does first with an image of any mode."""
+    """Draws a function's first step, which converts an image of any Pillow mode."""
     color = pick(draw, COLORS)
 
     def composite(image):
@@ -299,7 +300,7 @@ def flip_sometimes(image, random=np.random.default_rng(0)):  # noqa: B008
     return ImageOps.mirror(image) if random.random() < 0.2 else image
 
 
-# No settings reproduce these, though some come close.
+# Operations that dlc's settings cannot reproduce, though some settings come close.
 FOREIGN = {
     "equalize": ImageOps.equalize,
     "autocontrast": ImageOps.autocontrast,

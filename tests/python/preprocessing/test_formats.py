@@ -36,7 +36,7 @@ CONVERSIONS = {
 
 
 def with_xmp(text, orientation=None):
-    """Returns the options of `save`, of which each format takes its own."""
+    """Returns options for Pillow's `save` that embed `text` as XMP in each format."""
     chunks = PngImagePlugin.PngInfo()
     chunks.add_itxt("XML:com.adobe.xmp", text, zip=text.startswith("<"))
     options = {"xmp": text.encode(), "pnginfo": chunks, "tiffinfo": {700: text.encode()}}

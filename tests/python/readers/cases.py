@@ -33,7 +33,7 @@ class Refusal(Enum):
 @dataclass
 class Record:
     file: str
-    # That of its image, or `None` if it has no image.
+    # The number of the record's image, or `None` if the record has no image.
     number: int | None
     kept: dict
 
@@ -47,7 +47,7 @@ class Case:
     # The Arrow type of each kept column, if the format has types.
     kept: dict
     options: list[str] = field(default_factory=list)
-    # The generator sets this only if it has caused that reason.
+    # The reason for which dlc may leave records out. Set only if the generator has caused it.
     refusal: Refusal | None = None
 
 
@@ -76,7 +76,7 @@ UNSUPPORTED_COMPRESSORS = {
 
 
 def compress(draw, content):
-    """Each file has its own compression, whatever its name says."""
+    """Compresses `content` in a random format, regardless of the file's name."""
     if not content:
         # An empty file with the name of a compressed one counts as truncated.
         return gzip.compress(content)
@@ -110,7 +110,7 @@ def image_file(number):
 
 
 def read_number(image):
-    """Decodes an image from its bytes or its path."""
+    """Returns the number that an image's color encodes. `image` is its bytes or its path."""
     if not image:
         return None
     with Image.open(io.BytesIO(image) if isinstance(image, bytes) else DATA / image) as decoded:

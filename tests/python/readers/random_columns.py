@@ -39,7 +39,7 @@ types = st.one_of(
     st.sampled_from([CATEGORY, pa.uuid(), pa.decimal256(50, 3)]),
 )
 
-# The first alphabet has what parsers stumble over.
+# The first alphabet has the delimiters, quotes and escapes that often break parsers.
 texts = st.one_of(
     st.text("a1 ,;\t|\"'\\\n\r#é", max_size=8),
     st.text(max_size=8),
@@ -114,7 +114,7 @@ def arrays(kind, length):
 
 
 def logical_type(kind):
-    """Removes what concerns only the layout in memory."""
+    """Returns an Arrow type without details of memory layout, such as dictionary encoding."""
     if pa.types.is_dictionary(kind):
         return logical_type(kind.value_type)
     if pa.types.is_map(kind):

@@ -10,7 +10,7 @@ import random_columns
 from cases import DATA, IMAGES, Case, Record, Refusal
 from hypothesis import strategies as st
 
-# The long ones exceed the name field of a header.
+# The long stems exceed the name field of a tar header.
 stems = st.sampled_from(
     ["{}", "a/{}", "é {}", "v1.2/{}", "_DSC{}", "x" * 120 + "{}", "d/" * 60 + "{}"]
 )
@@ -42,7 +42,7 @@ def format_archive(draw, members):
         prefix = draw(st.sampled_from(["", "./"]))
         if prefix:
             archive.add(".", recursive=False)
-        # A fraction needs a PAX header of its own.
+        # A fractional mtime needs a PAX header of its own.
         mtime = draw(st.sampled_from([0, 1.5]))
         for name, content in members:
             header = tarfile.TarInfo(prefix + name)

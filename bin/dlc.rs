@@ -3,7 +3,8 @@
 //! command together.
 //!
 //! Exit status: 0 on success, 1 if the command was refused or failed, 2 for a usage error or if no
-//! node responds, 3 if there are error rows or stale rows, and 130 if interrupted.
+//! node responds, 3 if there are error rows or unreadable inputs that keep an earlier run's result,
+//! and 130 if interrupted.
 
 mod allocator;
 
@@ -125,8 +126,8 @@ fn main() -> ExitCode {
             return fail(2, InvalidInput, &advice);
         }
         Err(error) if parent::is_program() => {
-            // Keep only the first paragraph. The rest is usage text, which a program has no use
-            // for.
+            // A program, such as the Python package, has started this process. Keep only the first
+            // paragraph. The rest is usage text, which a program has no use for.
             let message = error.to_string();
             let lines = message.lines().map(str::trim).take_while(|line| !line.is_empty());
             return fail(2, InvalidInput, &Vec::from_iter(lines).join(" "));
@@ -165,6 +166,7 @@ fn main() -> ExitCode {
     {
         return fail(1, Internal, &format!("cannot handle signals: {error}"));
     }
+    // `models pack` needs a node only if it cannot import one of its models by itself.
     if let Command::Models { action: Some(ModelsCommand::Pack(pack)) } = command
         && let Some(result) = pack.pack_imported()
     {
@@ -177,6 +179,7 @@ fn main() -> ExitCode {
         && command.dataset_root().is_some()
         && let Some(task) = slurm::Task::current()
     {
+        // One task leads and runs the command. The others serve as workers, and get `None`.
         return match task.take_part(command) {
             Ok(Some(Leader { leadership, node, client })) => {
                 let status = execute(client, Some(&node), command, arguments.json);
@@ -267,6 +270,7 @@ fn handle_signal() {
 /// Prints the command's output or error, and returns the exit code.
 fn finish(result: Result<CommandOutput, CommandError>, wants_json: bool) -> ExitCode {
     match result {
+        // The command has nothing left to print.
         Ok(output) if output.json.is_null() => ExitCode::SUCCESS,
         Ok(output) if wants_json => {
             write_status(write_stdout(format!("{}\n", output.json).as_bytes()))

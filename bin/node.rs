@@ -27,6 +27,7 @@ const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
+    // This program is also its own sandboxed subprocess, in which case one of these calls exits.
     dlc_inference::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
     dlc_daemon::run_if_sandboxed();
@@ -102,6 +103,8 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     // The console may have been in the middle of a download.
     atomic_file::remove_unfinished();
     terminal::end_line();
+    // After `leave`, an interactive node restarts, so that its user can type `join` again.
+    // `Replaced` means that another live node has this node's name or a copy of its data.
     match exit_reason {
         ExitReason::Requested => Ok(()),
         ExitReason::Left if arguments.join || arguments.temporary => Ok(()),
@@ -146,8 +149,8 @@ fn load_key(arguments: &NodeArguments) -> Result<Keyring, KeyError> {
     loaded
 }
 
-/// Starts the HTTP server. A temporary node has none, because other users of this machine could
-/// reach it.
+/// Starts the HTTP server. The temporary node that `dlc` starts for one command has none, because
+/// other users of this machine could reach it.
 fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
     let address = match arguments.http {
         _ if arguments.temporary => return,
@@ -169,7 +172,7 @@ fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
 /// Replaces this process with a new node that has the same port, data directory and stdin. The
 /// state machines cannot be reset, and this also frees the loaded models. Returns only on failure.
 fn restart(arguments: &NodeArguments, listen: SocketAddr, extra: &[&str]) -> anyhow::Error {
-    // A rebuild may have replaced the executable. `/proc/self/exe` still works then, but the
+    // A new build may have replaced the executable. `/proc/self/exe` still works then, but the
     // process is named `exe`.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let error = Command::new(program.unwrap_or("/proc/self/exe".into()))

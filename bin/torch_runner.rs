@@ -30,8 +30,8 @@ fn serve_gpu_count() -> io::Result<()> {
 }
 
 /// Enters the sandbox, and returns its server and the number of GPUs. The GPU driver is initialized
-/// between the two steps of the confinement, because it starts threads and makes system calls that
-/// are forbidden later.
+/// after file access is restricted, but before system calls are filtered, because it starts threads
+/// and makes system calls that are forbidden later.
 fn enter_with_gpus() -> io::Result<(Server, u8)> {
     // SAFETY: the name is a C string. Without a driver this does nothing, and there are no GPUs.
     unsafe { libc::dlopen(c"libcuda.so.1".as_ptr(), libc::RTLD_LAZY) };

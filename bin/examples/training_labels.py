@@ -48,7 +48,7 @@ def keypoints_of(box):
 
 
 def position_and_size(box, row):
-    """The boxes of DETR can reach beyond the image, which a label must not."""
+    """Returns a box's corner and size, clipped to the image, which DETR's boxes can exceed."""
     start, end = np.reshape(box["box"], (2, 2)).clip(0, [row["width"], row["height"]])
     return start, end - start
 
@@ -70,7 +70,7 @@ def coco_annotation(box, row):
 
 
 def outline_of(box, row):
-    """YOLO has one polygon per object, so bridges without an area join the parts of a mask."""
+    """Returns a mask as the one polygon that YOLO allows, with lines that join its regions."""
     import cv2
     from pycocotools.mask import decode
 

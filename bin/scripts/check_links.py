@@ -11,7 +11,7 @@ from pathlib import Path
 CODE_BLOCK = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 HEADING = re.compile(r"^#+ (.*)", re.MULTILINE)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-# Their links are checked in the files that they become.
+# The templates of the benchmark report. Their links are checked in the generated files.
 TEMPLATES = Path("tests/bench/report")
 
 

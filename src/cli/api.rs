@@ -14,8 +14,9 @@ const ROWS_MAX: u32 = 10_000;
 
 /// Runs a read-only command, and returns the HTTP status and its `--json` object.
 ///
-/// `path` holds the segments of the URL path: `api`, the command's name, then its arguments.
-/// Without the token, names are redacted from the response.
+/// `path` holds the segments of the URL path: `api`, the command's name, then its arguments. Unless
+/// the request had a valid access token, the names of files, datasets and labels are redacted from
+/// the response.
 pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> (u16, Value) {
     let error_response = |status, reason: String| (status, json!({ "error": reason }));
     let command = match Command::try_parse_from(path) {
@@ -39,7 +40,8 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
         }
         Err(reason) => return error_response(400, reason.to_string()),
     };
-    // Audited requests name files in free text, which cannot be redacted.
+    // The node's event log also records clients' requests. Those entries name files in free text,
+    // which cannot be redacted.
     let events = if has_token { EventFilter::All } else { EventFilter::Membership };
     let mut caller = Caller {
         prompt: &mut |_| String::new(),
@@ -53,6 +55,7 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
         Ok(output) if has_token => (200, output.json),
         Ok(output) if has_rows => (200, redact_rows(output.json)),
         Ok(output) => (200, redact_names(output.json, "")),
+        // The reason may name the job's files or directories.
         Err(reason) if has_rows && !has_token => {
             error_response(reason.kind().http_status(), "`dlc tail` says why".into())
         }

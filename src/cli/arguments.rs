@@ -99,7 +99,8 @@ impl InferenceOptions {
         }
     }
 
-    /// Returns the names of all models of a job with this `first` model.
+    /// Returns the names of all models of a job: `first`, and the models of `--each-box` and
+    /// `--also`.
     pub(crate) fn models(&self, first: &str) -> JobModels<String> {
         JobModels { first: first.into(), each_box: self.each_box.clone(), also: self.also.clone() }
     }
@@ -145,6 +146,7 @@ fn extra_model(word: &str) -> Result<(String, String), &'static str> {
     }
 }
 
+/// Parses a fraction that is at least 0 and less than 1.
 fn share(word: &str) -> Result<f64, &'static str> {
     let share = word.parse().ok().filter(|share| (0.0..1.0).contains(share));
     share.ok_or("expected a number from 0 to below 1, such as 0.2")

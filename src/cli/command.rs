@@ -1,6 +1,9 @@
 //! The syntax and help texts of all commands.
 //!
 //! clap parses them for both `dlc` and the node console, and [`crate::run`] executes them.
+//!
+//! If no cluster runs, `dlc` can start a *temporary node* that lasts for one command. To *publish*
+//! a model is to store it in the cluster under a name that jobs can use.
 
 use clap::{CommandFactory as _, Parser};
 use dlc_protocol::types::{FileName, JobId};
@@ -274,14 +277,15 @@ impl Command {
         matches!(self, Command::Infer(infer) if infer.out.is_none())
     }
 
-    /// Returns whether the command needs no existing cluster state, so that a temporary node can
-    /// run it.
+    /// Returns whether the command needs no existing cluster state, so that `dlc` can run it on a
+    /// node that it starts just for this command.
     pub fn can_run_standalone(&self) -> bool {
         matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
             || matches!(self, Command::Infer(infer) if infer.out.is_some() && !infer.detach)
     }
 
-    /// Returns the directory or the S3 address that a temporary node must be able to read.
+    /// Returns the directory or the S3 address of the command's inputs. A node that is started just
+    /// for this command must be allowed to read there.
     pub fn dataset_root(&self) -> Option<String> {
         match self {
             Command::Train { folder, .. } => folder.clone(),
@@ -290,7 +294,8 @@ impl Command {
         }
     }
 
-    /// Returns the directory or the S3 address to which a temporary node must be able to write.
+    /// Returns the directory or the S3 address of `--out DIR/`. A node that is started just for
+    /// this command must be allowed to write there.
     pub(crate) fn destination(&self) -> Option<String> {
         if let Command::Infer(infer) = self { infer.destination() } else { None }
     }
@@ -299,7 +304,7 @@ impl Command {
     /// does not duplicate rows, as it would on a stream.
     pub(crate) fn writes_table_to_file(&self) -> bool {
         let Command::Infer(InferArguments { out, .. }) = self else { return false };
-        // Standard output and pipes need no extension.
+        // A file needs an extension, so a path without one is standard output or a pipe.
         let is_file = |path: &String| std::path::Path::new(path).extension().is_some();
         out.as_ref().is_some_and(is_file) || self.destination().is_some()
     }

@@ -54,7 +54,8 @@ pub enum StartMode {
     Idle,
     /// Waits for the join to succeed or fail, so that the first command runs on a member.
     Join,
-    /// Completes the `join` that was typed before the node restarted under another name.
+    /// Completes the `join` that was typed before the node restarted under another name, which a
+    /// node does if its name is taken.
     ResumeJoin,
 }
 
@@ -93,7 +94,8 @@ impl Read for RawStdin {
 }
 
 fn run_pipe(client: &mut Client) -> ConsoleExit {
-    // Like a shell, never reads ahead: the lines after `leave` are for the restarted process.
+    // Like a shell, never reads ahead: the node may restart after `leave`, and the new process must
+    // get the remaining lines.
     let mut lines = BufReader::with_capacity(1, RawStdin);
     // Read bytes, because `lines()` fails on invalid UTF-8.
     let mut line = Vec::new();
@@ -188,7 +190,8 @@ impl Prompt {
     }
 }
 
-/// Runs one line and prints its output or error. Returns `Some` after a successful `leave`.
+/// Runs one line and prints its output or error. Returns `Some` if the line was `leave`, and the
+/// node has left the cluster.
 fn run_line(
     client: &mut Client,
     line: &str,
@@ -211,10 +214,13 @@ fn run_line(
         node: NodeKind::Lasting,
     };
     match run::run(client, &command, &mut caller) {
+        // The command has streamed its output, so nothing is left to print.
         Ok(output) if output.json.is_null() => {}
         Ok(output) => show(&output.text),
         // The process may exit before it replies to `leave`.
         Err(CommandError::Client(ClientError::ConnectionLost { .. })) if is_leave => {}
+        // This error says that the node holds the only replicas of some files. The node has left
+        // nevertheless, so the console must exit as after a successful `leave`.
         Err(error) if error.downcast_ref::<SoleReplicas>().is_some() => {
             show(&format!("error: {error}"))
         }

@@ -58,7 +58,8 @@ pub(crate) fn upload(
     command_output(text, json)
 }
 
-/// Selects the files of `[DIR/]PATTERN`. Without DIR, falls back to the samples if only they match.
+/// Selects the files of `[DIR/]PATTERN`. Without DIR, looks in the working directory, and then in
+/// `data/samples` if nothing has matched.
 fn select_matching(
     source: &str,
     name: Option<&str>,
@@ -162,7 +163,8 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     )
 }
 
-/// `ls` and `ls --dataset`: lists the files in natural order.
+/// `ls` and `ls --dataset`: lists the files in natural order, so `2.png` precedes `10.png`. An
+/// empty `dataset` means all SDFS files.
 pub(crate) fn list_files(
     client: &mut Client,
     dataset: &str,

@@ -90,8 +90,9 @@ impl CommandError {
         }
     }
 
-    /// Returns the exit status of `dlc`: 2 for a wrong usage or if no node answers, 3 for error
-    /// rows and stale rows, 130 after an interruption, and 1 otherwise.
+    /// Returns the exit status of `dlc`: 2 for a wrong usage or if no node answers, 3 if the table
+    /// has error rows or outdated results of an earlier run, 130 after an interruption, and 1
+    /// otherwise.
     pub fn exit_status(&self) -> u8 {
         match self {
             Self::Failure(error) => error.exit_status(),

@@ -1,5 +1,8 @@
 //! The commands for individual SDFS files and their replication. [`dlc_client::transfer`] moves
 //! the data.
+//!
+//! The name `JOB.csv`, such as `0.csv`, stands for the results of a job. Downloading it converts
+//! the job's rows to CSV.
 
 use dlc_client::transfer::Consistency;
 use dlc_client::{Client, ask, transfer};
@@ -119,7 +122,8 @@ pub(crate) fn store(client: &mut Client) -> Result<CommandOutput, CommandError> 
     command_output(tables::table(&["SDFS File Names"], rows), json)
 }
 
-/// `keep-versions`: sets the retention, or only shows it if `retention` is `None`.
+/// `keep-versions`: sets how many versions of each file are kept, or only shows that number if
+/// `retention` is `None`.
 pub(crate) fn keep_versions(
     client: &mut Client,
     retention: Option<Retention>,

@@ -1,5 +1,5 @@
-//! Frames, in which the hidden commands exchange data with Python: a length of 8 bytes in
-//! little-endian order, and then that many bytes.
+//! Frames, in which `dlc predict` and `dlc onnx-session` exchange data with the Python package: a
+//! length of 8 bytes in little-endian order, and then that many bytes.
 
 use std::io::{self, Read, Write};
 

@@ -1,6 +1,9 @@
 //! `fsck`: makes all nodes verify their replicas in parallel, and names the damaged files.
 //!
-//! The daemon's scrubber does the verification, and the SDFS planner schedules the repairs.
+//! Each node checks its replicas against their digests, and the coordinator schedules the repairs.
+//! A *blob* is the content of one file version. A node spreads its blobs over `BLOB_SHARDS`
+//! directories, called *shards*, and reports its progress in shards. An *orphaned* replica is on a
+//! disk, but not in the file catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +57,7 @@ pub(crate) fn fsck(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let mut members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+    // Nodes with `--worker` store no replicas.
     members.retain(|member| member.role != Role::Worker);
     let mut checks = Vec::new();
     let mut unchecked = BTreeMap::new();
@@ -74,7 +78,7 @@ pub(crate) fn fsck(
         _ => DamageFound::VersionsLost(lost),
     };
     let text = if caller.wants_json { output.json.to_string() } else { output.text };
-    // The damage matters more than a closed output, and the exit status is the same.
+    // Ignore a failure to print, so that the command's error reports the damage.
     let _ = (caller.print)(format!("{text}\n").as_bytes());
     Err(error.into())
 }
@@ -82,8 +86,9 @@ pub(crate) fn fsck(
 /// Makes each member verify its replicas, and returns the results in order.
 fn check_members(client: &Client, members: &[MemberInfo]) -> Vec<Result<NodeCheck, ClientError>> {
     let bar = progress::steps(u64::from(BLOB_SHARDS) * members.len() as u64, "check");
-    // Read every node's counter before any verification starts. Verification triggers repairs, and
-    // a repair that reads a corrupt replica on another node increments that node's counter.
+    // Read every node's count of damaged replicas before any verification starts. Verification
+    // triggers repairs, and a repair that reads a corrupt replica on another node increments that
+    // node's counter.
     let keyring = client.keyring().clone();
     let baselines = in_parallel(members.iter().collect(), |member| {
         let mut client = Client::new(member.addr, keyring.clone());
@@ -101,6 +106,8 @@ fn check_members(client: &Client, members: &[MemberInfo]) -> Vec<Result<NodeChec
     checks
 }
 
+/// Asks a node for the replicas that it has found corrupt or missing, except for the first `skip`.
+/// With `u64::MAX`, the reply has only their total number.
 fn lost_replicas(client: &mut Client, skip: u64) -> Result<LostReplicas, ClientError> {
     ask!(client.request(NodeRequest::LostReplicas { skip }), Reply::LostReplicas)
 }

@@ -2,6 +2,10 @@
 //!
 //! Preparing a model can take minutes, and a job hours. Each argument is therefore checked as soon
 //! as that is possible.
+//!
+//! With `--out DIR/`, the nodes write Parquet files (*parts*) to that directory, the *destination*.
+//! Otherwise the rows go to SDFS, from which this command downloads them for `--out FILE`. The
+//! command uses a *lasting* node of a running cluster, or a *temporary* node that ends with it.
 
 pub(crate) mod dataset;
 pub(crate) mod destination;
@@ -186,7 +190,7 @@ impl InferArguments {
     }
 }
 
-/// Submits a job, and publishes its model first if necessary.
+/// Submits a job, and first stores its model in the cluster if necessary.
 ///
 /// # Errors
 /// The dataset, the model or the options are unusable. With `--out`, it also fails if the table
@@ -232,7 +236,8 @@ pub(crate) fn infer(
     }
 }
 
-/// Returns whether `error` says that no node may read the dataset, or write to the destination.
+/// Returns whether `error` says that no node may read the dataset, or write to the directory of
+/// `--out`. Nodes get those rights from `--share` and `--writable`.
 pub fn is_outside_shares(error: &CommandError) -> bool {
     match error {
         CommandError::Client(ClientError::Refused(refusal)) => {
@@ -326,7 +331,8 @@ fn wait_and_write(
     {
         text = format!("{text}\n{estimate}");
     }
-    // In these cases the text does not reach the user on standard output.
+    // Print the summary on standard error if standard output has the rows or is read by Python, or
+    // if the command ends with an error instead of its text.
     if shown_path.is_none() || ended.stats.errors > 0 {
         notice(&std::mem::take(&mut text));
     }
@@ -359,7 +365,8 @@ enum InferError {
         shlex::try_quote(.out).unwrap_or(.out.into())
     )]
     JobLeftRunning { job: JobId, out: String },
-    /// The user has interrupted `infer --out`, whose job ends with its temporary node.
+    /// The user has interrupted `infer --out`, whose job ends with the node that was started just
+    /// for this command.
     #[error("interrupted: the job has ended with this command, and its rows are discarded")]
     JobDiscarded,
 }

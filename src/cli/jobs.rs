@@ -34,7 +34,7 @@ const STATS_COLUMNS: [(&str, &str); 10] = [
     ("assigned_nodes", "assigned_nodes"),
 ];
 
-/// How long `pause` and `cancel` wait until the rows so far are stored.
+/// How long `pause` and `cancel` wait for the nodes to write the rows that they have in memory.
 const STORING_TIME_MAX: Duration = Duration::from_secs(10);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
@@ -79,6 +79,7 @@ fn await_stored_rows(client: &mut Client, is_awaited: impl Fn(JobId) -> bool) {
                 continue;
             }
             is_storing |= has_unstored_rows;
+            // A job's row count falls if rows are lost before they are written.
             if let Some(earlier) = counts.insert(job, stats.count)
                 && earlier > stats.count
             {

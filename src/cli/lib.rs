@@ -68,7 +68,7 @@ pub struct Caller<'a> {
     pub wants_json: bool,
     /// The events that `status` and `why` may show to this caller.
     pub events: EventFilter,
-    /// The node that the command runs against.
+    /// Whether the command's node belongs to a running cluster, or was started just for it.
     pub node: NodeKind,
 }
 
@@ -77,8 +77,8 @@ pub struct Caller<'a> {
 pub enum NodeKind {
     /// The node and its jobs keep running after the command.
     Lasting,
-    /// The node is a [`TemporaryNode`](temporary_node::TemporaryNode), which no later command can
-    /// use.
+    /// The node is a [`TemporaryNode`](temporary_node::TemporaryNode), which `dlc` has started just
+    /// for this command.
     Temporary,
 }
 

@@ -98,7 +98,7 @@ pub(crate) fn leave(client: &mut Client) -> Result<CommandOutput, CommandError> 
     }
 }
 
-/// `list_self`: prints the node's process id.
+/// `list_self`: prints the node's id, which consists of its name and its start time.
 ///
 /// # Errors
 /// The node is unreachable, or refuses the request.
@@ -174,6 +174,7 @@ pub(crate) fn why(
         text = describe_without_events(client, node)?;
     }
     if let Ok(Reply::Identity(id)) = client.request(NodeRequest::Identity)
+        // An id is the node's name, a colon, and its start time.
         && id.split(':').next() == Some(node)
     {
         text += "\nOnly other nodes know why this one was suspected or removed";

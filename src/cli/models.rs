@@ -1,4 +1,8 @@
 //! The commands `train [MODEL]`, `models`, `models show` and `models remove`.
+//!
+//! To *publish* a model is to store its weights and its *manifest* in the cluster, under a name
+//! that jobs can use. The manifest is the TOML file that describes the preprocessing, outputs and
+//! labels. Without a FOLDER, `train` trains nothing: it publishes weights that are trained already.
 
 use std::path::Path;
 
@@ -12,11 +16,12 @@ use serde_json::json;
 
 use crate::{CommandError, CommandOutput, command_output, tables};
 
-/// What `train` publishes without arguments. Other models are published on first use.
+/// The models that `train` without arguments stores in the cluster. Other models are stored there
+/// on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
-/// Publishes the model `only`, or else LeNet and ResNet-50. A model whose files are missing is
-/// skipped, as long as another model is published.
+/// Publishes the model `only` to the cluster, or else LeNet and ResNet-50, so that jobs can use
+/// them. A model whose files are missing is skipped, as long as another model is published.
 pub(crate) fn train(
     client: &mut Client,
     only: Option<&str>,
@@ -57,7 +62,8 @@ fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, Clie
     published.ok_or_else(|| LocalModelError::NotInModelDirectory(name.clone()).into())
 }
 
-/// `models`: lists the published models, and this user's saved probes that are not published.
+/// `models`: lists the cluster's models, and the linear probes that this user has trained and saved
+/// locally, but that the cluster lacks.
 pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let models = published(client)?;
     let rows = models.iter().map(|entry| {
@@ -92,7 +98,8 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
     command_output(table, json!({ "models": json.collect::<Vec<_>>() }))
 }
 
-/// `models show`: prints the manifest of a model, and publishes the model if necessary.
+/// `models show`: prints the TOML manifest that describes a model. Stores the model in the cluster
+/// first if necessary.
 pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, CommandError> {
     // Users need the manifest most when a model's task cannot be inferred. In that case, retry with
     // the task `raw`, which every model supports.
@@ -104,7 +111,8 @@ pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, Com
         found => found,
     }?;
     let mut manifest = registry::read_manifest(client, &model)?;
-    // The text is meant for editing, so omit `source`, which publishing computes again.
+    // The text is meant for editing, so omit `source`, the fingerprint of the original model, which
+    // publishing computes again.
     manifest.source = Default::default();
     let mut text = String::from_utf8_lossy(&manifest.to_bytes()).trim_end().to_string();
     if let ModelOrigin::OnnxFile(path) = &model.model.origin
@@ -117,7 +125,8 @@ pub(crate) fn show(client: &mut Client, name: &str) -> Result<CommandOutput, Com
     command_output(text, json!(manifest))
 }
 
-/// `models remove`: unpublishes a model, and deletes this user's saved manifest of it.
+/// `models remove`: removes a model from the cluster. For a linear probe, it also deletes this
+/// user's local copy.
 pub(crate) fn remove(client: &mut Client, name: &str) -> Result<CommandOutput, CommandError> {
     let name = ModelName::resolve(name)?;
     let was_saved = registry::remove(client, &name)?;

@@ -1,12 +1,12 @@
 //! `dlc onnx-session`: the hidden command behind Python's `dlc.Model.from_onnx`.
 //!
 //! Python neither reads nor runs a stranger's ONNX file. This command reads it as `infer` would,
-//! and runs it in a [`RawRunner`]. `src/python/dlc/_onnx_session.py` is the other end of its
-//! standard input and output.
+//! and runs it in a [`RawRunner`], which is a sandboxed process. `src/python/dlc/_onnx_session.py`
+//! is the other end of its standard input and output.
 //!
 //! The first response is the model's signature. Each request is then a frame with the inputs of one
 //! run. A response is two frames: the text of an error, which is empty if there is none, and the
-//! result.
+//! result. A *frame* is a byte string with a length prefix.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ pub struct SessionArguments {
 }
 
 impl SessionArguments {
-    /// Serves until the parent ends, or closes the standard input.
+    /// Serves requests until the parent Python process ends, or closes the standard input.
     ///
     /// # Errors
     /// A frame cannot be read or written.

@@ -1,8 +1,8 @@
 //! Keeps tables and reports from overwriting a file of the user's.
 //!
 //! An existing file is replaced only if it is empty, or if its content shows that it is an earlier
-//! output of the same kind. The content does not show that a user has corrected some labels, so the
-//! cache also records the digest of each output.
+//! output of the same kind. The content does not show that a user has corrected some labels, so
+//! dlc's cache directory also records the digest of each output.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
@@ -37,6 +37,7 @@ pub(crate) fn prepare(
             return Err(OutputFileError::OutputEdited(path.into()).into());
         }
     }
+    // Test that the directory is writable. Dropping the `AtomicFile` removes the test file.
     AtomicFile::new(path)?.create()?;
     Ok(AtomicFile::new(path)?)
 }

@@ -7,6 +7,10 @@
 //!
 //! An interrupted `rebuild` can be run again. Files are adopted in upload order, and nothing else
 //! modifies the catalog meanwhile, so the remaining ones are all newer than its newest entry.
+//!
+//! The *catalog* is the replicated list of SDFS files, and a *blob* is the content of one file
+//! version. Blob ids grow in upload order. To *adopt* a blob is to add it to the catalog as the
+//! newest version of its file.
 
 use std::collections::BTreeMap;
 
@@ -119,6 +123,7 @@ fn find_lost_uploads(
 ) -> Result<Vec<UploadedFile>, ClientError> {
     let mut lost: BTreeMap<BlobId, UploadedFile> = BTreeMap::new();
     for Survivor { client, .. } in survivors {
+        // A node spreads its blobs over this many directories.
         for shard in 0..BLOB_SHARDS {
             let survey = ConnectionRequest::ListShard(shard as u8);
             let Reply::ShardBlobs(server, found) = client.request(survey)? else {
@@ -182,7 +187,7 @@ enum RebuildError {
         /// The underlying error.
         cause: Box<ClientError>,
     },
-    /// The node knows no members except workers.
+    /// The node knows no members except those with `--worker`, which cannot vote.
     #[error("no live member can become the coordinator: start a node without --worker")]
     NoMembers,
 }

@@ -20,7 +20,7 @@ impl ReportFile {
     /// Checks `path`, before any long work. Only an earlier report may be replaced.
     ///
     /// # Errors
-    /// The path is not writable, or names a file of the user's.
+    /// The path is not writable, or names an existing file that is not an unedited report.
     pub(crate) fn open(path: &str) -> Result<ReportFile, CommandError> {
         let target = output_file::prepare(path, |mut file| {
             let mut start = [0; SIGNATURE.len()];

@@ -37,6 +37,7 @@ pub(crate) fn results(
     if !is_complete {
         warn_of_missing_rows(job);
     }
+    // Without a path, the rows went to standard output, where nothing may follow them.
     let Some(path) = written.path else {
         return command_output("", Value::Null);
     };
@@ -90,7 +91,8 @@ fn warn_of_missing_rows(job: JobId) {
     ));
 }
 
-/// Writes `rows` to the file `local`, and describes it as `get` does.
+/// Writes `rows` to the file `local`, and returns the file's `--json` object for `get`. `version`
+/// is 0 for an ended job, and `None` while the job runs.
 fn write_csv(rows: Rows, version: Option<u64>, local: &str) -> Result<Value, CommandError> {
     let target = AtomicFile::new(local)?;
     let file = HashedFile { file: target.create()?, hasher: blake3::Hasher::new() };

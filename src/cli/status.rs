@@ -73,15 +73,17 @@ struct Snapshot {
     members: Vec<MemberInfo>,
     health: Health,
     events: Vec<String>,
-    /// The coordinator's view. `None` if there is no coordinator.
+    /// What the coordinator reports about files, jobs and nodes. `None` if there is no coordinator.
     cluster: Option<CoordinatorView>,
 }
 
 struct CoordinatorView {
     files: UnderReplicated,
     jobs: Vec<JobSummary>,
+    /// The nodes that are slow or stalled.
     late: Vec<Straggler>,
     devices: Vec<ModelDevice>,
+    /// The nodes whose sandbox is off.
     unconfined: Vec<NodeId>,
 }
 

@@ -47,6 +47,7 @@ impl<'a> TablePath<'a> {
     /// # Errors
     /// The extension names no format.
     pub(crate) fn new(path: &'a str, caller: &Caller) -> Result<TablePath<'a>, CommandError> {
+        // This guard warns the user if the file system hangs.
         let _watch = progress::watch(path.as_ref());
         let kind = match std::fs::metadata(path) {
             _ if path == STDOUT => PathKind::Stdout,
@@ -83,8 +84,8 @@ impl<'a> TablePath<'a> {
     /// Checks that the table can be written. For a named pipe, this waits for its reader.
     ///
     /// # Errors
-    /// The format cannot hold the columns, or the destination is not writable, or is a file of
-    /// the user's.
+    /// The format cannot hold the columns, or the destination is not writable, or is an existing
+    /// file other than an unedited table that dlc has written.
     pub(crate) fn open(self, schema: Schema) -> Result<TableOutput, CommandError> {
         TableLayout::new(self.format, schema.clone())?;
         let destination = match self.kind {
@@ -135,7 +136,8 @@ impl TableOutput {
         caller: &mut Caller,
     ) -> Result<WrittenTable, CommandError> {
         let interruptible = Interruptible::begin();
-        // The types of kept columns are known only once the job has ended.
+        // The types of the columns that `--keep` copies from the dataset are known only once the
+        // job has ended.
         let layout = TableLayout::new(self.format, rows.table_schema()?)?;
         let sink = match self.destination {
             Destination::Stdout => Sink::Stdout { print: &mut *caller.print },

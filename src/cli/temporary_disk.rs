@@ -1,4 +1,6 @@
 //! The free space on the disk that holds the data of temporary nodes.
+//!
+//! `dlc` starts a temporary node for a single command if no cluster runs. Its data is in `TMPDIR`.
 
 use std::io;
 use std::path::Path;
@@ -15,12 +17,13 @@ pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
     Ok(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
-/// Returns whether the disk of this machine's temporary nodes is nearly full.
+/// Returns whether the disk of `TMPDIR` is nearly full.
 pub(crate) fn is_disk_full() -> bool {
     free_bytes(&std::env::temp_dir()).is_ok_and(|free| free < BYTES_LOW)
 }
 
-/// The job of a temporary node has stalled, and the disk is full.
+/// The job has stalled on a node that was started just for this command, and the disk of `TMPDIR`
+/// is full.
 #[derive(Debug, thiserror::Error)]
 #[error("the rows cannot be stored, because the disk of TMPDIR is full: free some space")]
 pub(crate) struct RowsNotStored;

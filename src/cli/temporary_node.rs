@@ -1,4 +1,4 @@
-//! The private node that `dlc` starts for a single command when no node is running.
+//! The temporary node that `dlc` starts for a single command when no node is running.
 //!
 //! The node has its own key and data directory in `TMPDIR`, and shares nothing with other commands.
 //! It reads the command's files in place. Under [Slurm](crate::slurm), the nodes of several tasks
@@ -39,7 +39,7 @@ use crate::temporary_disk::{BYTES_LOW, RowsNotStored, free_bytes};
 use crate::{CommandError, command};
 
 /// The start of a node's warning that Landlock is unavailable. A command relays this warning from
-/// the log of its temporary node.
+/// the log of the node that it has started for itself.
 pub const NO_LANDLOCK: &str = "this kernel has no Landlock";
 /// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
 /// larger model or a large table needs more.
@@ -69,7 +69,7 @@ const EXIT_POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The file that identifies the running kernel. All containers on a machine read the same id.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Why a temporary node did not start, or cannot go on.
+/// Why the node that `dlc` starts for a single command did not start, or cannot go on.
 #[derive(Debug, thiserror::Error)]
 pub enum TemporaryNodeError {
     /// This program cannot determine its own path, which it needs to find the program `node`.
@@ -157,12 +157,13 @@ impl TemporaryNodeError {
             return None;
         }
         let parent = std::env::temp_dir();
+        // With ample free space, the failure to store must have another cause.
         let free = free_bytes(&parent).ok().filter(|free| *free < BYTES_AMPLE)?;
         Some(TemporaryNodeError::Full { parent, free })
     }
 }
 
-/// What a node needs to join the cluster of another temporary node.
+/// What a node needs to join the cluster that another Slurm task has started.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Invitation {
     node: SocketAddr,
@@ -170,13 +171,13 @@ pub(crate) struct Invitation {
 }
 
 impl Invitation {
-    /// Creates an invitation to the cluster of the client's node.
+    /// Takes the address and the cluster key of the client's node.
     pub(crate) fn new(client: &Client) -> Invitation {
         Invitation { node: client.addr(), key: *client.keyring().keys()[0].bytes() }
     }
 }
 
-/// The cluster of a temporary node.
+/// The cluster that a node belongs to when `dlc` starts it for a single command.
 pub(crate) enum Cluster<'a> {
     /// A new cluster with a new key, which other nodes can join at this address of the machine.
     New(IpAddr),
@@ -184,7 +185,8 @@ pub(crate) enum Cluster<'a> {
     Existing(&'a Invitation),
 }
 
-/// A running node. Dropping it kills the node and removes its data.
+/// A node that `dlc` has started for a single command. Dropping it kills the node and removes its
+/// data.
 pub struct TemporaryNode {
     /// The node's process, with the pipe to its standard input.
     process: Child,

@@ -1,7 +1,8 @@
 //! `train NAME FOLDER`: a linear probe with one class for each subdirectory of FOLDER.
 //!
 //! An ordinary job computes the backbone's embeddings of all images. The client then fits a linear
-//! head to them, which takes seconds, and publishes it with the backbone's weights.
+//! head to them, which takes seconds, and *publishes* it with the backbone's weights: it stores
+//! both in the cluster as the model NAME.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -31,7 +32,8 @@ use crate::evaluate::{class_json, mistake_json, text};
 use crate::infer::dataset::{self, Dataset, LocalDatasetError};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files, wait};
 
-/// Trains, evaluates and publishes the probe `name` on `backbone`, or on the default model.
+/// Trains a linear probe on the embeddings of `backbone`, or of DINOv2 by default. Evaluates the
+/// probe, and stores it in the cluster as the model `name`.
 ///
 /// # Errors
 /// The name is invalid or taken, the user declines to replace a probe, there are too few examples,
@@ -45,7 +47,8 @@ pub(crate) fn train_probe(
 ) -> Result<CommandOutput, CommandError> {
     let name = &ModelName::for_user_model(name)?;
     if caller.node == NodeKind::Temporary {
-        // Once the node exits, the saved manifest is all that remains of the probe.
+        // The node ends with this command, so only the copy of the probe in the user's data
+        // directory will remain.
         saved_probes::check_writable()?;
     }
     let mut expected = BTreeSet::new();
@@ -142,7 +145,8 @@ fn embed(
     Ok(job)
 }
 
-/// Returns the labelled results of `job`, and adds the classes of its error rows to `expected`.
+/// Returns the labelled results of `job`, and adds the classes of its error rows to `expected`, the
+/// classes that must have examples.
 fn read_examples(
     client: &mut Client,
     job: JobId,
@@ -167,7 +171,7 @@ fn read_examples(
     Ok(examples)
 }
 
-/// Asks whether to replace the probe `name`.
+/// Asks whether to replace the linear probe `name`.
 ///
 /// A script without any input cannot be asked, and retrains under the name that it has given. On a
 /// terminal, an empty answer comes from Ctrl-D or Ctrl-C, and declines.

@@ -1,4 +1,9 @@
 //! `wait`: shows a job's progress until it ends.
+//!
+//! A job with `--out DIR/` is one *run* on a table of Parquet files (*parts*), which may have rows
+//! of earlier runs. Such a row is *stale* if its input could not be read again. It is *protected*
+//! if its input is gone, but removing all such rows would shrink the table by more than a tenth. A
+//! *temporary* node is started just for one command, whereas a *lasting* node outlives it.
 
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
@@ -215,8 +220,8 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     Ok(text)
 }
 
-/// Returns one line for each cause of error rows, stale rows or skipped paths, below a heading for
-/// each kind, and the notices about removed rows and warnings.
+/// Returns one line for each cause of error rows, outdated rows of earlier runs, or skipped paths,
+/// below a heading for each kind, and the notices about removed rows and warnings.
 fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<String> {
     let job = info.job;
     let Omissions { errors, skipped } = omissions;
@@ -296,14 +301,15 @@ enum JobError {
         HumanCount(*.errors), HumanCount(*.rows)
     )]
     ErrorRows { job: JobId, errors: u64, rows: u64 },
-    /// A job has written its parts, and has kept earlier results for inputs that it could not read.
+    /// A job has written its table, and has kept earlier results for inputs that it could not read.
     #[error(
         "{out} has {}, whose {} could not be read. Each keeps its earlier result. To clear \
          them, make the inputs readable or remove them from the dataset, and run the same command \
          again", counted(*.stale, "stale row"), if *.stale == 1 { "input" } else { "inputs" }
     )]
     StaleRows { out: String, stale: u64 },
-    /// A job has kept the results of vanished inputs, because its table would shrink too much.
+    /// A job has kept the results of inputs that have left the dataset, because its table would
+    /// shrink too much.
     #[error(
         "{out} would lose more than a tenth of its results, so it keeps {} that the dataset no \
          longer has. If that is a mistake, restore the dataset and run the same command again. If \

@@ -1,4 +1,10 @@
 //! Submits inference jobs, waits for them, and reads their results.
+//!
+//! A job's *sink* is where its rows go: SDFS, or the Parquet files (*parts*) of `--out DIR/`. A
+//! *published* model is stored in the cluster, with a *manifest* that describes its preprocessing,
+//! outputs and labels. A *composite* model joins several models, for `--each-box` or, as a
+//! *bundle*, for `--also`. A dataset is *unshared* if no node may read it in place
+//! (`node --share`).
 
 mod error;
 mod merge;
@@ -50,7 +56,8 @@ pub struct PreparedJob {
 
 /// A local dataset that is uploaded with its job.
 pub enum Unshared {
-    /// The content of a list. The nodes must be able to read its entries.
+    /// The content of a file that lists paths or URLs of images. The nodes must be able to read its
+    /// entries.
     List(Vec<u8>),
     /// A directory or a glob of images.
     Images(Box<TemporaryDataset>),
@@ -61,7 +68,7 @@ impl PreparedJob {
     /// columns that `spec` copies from the dataset. Zero-shot `labels` replace the model's own.
     ///
     /// # Errors
-    /// The model cannot give such rows, or a label is unusable.
+    /// The model cannot compute what `request` asks for, or a label is unusable.
     pub fn new(
         client: &mut Client,
         model: &PublishedModel,
@@ -91,8 +98,8 @@ impl PreparedJob {
         Ok(PreparedJob { spec: JobSpec { output, ..spec }, zero_shot, unshared: None })
     }
 
-    /// Submits the job. An unshared dataset and the head for its zero-shot labels are stored in
-    /// SDFS until it has ended.
+    /// Submits the job. A local dataset that no node can read, and the linear head for any
+    /// zero-shot labels, are stored in SDFS until the job has ended.
     ///
     /// # Errors
     /// As for [`submit`].
@@ -127,7 +134,7 @@ impl PreparedJob {
 /// Returns the output specification for `request` on a model, and the zero-shot head for `labels`.
 ///
 /// # Errors
-/// The model cannot give such rows, or a label is unusable.
+/// The model cannot compute what `request` asks for, or a label is unusable.
 pub fn choose_rows(
     origin: &ModelOrigin,
     manifest: &Manifest,
@@ -154,8 +161,8 @@ pub fn choose_rows(
     Ok((resolve_output(request, &manifest)?, zero_shot))
 }
 
-/// Checks the model of `--each-box` by itself, so that an error names that model and not the
-/// composite model.
+/// Checks the model of `--each-box` by itself, so that an error names that model and not its
+/// combination with the detector.
 fn check_second_model(request: &OutputRequest, manifest: &Manifest) -> Result<(), ClientError> {
     postprocess::resolve_for_crops(request, manifest)
         .map_err(|cause| RegistryError::Request { model: manifest.name.clone(), cause })?;
@@ -205,8 +212,8 @@ fn digest_of_labels(labels: &[String]) -> Digest {
     Digest::of(&dlc_protocol::encode(&texts))
 }
 
-/// Returns the sink for a new run of `--out DIR/`. The cluster writes the Parquet files to `root`,
-/// which must be normalized.
+/// Returns the output settings of a job with `--out DIR/`, with a random id for this run of the
+/// command. The cluster writes the Parquet files to `root`, which must be normalized.
 pub fn parts_sink(root: String, is_appending: bool, allowed_changes: Vec<TableChange>) -> SinkSpec {
     // The kernel's generator does not fail once the machine has booted.
     let run = RunId(getrandom::u64().expect("the kernel provides random bytes"));
@@ -227,7 +234,8 @@ pub fn submit(client: &mut Client, spec: JobSpec) -> Result<JobId, ClientError> 
 /// that a node may read it, and not that it exists.
 ///
 /// # Errors
-/// The dataset is neither in a shared directory nor in SDFS, or the request fails.
+/// The dataset is neither in a directory that a node may read (`--share`) nor in SDFS, or the
+/// request fails.
 pub fn check_dataset(client: &mut Client, dataset: &str) -> Result<(), ClientError> {
     // A new coordinator replies `Pending` until its members have reported which directories they
     // share, but only for a few seconds.
@@ -237,7 +245,8 @@ pub fn check_dataset(client: &mut Client, dataset: &str) -> Result<(), ClientErr
     Ok(())
 }
 
-/// Returns the job that was submitted with `key`, unless it has left the history.
+/// Returns the job that was submitted with `key`, unless the cluster has dropped it from its
+/// bounded history of jobs.
 ///
 /// # Errors
 /// The key was used for another request, or this request fails.

@@ -11,6 +11,8 @@
 //! | [`failover`] | fails over to another node |
 //! | [`error`] | [`ClientError`] and its [`ErrorKind`] |
 //!
+//! To *publish* a model is to store it in the cluster, under a name that jobs can use.
+//!
 //! # Example
 //!
 //! Classifies the SDFS files `lenet*.png` with LeNet, and prints the result rows:
@@ -129,7 +131,7 @@ impl Client {
         &self.dialer.keyring
     }
 
-    /// Returns the dialer for data connections.
+    /// Returns the dialer that opens connections for transferring file contents.
     pub fn dialer(&self) -> &Dialer {
         &self.dialer
     }
@@ -167,6 +169,7 @@ impl Client {
     /// [`ClientError::Refused`] if the node refuses the request, or a connection error.
     pub fn request(&mut self, request: impl Into<Request>) -> Result<Reply, ClientError> {
         let request = request.into();
+        // These requests concern this node itself, and need no coordinator.
         if matches!(request, Request::Node(_) | Request::Connection(_)) {
             return self.request_direct(&request);
         }

@@ -20,6 +20,7 @@ pub(crate) fn describe(request: &Request) -> Option<String> {
             Catalog(CatalogCommand::SetRetention(Some(newest))) => {
                 format!("keep only the newest {newest} versions of each file")
             }
+            // A temporary dataset only carries the local images of a job, and replaces nothing.
             Dataset(DatasetCommand::Commit { upload, total, .. })
                 if upload.name.role() != FileRole::Temporary =>
             {

@@ -194,8 +194,9 @@ impl NodeArguments {
     ///
     /// # Errors
     ///
-    /// Fails if a path is invalid, or contains the key file or the data directory. A temporary node
-    /// may expose both, because only the command that started the node has its key.
+    /// Fails if a path is invalid, or contains the key file or the data directory. The temporary
+    /// node that `dlc` starts for one command may expose both, because only that command has its
+    /// key.
     pub fn grants(&self, keyring: &Keyring) -> Result<Grants, GrantError> {
         let shares = paths_or_variable(&self.share, "DLC_SHARE");
         let writable = paths_or_variable(&self.writable, "DLC_WRITABLE");
@@ -204,6 +205,7 @@ impl NodeArguments {
         let shares = if !self.temporary {
             Shares::new(&shares, private)?
         } else if self.listen.is_some_and(|address| address.ip().is_loopback()) {
+            // No other machine can join this temporary node and retry a failed read.
             Shares::of_private_node(&shares)?.alone()
         } else {
             // The nodes of a Slurm step listen on the network, and may have different files.
@@ -235,7 +237,8 @@ impl NodeArguments {
         }
     }
 
-    /// The scrub period, or `None` if scrubbing is disabled.
+    /// The period in which each local replica is verified once (`--scrub`), or `None` if scrubbing
+    /// is disabled.
     pub(crate) fn scrub_period(&self) -> Option<Duration> {
         (self.scrub > 0.0).then(|| Duration::from_secs_f64(self.scrub * 3600.0))
     }

@@ -1,4 +1,7 @@
 //! Requests and notifications from other threads to the `node` thread.
+//!
+//! That thread, the *driver*, owns the node's state machine. A *blob* is the immutable content of
+//! one version of an SDFS file.
 
 use std::time::Duration;
 
@@ -14,7 +17,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum DriverRequest {
     /// A client request.
     Request { request: Box<Request>, reply: Sender<Reply> },
-    /// Broadcasts an audit entry to all members.
+    /// Tells all members about a client request that stops, deletes or replaces something.
     Audit(AuditEntry),
     /// The local replica of this blob is corrupt or missing.
     Corrupt(BlobId),

@@ -1,6 +1,9 @@
 //! The runtime of a node or an introducer: the threads, sockets, disks and clocks that drive the
 //! state machines.
 //!
+//! A *blob* is the immutable content of one version of an SDFS file. A *page* is a section of the
+//! listing of a job's inputs, and a *part* is one Parquet file of a job's result table.
+//!
 //! The protocols are sans-I/O state machines (`dlc_node`, `dlc_membership`) that make all
 //! decisions. The threads in this crate feed them events from the clock, the network and the disk,
 //! and execute their outputs. Each state machine is owned by one thread, so none needs a lock.
@@ -21,16 +24,16 @@
 //! | `peer-N` | sends this node's messages to one member | `net::peers` |
 //! | `fetch-N` | fetches replicas from other nodes | `storage::fetch` |
 //! | `bandwidth` | detects whether this machine is behind a slow link | `net::bandwidth` |
-//! | `job-files` | stores the pages, logged rows and summaries of jobs, and reads pages | `parts::job_files` |
+//! | `job-files` | stores jobs' pages, summaries and rows from the Raft log in SDFS, and reads pages | `parts::job_files` |
 //! | `dns` | re-resolves the configured host names | `net::dns` |
 //! | `keys` | reloads the cluster key file, for key rotation | `keys` |
 //! | `scrub` | checks the local replicas after the start, then periodically | `storage::scrub` |
 //! | `load` | loads and unloads models | `worker::load` |
 //! | `fetch` | in the wheel, one for each library or model that is being downloaded | `dlc_util::fetch` |
 //! | `part` | one for each part that this node is encoding and storing | `parts::part_threads` |
-//! | `writer` | one for each job whose table's lease this node holds | `parts::writer_threads` |
+//! | `writer` | one for each job whose output directory this node manages | `parts::writer_threads` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
-//! | `share` | up to 1 per core for a directory and 8 for a bucket, but at least 16 and 64: make all accesses to it, and may hang | `dlc_source::IoThreads` |
+//! | `share` | access one location of `--share`, and may hang. The limit is 1 per core (at least 16) for a directory, and 8 per core (at least 64) for a bucket | `dlc_source::IoThreads` |
 //! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_source::Downloader` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
@@ -38,12 +41,11 @@
 //! | `decode-watchdog` | replaces a `compute-N` whose decoder does not finish | `start` |
 //! | `sandbox` | one per subprocess, which the kernel kills when this thread ends | [`dlc_sandbox`] |
 //! | `http`, `http-client` | serve browsers and scripts | `dlc_http` |
-//! | `users` | stops a temporary node once no `dlc` command uses it | `bin/node.rs` |
 //! | `console` | runs the commands typed at the node's prompt | `dlc_cli` |
 //!
 //! `load` and `infer` also wait for the *runners*, the subprocesses that run the models.
-//! `compute-N` waits for the subprocesses that decode HEIC, or all images after a node has failed.
-//! A subprocess that makes no progress for 10 s is killed.
+//! `compute-N` waits for the subprocesses that decode HEIC, or that decode all images if an image
+//! may have crashed another node. A subprocess that makes no progress for 10 s is killed.
 //!
 //! An introducer runs only `ping`, `keys`, `connections` and `connection-N`. An introducer inside a
 //! node's process has its own set of these threads, and also the thread `introducer`, which passes
@@ -69,7 +71,7 @@
 //! | from | to | carries | capacity | when full |
 //! |---|---|---|---|---|
 //! | `ping` | `node` | join and leave progress | 16 | `ping` queues locally |
-//! | `ping` | `node` | the latest view | 1 | the new view replaces the old one |
+//! | `ping` | `node` | the latest list of members | 1 | the new list replaces the old one |
 //! | `ping` | `dial-N` | TCP requests | 64 | the request fails as timed out |
 //! | `ping`, `node` | `disk` | disk commands | 64 | the sender queues locally |
 //! | `node` | `job-files` | files to store or read | 1 | `node` queues locally |
@@ -83,8 +85,8 @@
 //! | `node` | `fetch-N` | blobs to fetch | 64 | reported as failed; the state machine retries |
 //! | `node` | `load` | models to load or unload | 1 | `node` queues locally |
 //! | `node` | `preprocess` | tasks | 1 | never full: one task runs at a time |
-//! | `node` | `writer` | orders | 1 | the newer ones replace them |
-//! | `node` | `sources` | checks, pages to list | 64 | `node` queues locally |
+//! | `node` | `writer` | instructions for the table | 1 | the newer ones replace them |
+//! | `node` | `sources` | directories to check, pages to list | 64 | `node` queues locally |
 //! | `share`, `compute-N` | `preprocess` | files read in place | 2 per `share` thread | `preprocess` starts no further read |
 //! | `preprocess` | `infer` | tasks | 1 | never full |
 //! | `preprocess` | `infer` | the decoded images of a task (`dlc_predictor::Feed`) | 48 MiB or more | `preprocess` starts no further read |

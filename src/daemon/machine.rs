@@ -17,7 +17,7 @@ const STARTED_THREADS: usize = 8;
 /// The resource limits that a job needs: the resource, its minimum, and the text for the error.
 const LIMITS: [(Resource, u64, &str); 3] = [
     (Resource::Nofile, 64, "64 open files (ulimit -n)"),
-    // The memory that a node shares with a runner is a file.
+    // The memory that a node shares with a model's subprocess counts as a file.
     (Resource::Fsize, 256 << 20, "files of 256 MiB (ulimit -f)"),
     // Most virtual memory is only reserved, for stacks and by the allocators.
     (Resource::As, 2_400 << 20, "2,400 MiB of virtual memory (ulimit -v)"),

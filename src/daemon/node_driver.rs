@@ -1,5 +1,8 @@
 //! The `node` thread: the event loop that owns the node state machine and executes its outputs.
 //!
+//! A *view* is the failure detector's current list of members. Names such as `disk` and `ping` are
+//! other threads of this process.
+//!
 //! This thread never blocks on another thread, and sends only with `try_send`. If a channel is
 //! full, the output is queued locally or immediately reported to the state machine as failed.
 
@@ -118,7 +121,7 @@ pub(crate) struct NodeDriver {
     pending_replies: BTreeMap<RequestToken, Sender<Reply>>,
     last_token: u64,
     peers: BTreeMap<ServerId, PeerHandle>,
-    /// This node's address in the last view.
+    /// This node's address in the latest list of members.
     own_addr: Option<SocketAddr>,
     last_peer_index: u64,
     /// Events for outputs that could not be handed to a thread, not yet passed to the state

@@ -1,5 +1,7 @@
 //! A node's request handlers, which run on the `connection-N` threads.
 //!
+//! A *blob* is the immutable content of one version of an SDFS file.
+//!
 //! A connection carries peer messages, one membership request, client requests, or blob transfers.
 //! An upload is acknowledged only after it is synced to disk and recorded by the state machine.
 //! These threads dial other nodes only to forward an upload along its replication chain, and to
@@ -42,9 +44,9 @@ use crate::storage::scrub::Scrubber;
 use crate::thumbnails::Thumbnails;
 use crate::worker::local_models::LocalModels;
 
-/// A blob connection is closed after this long without a request, because readers cache theirs
-/// indefinitely. Connections for client requests have no such limit: a client may be silent for as
-/// long as its job takes.
+/// A connection for file transfers is closed after this long without a request, because readers
+/// cache theirs indefinitely. Connections for client requests have no such limit: a client may be
+/// silent for as long as its job takes.
 const BLOBS_IDLE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of downstream nodes in an upload request.
 const TARGETS_MAX: usize = 8;
@@ -190,7 +192,8 @@ impl NodeService {
         reply.unwrap_or(Reply::Refused(Refusal::Stopping))
     }
 
-    /// If `request` is audited, records it in the history and broadcasts it to the other members.
+    /// If `request` stops, deletes or replaces something, records it in the event history and
+    /// broadcasts it to the other members.
     fn audit_request(&self, client: SocketAddr, request: &Request) {
         if let Some(request) = audit::describe(request) {
             let at = self.shared.clock.wall();
@@ -245,6 +248,7 @@ impl NodeService {
         Reply::Stats(self.shared.counters.snapshot())
     }
 
+    /// Lists the stored replicas in one subdirectory (`shard`) of the blob store.
     fn survey(&self, shard: u8) -> Reply {
         Reply::ShardBlobs(self.shared.me.clone(), self.blobs.survey(shard))
     }
@@ -425,6 +429,7 @@ impl NodeService {
     ) {
         let mut on_event = |event| {
             if let PushEvent::Reply(index, result) = event {
+                // Hop 0 of the chain is this node, so the downstream nodes count from 1.
                 let _ = acks.send(BlobReply::for_hop(index as u8 + 1, result));
             }
             !incoming.is_closed()

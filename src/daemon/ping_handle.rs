@@ -1,4 +1,6 @@
 //! The commands that other threads send to the `ping` thread, and the handle that sends them.
+//!
+//! The `ping` thread runs the failure detector and the membership protocol.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -35,7 +37,7 @@ pub(crate) enum PingCommand {
     Stop {
         reply: Sender<()>,
     },
-    /// This node's health has changed.
+    /// This node's health has changed, for example because its disk is full or its link is slow.
     Health(Health),
     /// A request received over TCP.
     Request {
@@ -44,7 +46,7 @@ pub(crate) enum PingCommand {
         is_local: bool,
         reply: Sender<MembershipReply>,
     },
-    /// An [`Exchange`] has completed.
+    /// A membership request that this node sent over TCP has got its reply, or has failed.
     ExchangeCompleted {
         id: ExchangeId,
         result: Result<MembershipReply, ExchangeError>,

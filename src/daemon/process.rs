@@ -67,11 +67,13 @@ impl StopHandle {
 pub fn stop_on_signals(stop_handle: StopHandle) -> Result<(), SystemError> {
     let signalled = AtomicBool::new(false);
     let handle = move |signal| {
+        // If the console is running a command, the signal cancels only that command.
         if signals::interrupt() {
             return;
         }
         log::info!("received signal {signal}, shutting down");
         if signalled.swap(true, Ordering::SeqCst) {
+            // The shell's conventional status after Ctrl-C: 128 + SIGINT.
             exit(130);
         }
         stop_handle.stop();
@@ -133,6 +135,7 @@ impl Daemon {
         // Connections still waiting for the state machine now report the shutdown to their clients.
         supervisor.join("connection", CONNECTIONS_GRACE_PERIOD);
         self.shared.connections.shutdown(Shutdown::Both);
+        // The empty prefix matches all threads.
         supervisor.join("", THREADS_GRACE_PERIOD)
     }
 

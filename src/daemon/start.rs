@@ -1,4 +1,7 @@
 //! Node startup: opens the data directory, and wires up the state machines, channels and threads.
+//!
+//! A *blob* is the immutable content of one version of an SDFS file. A *share* is a directory or
+//! bucket prefix that the node may read (`--share`). The crate's documentation lists the threads.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
@@ -104,6 +107,7 @@ pub fn start(
         writable: writable.paths(),
     };
     let node = new_node(arguments, state, clock.now());
+    // The inverted seed gives membership different random numbers than the node state machine.
     let membership = Membership::new(identity, addr, !seed, clock.now(), clock.wall());
 
     let (ping, ping_commands) = PingHandle::new()?;
@@ -139,8 +143,8 @@ pub fn start(
     })
 }
 
-/// Gives the data directory `path` a new identity, because the live node at `holder` uses the
-/// directory's current identity.
+/// Gives the data directory `path` a new node name and id, because the live node at `holder` has
+/// the same name or runs on a copy of the directory.
 ///
 /// # Errors
 ///
@@ -235,6 +239,7 @@ impl Wiring<'_> {
             log: self.start_log(journal)?,
             disk: self.start_disk(directory)?,
             fetch: self.start_fetchers(0, self.arguments.repair_share)?,
+            // Clients wait for new files, so this pool may work 100 % of the time.
             fetch_new: self.start_fetchers(fetch::POOL_THREADS, 100)?,
             load: self.start_load(loader, models.clone(), downloads)?,
             sources: self.start_sources(sources.clone())?,
@@ -414,8 +419,8 @@ impl Wiring<'_> {
         self.shared.supervisor.spawn("dns", move || dns::run(&arguments, &stop, &ping))
     }
 
-    /// Starts the `scrub` thread. If scrubbing is disabled, it only checks the trailers of the
-    /// blobs that were `listed` at startup.
+    /// Starts the `scrub` thread, which verifies the local replicas. If scrubbing is disabled, it
+    /// only checks the metadata of the replicas that were `listed` at startup.
     fn start_scrub(&self, listed: Vec<BlobId>) -> Result<(), SystemError> {
         let period = self.arguments.scrub_period();
         let [first_shard] = random_bytes()?;

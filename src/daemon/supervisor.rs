@@ -27,8 +27,8 @@ pub enum ExitReason {
     Requested,
     /// The node has left the cluster.
     Left,
-    /// The live node at this address has the same identity. The process must restart as a new node
-    /// with this name.
+    /// The live node at this address has the same name, or runs on a copy of the data directory.
+    /// The process must restart as a new node with this name.
     Replaced(NodeId, SocketAddr),
     /// A thread failed.
     Failed(ThreadFailure),
@@ -47,7 +47,7 @@ pub struct ThreadFailure {
 /// Why a thread cannot continue.
 #[derive(Debug, thiserror::Error)]
 pub enum ThreadError {
-    /// A write of the log or of the node's identity failed, and may have lost data.
+    /// A write of the Raft log or of `identity.json` failed, and may have lost data.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The socket of the failure detector cannot be polled or read.

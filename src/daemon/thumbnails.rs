@@ -10,7 +10,7 @@ use dlc_protocol::results::SharedLocation;
 use dlc_source::{FileError, Lookup, Shares, SourceError, WebError};
 
 /// How long a request waits for its image. A read that times out continues in the background, so
-/// that a later request finds the archive already indexed.
+/// that a later request finds the image's archive, if any, already indexed.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Thumbnails {
@@ -36,8 +36,8 @@ impl Thumbnails {
         }
     }
 
-    /// Reads `file` on the share's I/O threads, so that a hung mount blocks the caller for at most
-    /// [`READ_TIMEOUT`].
+    /// Reads `file` on the I/O threads of its directory or bucket, so that a hung mount blocks the
+    /// caller for at most [`READ_TIMEOUT`].
     fn read(&self, location: SharedLocation, file: String) -> Result<Vec<u8>, Refusal> {
         let SharedLocation { root, selection } = location;
         let not_shared = Refusal::NotShared(root.clone());

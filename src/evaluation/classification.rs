@@ -42,12 +42,14 @@ pub fn evaluate<J: EndedJob>(
     Ok(if evaluation.classes.is_empty() { None } else { Some(evaluation) })
 }
 
-/// Says why [`evaluate`] has found nothing to evaluate.
+/// Returns the error that says why a job has no pairs of a predicted and a true label to evaluate.
 pub fn explain_absence(summary: &ResultSummary) -> EvaluationError {
     let job = summary.job;
     if !summary.spec.output.kind.is_classifier() {
         return EvaluationError::NoPredictions { job, model: summary.spec.model.name.clone() };
     }
+    // A job that reads a directory in place ignores a malformed `labels.csv`. Load the labels again
+    // to find out whether that was the cause.
     if let FileLocation::Shared(SharedLocation { root, .. }) = &summary.location {
         let path = Path::new(root);
         let _watch = progress::watch(path);

@@ -155,7 +155,7 @@ pub struct Evaluator {
     tallies: HashMap<String, Tally>,
     /// The distinct predicted labels, numbered in the order of their first occurrence.
     label_ids: HashMap<String, u32>,
-    /// A superset of the most confident mistakes.
+    /// The most confident mistakes, and further mistakes that have not been trimmed away yet.
     pub(crate) mistakes: Vec<Mistake>,
     mistakes_max: usize,
 }
@@ -214,6 +214,7 @@ impl Evaluator {
 
     fn add_mistake(&mut self, mistake: Mistake) {
         self.mistakes.push(mistake);
+        // Let the list grow to twice its limit, so that it is rarely sorted.
         if self.mistakes.len() / 2 > self.mistakes_max {
             self.trim_mistakes();
         }

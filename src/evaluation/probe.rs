@@ -78,6 +78,7 @@ struct Fold {
 }
 
 impl Fold {
+    /// Returns the dataset's own division into a test split and a training split.
     fn given(Examples { images, .. }: &Examples) -> Fold {
         Fold::new(images.len(), |image| images[image].split() == Split::Test)
     }
@@ -94,7 +95,8 @@ fn folds(examples: &Examples) -> Vec<Fold> {
     if !given.held_out.is_empty() {
         return vec![given];
     }
-    // Stratify by dealing each class round-robin over the folds.
+    // Stratify by dealing each class round-robin over the folds. Consecutive classes start at
+    // different folds, which evens out the sizes of the folds.
     let mut dealt: Vec<usize> = (0..classes.len()).collect();
     let mut folds = Vec::with_capacity(images.len());
     for image in 0..images.len() {

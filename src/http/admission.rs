@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 const CONNECTIONS_MAX: usize = 256;
-/// Slots reserved for the dashboard: submissions that wait for the cluster cannot occupy them.
+/// The number of connections that are reserved for the dashboard: job submissions that wait for the
+/// cluster cannot occupy them.
 const RESERVED_SLOTS: usize = 56;
 /// The limit on all buffered request bodies together, in bytes.
 const BUFFERED_BYTES_MAX: u64 = 64 << 20;

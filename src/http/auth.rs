@@ -63,9 +63,10 @@ fn is_loopback_host(host: &str) -> bool {
     ["localhost", "127.0.0.1", "[::1]"].contains(&name)
 }
 
-/// Answers a page's challenge with an HMAC of the port and nonce under each token. Including
-/// the port stops an impostor from relaying the challenge to a real node on another port. A page
-/// with an expiring token names its `expiry`.
+/// Answers the dashboard's challenge, by which the browser checks that this server knows its token,
+/// with an HMAC of the port and nonce under each token. Including the port stops an impostor from
+/// relaying the challenge to a real node on another port. A page with an expiring token names its
+/// `expiry`.
 pub(crate) fn answer_challenge(keyring: &Keyring, port: u16, request: &Request) -> Response {
     let nonce = request.parameter("nonce").unwrap_or_default();
     let sign = |token: String| {
@@ -133,7 +134,8 @@ fn clearance(keyring: &Keyring, request: &Request, connection: ConnectionInfo) -
     }
 }
 
-/// Returns the expiry in an unverified token, in seconds since 1970, unless that time has passed.
+/// Returns the expiry with which an unverified token begins, in seconds since 1970, unless that
+/// time has passed.
 fn future_expiry(token: &str) -> Option<u64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs();
     token.split_once('_')?.0.parse().ok().filter(|expiry| *expiry > now)

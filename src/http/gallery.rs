@@ -20,13 +20,13 @@ pub(crate) use self::sample::Filter;
 use self::sample::Sample;
 use crate::HttpError;
 
-/// The number of jobs whose samples are kept.
+/// The number of jobs whose latest rows are cached.
 const JOBS_MAX: usize = 8;
 /// Minimum time for which a sample of rows is cached. A sample that was slow to read is cached for
 /// [`IDLE_FACTOR`] times as long as the read took.
 const FRESH_TIME_MIN: Duration = Duration::from_secs(1);
 const IDLE_FACTOR: u32 = 10;
-/// The longer side of an image, in pixels.
+/// The longer side of a thumbnail, in pixels.
 const IMAGE_SIDE: u32 = 400;
 /// The number of images that are read and decoded at once.
 const DECODERS: usize = 3;
@@ -42,7 +42,7 @@ pub(crate) struct Gallery {
 #[derive(Default)]
 struct Samples {
     latest: Option<Arc<Sample>>,
-    /// The sample before the latest, kept because a page may still be loading its images.
+    /// The sample before the latest, kept because a browser may still be loading its images.
     previous: Option<Arc<Sample>>,
     fresh_until: Option<Instant>,
 }

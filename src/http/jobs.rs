@@ -1,6 +1,9 @@
 //! `/api/jobs`: submits, inspects and controls batch jobs, and streams their tables.
 //!
 //! `openapi.json` describes the requests and responses.
+//!
+//! To *publish* a model is to store it in the cluster, under a name that jobs can use. A job's
+//! *sink* is where its rows go: SDFS, or Parquet files (*parts*) in the directory `out`.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -31,7 +34,8 @@ pub(crate) const BODY_BYTES_MAX: u64 = 1 << 20;
 /// The maximum length of a dataset's name, in bytes. Equals Linux's limit for a path.
 const DATASET_BYTES_MAX: usize = 4_096;
 
-/// Serializes the publishing of models, so that concurrent requests do not upload the same weights.
+/// Serializes the storing of models in the cluster, so that concurrent requests do not upload the
+/// same weights.
 static PUBLISHING: Mutex<()> = Mutex::new(());
 
 /// Why a request is rejected.
@@ -239,7 +243,7 @@ pub(crate) fn submit(
         return Err(JobsError::InvalidDataset.into());
     }
     // Check for a retry before resolving the model, which may have been removed since. Concurrent
-    // retries are deduplicated when the log is applied.
+    // retries are deduplicated when the Raft log is applied.
     if let Some(key) = idempotency_key
         && let Some(job) = jobs::find_submitted(client, key)?
     {
@@ -262,8 +266,8 @@ pub(crate) fn submit(
     Ok(json!({ "job": job.submit(client)? }))
 }
 
-/// Looks up a model, and publishes it first if it is built in. A request must not make the node
-/// read a local file or download from Hugging Face.
+/// Looks up a model, and first stores it in the cluster if it is built in. A request must not make
+/// the node read a local file or download from Hugging Face.
 fn find_model(client: &mut Client, name: &str) -> Result<PublishedModel, HttpError> {
     match ModelName::resolve(name) {
         Ok(resolved) if !registry::is_onnx_path(name) => {
@@ -323,7 +327,8 @@ pub(crate) fn list(client: &mut Client) -> Result<Value, HttpError> {
 /// `GET /api/jobs/ID`: describes one job, with its errors, skipped paths and stage times.
 pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError> {
     match jobs::progress(client, job) {
-        // The job would wait forever, which is no fault of this server.
+        // No node can load the model, so the job would wait forever, which is no fault of this
+        // server.
         Err(error @ ClientError::Refused(Refusal::ModelNotLoaded { .. })) => {
             Err(HttpError::new(409, "model_not_loaded", error))
         }
@@ -382,7 +387,7 @@ pub(crate) struct TableRequest {
     if_incomplete: IfIncomplete,
 }
 
-/// A table that can be sent.
+/// The rows of an ended job, ready to be streamed in the requested format.
 pub(crate) struct Table<'a> {
     results: JobResults<'a>,
     layout: TableLayout,

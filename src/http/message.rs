@@ -94,7 +94,8 @@ impl Response {
         self.head_with(&format!("Content-Length: {}", self.body.len()))
     }
 
-    /// Formats the head of a table that follows as a [`ChunkedBody`].
+    /// Formats the head of a table that follows as a [`ChunkedBody`]. `is_complete` says whether
+    /// every input of the job has a row.
     pub(crate) fn table_head(content_type: &'static str, is_complete: bool) -> String {
         let headers = format!("Transfer-Encoding: chunked\r\nDlc-Complete: {is_complete}");
         Response::new(200, content_type, "").head_with(&headers)

@@ -81,6 +81,7 @@ impl Routes {
                     |cached| matches!(&*cached, Some((created, _)) if created.elapsed() < CACHE_TTL),
                 )
             };
+            // An entry with another reference is in use by a request.
             cache.retain(|_, entry| Arc::strong_count(entry) > 1 || is_fresh(entry));
             if cache.len() >= CACHE_ENTRIES_MAX {
                 return Response::text(503, "too many concurrent requests: try again\n");

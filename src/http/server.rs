@@ -78,6 +78,7 @@ impl Server {
                         .name("http-client".into())
                         .spawn(move || server.serve(&slot));
                 }
+                // The server is full of requests that are being handled, so drop the connection.
                 Ok(None) => {}
                 // Probably out of file descriptors.
                 Err(_) => std::thread::sleep(Duration::from_millis(100)),
@@ -134,6 +135,7 @@ impl Server {
             if request.method == Method::Post && request.path == ["api", "jobs"] {
                 self.read_body(stream, slot, &request, &mut body)?;
             }
+            // The time that the cluster needs to answer must not count against the client.
             slot.set_timeout(None);
             self.answer(&request, body, info.port, clearance).map_err(Response::from)
         });

@@ -29,8 +29,8 @@ pub enum ConvertError {
     TooLarge(u64),
 }
 
-/// Returns a file that can be decoded: `file` itself, or a JPEG or PNG of it. The program must
-/// serve [`heif::WORKLOAD`].
+/// Returns a file that can be decoded: `file` itself, or a JPEG or PNG of it. The running
+/// executable must handle `--sandbox heif`, because a subprocess decodes HEIC and AVIF files.
 ///
 /// # Errors
 /// Fails if the file is not an image, cannot be converted, or is still too large.

@@ -7,6 +7,9 @@
 //! - Color profiles and gamma are ignored, as in torchvision.
 //! - A file with missing or corrupt pixel data is rejected, not partially decoded. A missing
 //!   trailer is tolerated. A PNG file is accepted if either of its two checksums is right.
+//!
+//! A `Meter` aborts a decoder that uses too much CPU time or memory. A *permit* reserves memory for
+//! a large image in a budget that all threads share.
 
 use std::io::ErrorKind;
 use std::panic::catch_unwind;
@@ -135,8 +138,9 @@ fn is_heif(bytes: &[u8]) -> bool {
     BRANDS.iter().any(|known| brand.starts_with(known))
 }
 
-/// Decodes an image in its stored orientation. If there are `inputs`, a JPEG is decoded only as far
-/// as they need it: see [`jpeg::decode`].
+/// Decodes an image in its stored orientation. `inputs` describe the models that will get the
+/// image. If there are any, a JPEG is decoded only at the scale and in the region that they need:
+/// see [`jpeg::decode`].
 pub(crate) fn decode_for(
     bytes: &[u8],
     inputs: &[&InputSpec],

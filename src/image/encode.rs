@@ -7,7 +7,7 @@ use image::codecs::png::PngEncoder;
 /// JPEG quality (1 to 100) for images that are transcoded before inference.
 const TRANSCODE_QUALITY: u8 = 95;
 
-/// Encodes an image as a PNG if it has transparency, whose treatment depends on the model, and
+/// Encodes an image as a PNG if it has transparency, which each model handles in its own way, and
 /// otherwise as a JPEG.
 ///
 /// # Panics

@@ -1,12 +1,14 @@
 //! Maps a region of an upright image to the pixels as the file stores them.
+//!
+//! An image is *upright* once its EXIF orientation has been applied.
 
 use std::ops::Range;
 
 use image::metadata::Orientation;
 use serde::{Deserialize, Serialize};
 
-/// A rectangle in pixels of the upright, full-size image. A postprocessor uses the rectangle of a
-/// [`View`](crate::View) to map a model's coordinates back to the image.
+/// A rectangle in pixels of the full-size image, after its EXIF rotation. A postprocessor uses the
+/// rectangle that a model was given to map the model's coordinates back to the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Geometry {
     /// The distance of the rectangle from the image's left edge.

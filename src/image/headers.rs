@@ -39,17 +39,20 @@ pub(crate) fn is_tga(bytes: &[u8]) -> bool {
     let number = |offset: usize| u16::from_le_bytes([header[offset], header[offset + 1]]);
     let [_, map_type, image_type, _, _, _, _, entry_bits, .., pixel_bits, descriptor] = *header;
     let is_color = |bits: u8| matches!(bits, 15 | 16 | 24 | 32);
+    // Type 0 has no palette. Offsets 3 and 5 hold the palette's first index and its length.
     let is_map_valid = match map_type {
         0 => number(3) == 0 && number(5) == 0 && (entry_bits == 0 || is_color(entry_bits)),
         1 => number(5) > 0 && is_color(entry_bits),
         _ => false,
     };
+    // The image types are palette (1), true color (2) and grayscale (3).
     let is_type_valid = match image_type & !RUN_LENGTH_ENCODED {
         1 => map_type == 1 && matches!(pixel_bits, 8 | 16),
         2 => is_color(pixel_bits),
         3 => matches!(pixel_bits, 8 | 16),
         _ => false,
     };
+    // Offsets 12 and 14 hold the width and the height.
     let has_pixels = number(12) > 0 && number(14) > 0;
     let is_descriptor_valid = descriptor >> 6 == 0 && matches!(tga_alpha_bits(bytes), 0 | 1 | 8);
     is_map_valid && is_type_valid && has_pixels && is_descriptor_valid
@@ -60,9 +63,9 @@ pub(crate) fn tga_alpha_bits(header: &[u8]) -> u8 {
     header[17] & 0xf
 }
 
-/// Returns the mode that Pillow gives a file whose pixels are indexes. A GIF or BMP file can store
-/// gray only with a palette, so Pillow treats a file whose palette is a ramp of gray levels as
-/// grayscale.
+/// Returns the mode that Pillow gives a file whose pixels are palette indexes, or `None` if the
+/// decoded pixels already show the mode. A GIF or BMP file can store gray only with a palette, so
+/// Pillow treats a file whose palette is a ramp of gray levels as grayscale.
 pub(crate) fn indexed_mode(format: ImageFormat, file: &[u8]) -> Option<Mode> {
     match format {
         ImageFormat::Gif if gif_palette(file).is_some_and(is_ramp) => Some(Mode::GrayKey),
@@ -70,6 +73,7 @@ pub(crate) fn indexed_mode(format: ImageFormat, file: &[u8]) -> Option<Mode> {
         ImageFormat::Bmp if is_ramp(bmp_palette(file)?) => None,
         ImageFormat::Bmp if is_black_and_white(bmp_palette(file)?) => Some(Mode::Bilevel),
         ImageFormat::Bmp => Some(Mode::Palette),
+        // The image types 1 and 9 have a palette.
         ImageFormat::Tga if matches!(file.get(2), Some(1 | 9)) => Some(Mode::Palette),
         _ => None,
     }

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::error::ImageError;
 use crate::limits::{DecodePermit, PIXELS_MAX, SIDE_MAX, check_size};
 
-/// The name of the sandbox workload that calls [`serve_request`] on each request.
+/// The argument after `--sandbox` that starts a confined subprocess which calls [`serve_request`]
+/// on each request.
 pub const WORKLOAD: &str = "heif";
 /// The memory budgeted for each sandbox process. There is one process per compute thread, or fewer
 /// if the available memory does not suffice.
@@ -277,14 +278,15 @@ pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, HeifError> {
 /// Runs [`read_exif`] in a sandbox process.
 pub(crate) fn read_exif_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     match request(EXIF_REQUEST, bytes) {
-        // A damaged block is no error. If the pixels are damaged too, their decoder says so.
+        // A damaged EXIF block is not an error. If the pixels are damaged too, their decoder says
+        // so.
         Err(HeifError::Undecodable(_)) => Ok(Vec::new()),
         result => result,
     }
 }
 
 /// Runs [`transcode`] in a sandbox process, so that an untrusted file cannot crash the calling
-/// process. The program must serve the [`WORKLOAD`], as `node` does.
+/// process. The running executable must handle `--sandbox heif`, as `node` does.
 ///
 /// # Errors
 ///
@@ -316,8 +318,8 @@ fn request(kind: u8, bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     result
 }
 
-/// Decodes the primary image, applies its orientation, and passes it to `consume` while the memory
-/// permit is held.
+/// Decodes the primary image, applies its orientation, and passes it to `consume` while its memory
+/// is still reserved.
 fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, HeifError> {
     let libheif = Libheif::get()?;
     // SAFETY: `bytes` outlives the context, the calls are in the order that libheif requires, and

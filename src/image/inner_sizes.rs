@@ -1,5 +1,7 @@
 //! Checks the sizes that the parts of a file declare for themselves. The decoders allocate memory
 //! for a tile or a frame before they compare it with the image.
+//!
+//! A `Meter` aborts a decoder that uses too much CPU time or memory.
 
 use tiff::TiffResult;
 use tiff::decoder::{ChunkType, Decoder};
@@ -50,6 +52,7 @@ fn are_tiles_plausible(file: &[u8], meter: &Meter) -> TiffResult<bool> {
     }
     // Each JPEG tile declares its own size, which must not exceed the size in the TIFF tags.
     let tables = decoder.get_tag_u8_vec(Tag::JPEGTables).unwrap_or_default();
+    // The tiles share these tables. Drop their end-of-image marker, so that a tile can follow.
     let head = tables.split_last_chunk::<2>().map_or(&b"\xff\xd8"[..], |(head, _end)| head);
     let offsets = decoder.get_tag_u64_vec(offsets)?;
     let lengths = decoder.get_tag_u64_vec(lengths)?;
@@ -73,6 +76,7 @@ pub(crate) fn check_webp(file: &[u8], (width, height): (u32, u32)) -> Result<(),
     const FILE_HEADER_BYTES: usize = 12;
     const FRAME_HEADER_BYTES: usize = 16;
     let side = |low: u8, high: u8| u32::from(u16::from_le_bytes([low, high]) & 0x3fff);
+    // A VP8 key frame has a 3-byte tag, a start code, and then a 14-bit width and height.
     let is_too_large = |payload: &[u8]| {
         matches!(*payload, [_, _, _, 0x9d, 0x01, 0x2a, w0, w1, h0, h1, ..]
             if side(w0, w1) > width || side(h0, h1) > height)

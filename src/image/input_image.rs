@@ -14,7 +14,7 @@ use crate::input_spec::InputSpec;
 /// `image` crate uses BT.709 instead.
 const LUMA: [u32; 3] = [19_595, 38_470, 7_471];
 
-/// An upright image that is resized, and cropped or padded.
+/// An image that is rotated by its EXIF orientation, and resized, cropped or padded for a model.
 #[derive(Clone, Debug, PartialEq)]
 pub struct InputImage<'a> {
     /// How to read `bytes`.

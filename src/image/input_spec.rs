@@ -8,7 +8,7 @@ use crate::is_default;
 use crate::modes::Modes;
 use crate::steps::{Extent, Filter, Formula, Rounding, Scaling, Step, Window, WindowEnd};
 
-/// Maximum height or width of an input tensor, and of any size in its steps.
+/// Maximum height or width of an input tensor, and of any size in its resize, crop and pad steps.
 const SIDE_MAX: u32 = 4096;
 /// Maximum number of pixels in an input tensor. The process that runs the model holds the tensors
 /// of several images, at 12 bytes per pixel.
@@ -129,7 +129,8 @@ pub enum InputSpecError {
          1 <= multiple_of <= height <= width"
     )]
     Fit,
-    /// The steps are invalid. The text states the requirement that they violate.
+    /// The resize, crop and pad steps are invalid. The text states the requirement that they
+    /// violate.
     #[error("the steps need {0}")]
     Steps(&'static str),
     /// The weights of the grayscale conversion are invalid.

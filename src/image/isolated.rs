@@ -4,6 +4,8 @@
 //! The pixels are the same as in the node's own process. This path is slower by one round trip per
 //! image, so nodes take it only when the coordinator asks for it, for example because an input may
 //! have killed a node.
+//!
+//! A *view* is an image that has been resized, cropped and padded to a model's input.
 
 use std::borrow::Cow;
 
@@ -27,7 +29,8 @@ use crate::pixels::{DecodedImage, Warning, from_pixels};
 use crate::plan::Plan;
 use crate::view::View;
 
-/// The name of the sandbox workload that calls [`serve_request`] on each request.
+/// The argument after `--sandbox` that starts a confined subprocess which calls [`serve_request`]
+/// on each request.
 pub const WORKLOAD: &str = "decode";
 const THUMBNAIL_SIDE_MAX: u32 = 1_024;
 pub(crate) const THUMBNAIL_QUALITY: u8 = 80;
@@ -40,8 +43,8 @@ static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());
 pub(crate) enum Request {
     /// The image, preprocessed for this model input.
     View(InputSpec),
-    /// The image, resized for this input, with the higher size limit of images that are cut into
-    /// tiles.
+    /// The image, resized to a thumbnail. It is decoded with the higher size limit of images that
+    /// are cut into tiles.
     Thumbnail(InputSpec),
     /// All pixels of the image, at full size.
     Pixels,
@@ -115,8 +118,8 @@ impl From<ImageError> for DecodeError {
     }
 }
 
-/// Converts an image file, and [prepares](crate::prepare) it in a sandbox. The program
-/// must serve the [`WORKLOAD`], as `node` does.
+/// Decodes an image file in a sandbox, and resizes, crops and pads it for the model input `input`.
+/// The running executable must handle `--sandbox decode`, as `node` does.
 ///
 /// # Errors
 /// The file cannot be decoded, it has killed two sandboxes, or no sandbox can start.
@@ -125,7 +128,8 @@ pub fn prepare(file: &[u8], input: &InputSpec) -> Result<View, DecodeError> {
     Ok(parse_view(&response, input).ok_or(SandboxError::MalformedMessage)?)
 }
 
-/// Converts an image file, and [decodes](crate::decode()) all of it in a sandbox.
+/// [Decodes](crate::decode()) all of an image file in a sandbox. HEIC, AVIF and camera raw files
+/// are first converted to JPEG or PNG.
 ///
 /// # Errors
 /// As for [`prepare`].
@@ -162,8 +166,8 @@ pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
 }
 
 /// Returns an upright, uncropped JPEG of an image file, whose longer side has about `side` pixels.
-/// The thumbnail has none of the file's metadata. As for [`prepare`], the program must serve the
-/// [`WORKLOAD`].
+/// The thumbnail has none of the file's metadata. As for [`prepare`], the running executable must
+/// handle `--sandbox decode`.
 ///
 /// # Errors
 /// As for [`prepare`].

@@ -3,6 +3,10 @@
 //! The library supports DCT scaling, which decodes at 1/2, 1/4 or 1/8 size in a fraction of the
 //! time, and it tolerates the nonconforming files that cameras and phones write. Its warnings are
 //! ignored unless pixels are missing or wrong. Such a file is rejected instead of padded with gray.
+//!
+//! An *input* (`InputSpec`) describes one model's input tensor and preprocessing. Several models
+//! may share a decoded image. An image is *upright* once its EXIF orientation has been applied. A
+//! *permit* reserves memory for a large image in a budget that all threads share.
 
 use std::ffi::{CStr, c_int, c_ulong};
 use std::marker::PhantomData;
@@ -56,20 +60,23 @@ pub fn preload() {
     LazyLock::force(&LIBRARY);
 }
 
-/// Chooses the settings for `input`, and an image with this upright width and height.
+/// Chooses the decoding scale and the inverse DCT for the model input `input`. `upright_size` is
+/// the image's width and height after its EXIF rotation.
 fn settings_for(input: &InputSpec, upright_size: (u32, u32)) -> JpegSettings {
     let stage = Plan::new(input, upright_size).stages[0];
     let reduction = if input.is_full_decode { 1 } else { reduction_max(&stage) };
     JpegSettings { reduction, has_fast_dct: input.is_from_tensorflow() }
 }
 
-/// Returns whether `image` would have been decoded with the same settings for `input` alone.
+/// Returns whether the model input `input` can reuse `image`, because it needs the same JPEG scale
+/// and inverse DCT. Always true for other formats.
 pub(crate) fn suits(image: &DecodedImage, input: &InputSpec) -> bool {
     image.jpeg_settings.is_none_or(|own| own == settings_for(input, image.geometry().size()))
 }
 
-/// Decodes a JPEG in its stored orientation. If there are `inputs`, it uses the [`JpegSettings`] of
-/// the first input, and skips what is beside and below the crops of all inputs with those settings.
+/// Decodes a JPEG in its stored orientation. `inputs` describe the models that will get the image.
+/// If there are any, it uses the [`JpegSettings`] of the first input, and skips what is beside and
+/// below the crops of all inputs with those settings.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
 pub(crate) fn decode(

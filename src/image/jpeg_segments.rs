@@ -1,4 +1,8 @@
 //! Walks over the segments of a JPEG file without decoding it.
+//!
+//! A segment begins with 0xFF and a marker. 0xC0 to 0xC2 are frame headers, which hold the size.
+//! 0xC4, 0xDB and 0xDD hold tables and settings, 0xDA starts a scan, 0xD9 ends the image, 0xE0 to
+//! 0xEF are APP0 to APP15, and 0xFE is a comment.
 
 use std::ops::Range;
 

@@ -17,6 +17,7 @@ const TILES_MAX: u64 = 1 << 18;
 /// Maximum size of the shared JPEG tables, which are parsed again for every tile.
 const TABLES_BYTES_MAX: usize = 4 << 10;
 
+// The numbers of TIFF tags.
 pub(crate) const WIDTH: u32 = 0x100;
 pub(crate) const HEIGHT: u32 = 0x101;
 pub(crate) const COMPRESSION: u32 = 0x103;
@@ -34,6 +35,7 @@ const JPEG_TABLES: u32 = 0x15b;
 
 /// Returns whether [`decode`] is the decoder for this TIFF file.
 pub(crate) fn is_jpeg_compressed(file: &[u8]) -> bool {
+    // Compression scheme 7 is JPEG.
     !raw::is_big_tiff(file) && tiff_integer(file, COMPRESSION) == Some(7)
 }
 
@@ -81,7 +83,8 @@ fn jpeg_head(file: &[u8]) -> Result<Vec<u8>, ImageError> {
     const RGB_SEGMENT: &[u8] = b"\xff\xee\0\x0eAdobe\0\x64\0\0\0\0\0";
     let tag = |tag| tiff_integer(file, tag).unwrap_or(1);
     let color_space = match (tag(PHOTOMETRIC), tag(SAMPLES_PER_PIXEL), tag(PLANAR_CONFIGURATION)) {
-        // Grayscale and YCbCr.
+        // The photometric values are grayscale (1), YCbCr (6) and RGB (2). The planar configuration
+        // 1 means interleaved samples.
         (1, 1, _) | (6, 3, 1) => &[],
         (2, 3, 1) => RGB_SEGMENT,
         _ => return Err(ImageError::UnsupportedVariant(NAME)),

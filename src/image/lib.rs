@@ -77,8 +77,9 @@ pub fn prepare(file: &[u8], input: &InputSpec) -> Result<View, ImageError> {
     decode::decode_for(file, &[input], limits::PIXELS_MAX)?.into_view(input)
 }
 
-/// Returns for each of `inputs` exactly the view that [`prepare`] returns. The inputs that need the
-/// same scale share one decoded image, and equal inputs share their view.
+/// Returns for each model input in `inputs` exactly the preprocessed image that [`prepare`]
+/// returns. The inputs that need the same scale share one decoded image, and equal inputs share
+/// their result.
 ///
 /// # Errors
 ///

@@ -19,7 +19,8 @@ pub(crate) const TILED_PIXELS_MAX: u64 = 400 << 20;
 const BYTES_PER_PIXEL_MAX: u64 = 32;
 /// Maximum memory in bytes for decoding an image that is not cut into regions.
 pub const DECODED_BYTES_MAX: u64 = BYTES_PER_PIXEL_MAX * PIXELS_MAX;
-/// The memory in bytes above which an image counts as large, and needs a [`Permit`].
+/// The memory in bytes above which an image counts as large, and must reserve its memory with a
+/// [`Permit`].
 const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
 /// The decoding rate that time limits assume, in bytes per second. Even slow decoders read files
 /// and write pixels far faster.

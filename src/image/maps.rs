@@ -8,7 +8,7 @@ use image::{DynamicImage, ImageFormat};
 use crate::encode::to_jpeg;
 use crate::isolated::THUMBNAIL_QUALITY;
 
-/// The bit depth of a map's values.
+/// The bit depth of the values of a segmentation or depth map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bits {
     /// Values up to 255.
@@ -17,8 +17,8 @@ pub enum Bits {
     Sixteen,
 }
 
-/// Encodes a map of this width and height. `fill_line` gets each line in turn, from the top, so
-/// that the whole map is never in memory.
+/// Encodes a segmentation or depth map of this width and height as a PNG. `fill_line` gets each
+/// line in turn, from the top, so that the whole map is never in memory.
 ///
 /// # Errors
 ///

@@ -30,7 +30,8 @@ pub struct FileMetadata {
 }
 
 impl FileMetadata {
-    /// Describes `file`. For HEIC and AVIF, the program must serve [`heif::WORKLOAD`].
+    /// Describes `file`. For HEIC and AVIF, the running executable must handle `--sandbox heif`,
+    /// because a subprocess reads such files.
     ///
     /// # Errors
     /// Fails if the file is not a supported image, or this machine lacks the memory or the library
@@ -98,7 +99,8 @@ fn find_exif(format: Format, file: &[u8]) -> Result<Cow<'_, [u8]>, ConvertError>
     })
 }
 
-/// Runs `find` within the limits of a decoder. The [`Meter`] unwinds if they are exceeded.
+/// Runs `find` within a decoder's limits on CPU time and memory. If they are exceeded, the
+/// [`Meter`] unwinds, and the result is empty.
 fn run_metered(find: fn(&Meter, &[u8]) -> Option<Vec<u8>>, file: &[u8]) -> Vec<u8> {
     let found = catch_unwind(|| find(&Meter::new(file, PIXELS_MAX), file));
     found.ok().flatten().unwrap_or_default()

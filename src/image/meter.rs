@@ -17,7 +17,8 @@ use crate::limits::{DecodePermit, check_size, time_for};
 const BASE_TIME: Duration = Duration::from_secs(1);
 /// The memory that decoding any file may use, in addition to the allowance for its size.
 const BASE_BYTES: u64 = 48 << 20;
-/// Number of bytes read between two measurements. A smaller file costs no system call.
+/// Number of bytes read between two measurements of the decoder's CPU time and memory. A smaller
+/// file costs no system call.
 const INTERVAL_BYTES: usize = 32 << 10;
 /// Maximum CPU time charged between two measurements, because some hypervisors count a pause of the
 /// machine as CPU time.
@@ -44,8 +45,8 @@ impl Meter {
         }
     }
 
-    /// Checks an image with [`check_size`], and raises the allowance for the `bytes` that decoding
-    /// it needs.
+    /// Checks an image with [`check_size`], and raises the CPU time and memory limits for the
+    /// `bytes` that decoding it needs.
     pub(crate) fn admit(&self, size: (u32, u32), bytes: u64) -> Result<DecodePermit, ImageError> {
         let permit = check_size(size, bytes, self.pixels_max)?;
         self.time_left.update(|left| left + time_for(bytes));
@@ -66,8 +67,9 @@ impl Meter {
         MeteredReader { cursor: Cursor::new(bytes), meter: self }
     }
 
-    /// Records that `bytes` were read. [Rejects](reject) the file if its allowance is used up,
-    /// because a decoder might ignore an I/O error.
+    /// Records that `bytes` were read. If the decoder has used up its CPU time or memory, this
+    /// [unwinds](reject) instead of returning an error, because a decoder might ignore an I/O
+    /// error.
     #[inline]
     pub(crate) fn count(&self, bytes: usize) {
         self.unmeasured.update(|unmeasured| unmeasured + bytes);

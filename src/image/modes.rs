@@ -29,31 +29,31 @@ pub(crate) enum Mode {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Modes {
-    /// The treatment of color images with an alpha channel.
+    /// How color images with an alpha channel become opaque RGB.
     #[serde(skip_serializing_if = "is_default")]
     pub rgba: Treatment,
-    /// The treatment of grayscale images with an alpha channel.
+    /// How grayscale images with an alpha channel become opaque RGB.
     #[serde(skip_serializing_if = "is_default")]
     pub la: Treatment,
-    /// The treatment of images with a palette, which may have transparent entries.
+    /// How images with a palette become opaque RGB. The palette may have transparent entries.
     #[serde(skip_serializing_if = "is_default")]
     pub p: Treatment,
-    /// The treatment of images with one bit per pixel, which is Pillow's mode `1`.
+    /// How images with one bit per pixel (Pillow's mode `1`) become RGB.
     #[serde(skip_serializing_if = "is_default")]
     pub bilevel: Treatment,
-    /// The treatment of images whose palette has one transparent entry. Applies only if `p` has its
-    /// default.
+    /// How images whose palette has one transparent entry become opaque RGB. Applies only if `p`
+    /// has its default.
     #[serde(skip_serializing_if = "is_default")]
     pub p_key: Treatment,
-    /// The treatment of color images in which one color is transparent.
+    /// How color images in which one color is transparent become opaque RGB.
     #[serde(skip_serializing_if = "is_default")]
     pub rgb_key: Treatment,
-    /// The treatment of grayscale images in which one level is transparent.
+    /// How grayscale images in which one level is transparent become opaque RGB.
     #[serde(skip_serializing_if = "is_default")]
     pub l_key: Treatment,
 }
 
-/// How an image of some mode becomes opaque RGB.
+/// How an image with transparency or a palette becomes opaque RGB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Treatment {

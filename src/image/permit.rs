@@ -24,9 +24,9 @@ struct Budget {
 }
 
 struct State {
-    /// The thread and the bytes of each permit.
+    /// The thread and the bytes of each memory reservation.
     permits: Vec<(ThreadId, u64)>,
-    /// The threads that get no further permits. See [`revoke_permits`].
+    /// The threads that may reserve no more memory. See [`revoke_permits`].
     revoked: Vec<ThreadId>,
 }
 

@@ -30,14 +30,14 @@ impl fmt::Display for Warning {
     }
 }
 
-/// The pixels of an image file, of which [views](DecodedImage::view) are taken.
+/// The pixels of an image file, from which [`DecodedImage::view`] makes the input images of models.
 pub struct DecodedImage {
     /// The pixels, in the orientation in which the file stores them.
     pub(crate) image: DynamicImage,
     pub(crate) mode: Mode,
     /// Width and height declared in the file.
     pub(crate) original_size: (u32, u32),
-    /// The decoder's settings, if the file is a JPEG that was decoded for particular inputs.
+    /// The decoder's settings, if the file is a JPEG that was decoded for particular models.
     pub(crate) jpeg_settings: Option<JpegSettings>,
     /// The transform that makes the image upright.
     pub(crate) orientation: Orientation,

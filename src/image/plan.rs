@@ -1,4 +1,6 @@
 //! Computes the sizes and offsets of a model's resize, crop and pad steps for an image of one size.
+//!
+//! An image is *upright* once its EXIF orientation has been applied.
 
 use std::ops::Range;
 
@@ -21,14 +23,15 @@ pub(crate) struct Placement {
 }
 
 impl Placement {
-    /// Returns the pixels of the result that show the image. There is at least one.
+    /// Returns the pixels of the result that show the image rather than padding. There is at least
+    /// one.
     pub(crate) fn content(&self) -> Range<u32> {
         let start = (-self.offset as u32).min(self.length - 1);
         let remaining = (self.resized - self.cropped()).round() as u32;
         start..start + remaining.clamp(1, self.length - start)
     }
 
-    /// Returns how many resized pixels are cropped before the content.
+    /// Returns how many resized pixels are cropped at the start of this axis.
     pub(crate) fn cropped(&self) -> f64 {
         self.offset.clamp(0.0, self.resized - 1.0)
     }
@@ -107,15 +110,16 @@ impl Stage {
     }
 }
 
-/// How an upright image of one size becomes a model's input.
+/// The resizes, crops and padding that turn an image of one size into a model's input.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// One stage per step, in order. Never empty.
+    /// The sizes and offsets of each preprocessing step, in order. Never empty.
     pub(crate) stages: Vec<Stage>,
 }
 
 impl Plan {
-    /// Plans the steps of `input` for an image of this width and height.
+    /// Computes the sizes and offsets of the preprocessing steps of `input` for an image of this
+    /// width and height.
     pub fn new(input: &InputSpec, (width, height): (u32, u32)) -> Plan {
         let mut size = [height.max(1), width.max(1)];
         let mut stages = Vec::new();

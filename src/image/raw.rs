@@ -31,7 +31,8 @@ pub(crate) fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut output = b"\xff\xd8".to_vec();
     let orientation = orientation_from_tiff(tiff);
     if orientation != Orientation::NoTransforms {
-        // Prepend an EXIF segment: the first one takes precedence.
+        // Prepend an EXIF segment with only the orientation tag. The first segment takes
+        // precedence.
         output.extend(b"\xff\xe1\0\x22Exif\0\0MM\0*\0\0\0\x08\0\x01\x01\x12\0\x03\0\0\0\x01\0");
         output.extend([orientation.to_exif(), 0, 0, 0, 0, 0, 0]);
     }
@@ -64,6 +65,7 @@ fn is_ordinary_tiff(bytes: &[u8]) -> bool {
         return false;
     }
     let tag = |tag_id| tiff_integer(bytes, tag_id).unwrap_or_default();
+    // Bit 0 of the subfile type marks a thumbnail.
     let is_raw = tag(WIDTH) == 0
         || tag(SUBFILE_TYPE) & 1 == 1
         || tag(COMPRESSION) == OLD_STYLE_JPEG

@@ -3,6 +3,9 @@
 //!
 //! Only what survives the crop is resized, and only the result is rotated. That yields the same
 //! pixels as rotating, resizing and cropping the whole image.
+//!
+//! An image is *upright* once its EXIF orientation has been applied. *Taps* are the source pixels
+//! and weights that make up one output pixel.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -57,8 +60,8 @@ impl StoredAxis {
         self.placement.content().len() as u32
     }
 
-    /// Returns the decoded pixels that the content covers. The last pixel of a reduced image may
-    /// stand for fewer pixels than the others, so its side is fractional here.
+    /// Returns the decoded pixels that the output covers. The last pixel of a JPEG that the decoder
+    /// has downscaled may stand for fewer pixels than the others, so its side is fractional here.
     fn span(&self) -> Span {
         let scale = self.placement.scale() / f64::from(self.reduction);
         let extent = f64::from(self.placement.source) / f64::from(self.reduction);
@@ -73,7 +76,7 @@ impl StoredAxis {
         Span { start, length }
     }
 
-    /// Returns the decoded pixels that any filter reads for the content.
+    /// Returns the decoded pixels that any filter reads to compute the output.
     fn needed(&self) -> Range<u32> {
         let Span { start, length } = self.span();
         let radius = FILTER_RADIUS_MAX * (length / f64::from(self.count())).max(1.0) + 1.0;
@@ -92,7 +95,8 @@ impl StoredAxis {
     }
 }
 
-/// Returns the largest factor by which a JPEG may be reduced for `stage`: 1, 2, 4 or 8.
+/// Returns the largest factor by which the decoder may downscale a JPEG before the resize of
+/// `stage`: 1, 2, 4 or 8.
 pub(crate) fn reduction_max(stage: &Stage) -> u32 {
     // The filters in `taps` depend on the positions of individual pixels, which DCT scaling loses.
     if convolution(stage.filter).is_none() {

@@ -1,9 +1,10 @@
-//! The steps that bring an image to the size of a model's input, as a manifest describes them.
+//! The steps that bring an image to the size of a model's input, as the model's TOML manifest
+//! describes them.
 //!
 //! Libraries agree on what a resize or a crop is, but not on how its sizes are rounded. A
-//! difference of one pixel shifts the whole image, so each rounding is a setting.
-//! `dlc_export.preprocessing` measures these settings, and has the same arithmetic. All sizes are
-//! `[height, width]` in pixels.
+//! difference of one pixel shifts the whole image, so each rounding is a setting. The Python module
+//! `dlc_export.preprocessing` infers these settings from a model's own code, and has the same
+//! arithmetic. All sizes are `[height, width]` in pixels.
 
 use serde::{Deserialize, Serialize};
 
@@ -74,7 +75,8 @@ pub enum Formula {
     Aspect,
     /// `target * (width / height)` for a width, and `target / (width / height)` for a height.
     WidthOverHeight,
-    /// Applies `within` to the rounded result of `cover`, as `max_size` does in torchvision.
+    /// Resizes to cover the size `cover`, rounds, and then shrinks to fit the size `within`, as
+    /// `max_size` does in torchvision.
     Twice,
     /// `get_size_with_aspect_ratio` of transformers, for a square `cover` and `within`.
     Detr,
@@ -181,7 +183,7 @@ pub struct Window {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WindowEnd {
-    /// `start + length`
+    /// The crop ends at `start + length`.
     #[default]
     Length,
     /// The end is rounded like the start, as in Pillow's `crop`. This applies without `center`.

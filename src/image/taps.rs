@@ -2,6 +2,9 @@
 //!
 //! The formulas keep the order of operations and the precision of their libraries, because those
 //! decide which pixel is the nearest one. Pixels beyond an edge repeat the edge.
+//!
+//! A *tap* is a source pixel with its weight. A `Placement` describes the resize and crop along one
+//! axis.
 
 use std::f64::consts::PI;
 
@@ -56,6 +59,7 @@ fn weights(
         Filter::TorchNearestExact => nearest(((position as f32 + 0.5) * single_scale).into()),
         Filter::Cubic => interpolate(center, 2, cubic),
         Filter::Lanczos4 => interpolate(center, 4, |x| sinc(x) * sinc(x / 4.0)),
+        // When it enlarges, OpenCV's `INTER_AREA` blends two neighbouring pixels.
         Filter::Area if enlarges => {
             let first = (position * (1.0 / inverse)).floor();
             let share = (position + 1.0 - (first + 1.0) * inverse).max(0.0) as f32;

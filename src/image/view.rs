@@ -2,6 +2,9 @@
 //!
 //! The EXIF orientation is applied first, then the treatment of transparency and palettes, and then
 //! the stages of the image's [`Plan`].
+//!
+//! A *stage* is one resize followed by a crop or padding, with its sizes computed for this image. A
+//! *permit* reserves memory for a large image in a budget that all threads share.
 
 use std::borrow::Cow;
 
@@ -57,8 +60,8 @@ impl DecodedImage {
         self.fit(Cow::Owned(cut_out(&self.image, stored)), region, input)
     }
 
-    /// Fits the whole image to `input`, without copying it. The image may have been decoded for
-    /// `input` alone.
+    /// Fits the whole image to `input`, without copying it. This also works for a JPEG that was
+    /// decoded only at the scale and in the region that `input` needs.
     pub(crate) fn into_view(mut self, input: &InputSpec) -> Result<View, ImageError> {
         let image = std::mem::take(&mut self.image);
         self.fit(Cow::Owned(image), self.geometry(), input)
@@ -109,8 +112,8 @@ impl DecodedImage {
     }
 }
 
-/// Resizes and crops `image` for one stage, as Pillow does for an image of this `mode`. The result
-/// is upright and has no padding yet.
+/// Resizes and crops `image` for one preprocessing step, as Pillow does for an image of this
+/// `mode`. The result is upright and has no padding yet.
 fn resample(
     mut image: Cow<DynamicImage>,
     mode: Mode,
@@ -131,7 +134,7 @@ fn resample(
     Ok(content)
 }
 
-/// Surrounds the content of a stage with its padding.
+/// Surrounds the resized and cropped image with the padding that `stage` specifies.
 fn pad(mut content: DynamicImage, stage: &Stage) -> DynamicImage {
     let padding = stage.padding();
     if padding == Padding::default() {

@@ -21,7 +21,8 @@ pub struct RefreshError {
 
 /// A Hugging Face repository whose revision has been resolved to a commit.
 pub struct Snapshot<'a> {
-    /// The repository as it is named in messages and in the model's origin.
+    /// The repository with the revision that messages show, which may be a branch instead of
+    /// `commit`.
     pub repository: Repository<'a>,
     /// The commit hash, or `None` if the server does not report it, as some mirrors do not.
     pub(crate) commit: Option<String>,
@@ -56,8 +57,9 @@ impl<'a> Snapshot<'a> {
         }
     }
 
-    /// Returns the snapshot at the commit that a result table has `recorded`, and prints a notice
-    /// if the hub has a newer commit. Returns `None` if `recorded` is not a commit hash.
+    /// Returns the snapshot at the commit that an existing result table has `recorded`, so that a
+    /// rerun uses the same model. Prints a notice if the hub has a newer commit. Returns `None` if
+    /// `recorded` is not a commit hash.
     pub fn recorded(repository: Repository<'a>, recorded: &'a str) -> Option<Snapshot<'a>> {
         let pinned = repository.at(recorded);
         // Accept only a commit hash, so that whoever can write the table cannot inject text into

@@ -9,6 +9,9 @@
 //! What the user or the exporter has declared comes first. Shapes and labels come next, and then
 //! the values for a test image. Names only break a tie. Whatever remains ambiguous is refused, with
 //! the [`DetectorSettings`] that would settle it.
+//!
+//! A layout is the output format of one family of detectors. The evidence is all that is known
+//! about the model: its graph, its metadata, the user's settings, and any outputs for a test image.
 
 mod error;
 mod evidence;
@@ -22,7 +25,8 @@ use dlc_model::manifest::{Detector, Layout};
 pub use self::error::DetectorError;
 pub(crate) use self::evidence::{DetectorSettings, Evidence, Found};
 
-/// Returns the detector if the evidence shows that the model is a detector.
+/// Returns how to decode the model's outputs into boxes, or `None` unless its graph, metadata or
+/// settings show that the model is a detector.
 ///
 /// # Errors
 /// The model is a detector, but its layout is unknown or ambiguous.
@@ -36,10 +40,10 @@ pub(crate) fn recognize(evidence: &Evidence) -> Result<Option<Found>, DetectorEr
     if is_detector { assume(evidence).map(Some) } else { Ok(None) }
 }
 
-/// Returns the layout of a model that is known to be a detector.
+/// Returns how to decode the outputs of a model that is known to be a detector.
 ///
 /// # Errors
-/// The outputs fit no layout, or several.
+/// The outputs fit no known family of detectors, or several.
 pub(crate) fn assume(evidence: &Evidence) -> Result<Found, DetectorError> {
     let Found { detector, roles } = find(evidence)?.ok_or(DetectorError::UnknownLayout)?;
     let settings = evidence.settings;

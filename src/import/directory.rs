@@ -1,6 +1,6 @@
 //! Reads the files of an untrusted model. Nothing is ever written to its directory.
 //!
-//! Whatever is read here gets published to the whole cluster. Neither a path nor a link may
+//! Whatever is read here gets uploaded to the whole cluster. Neither a path nor a link may
 //! therefore lead to the user's other files, and every size is bounded. Those files may be in the
 //! same directory, because people download models into their home.
 
@@ -43,7 +43,8 @@ pub(crate) struct ModelDirectory {
     /// The directory that really contains the ONNX file, which differs if the user has named a
     /// symbolic link.
     link_target: Option<PathBuf>,
-    /// The number of hard links of the main file. `cp -al` gives the other files as many.
+    /// The number of hard links of the ONNX file or of `config.json`. The model's other files may
+    /// have as many without being suspect, because `cp -al` links them all.
     hard_links: u64,
 }
 
@@ -58,7 +59,7 @@ impl ModelDirectory {
         })
     }
 
-    /// Resolves the path of an ONNX file.
+    /// Finds the directories that may hold the files that belong to the ONNX file `model_path`.
     pub(crate) fn locate(model_path: &Path) -> Result<ModelDirectory, ModelFileError> {
         let directory = Path::new(".").join(model_path).with_file_name("").canonicalize()?;
         let parent = directory.parent().filter(|_| directory.ends_with("onnx")).map(PathBuf::from);
@@ -69,7 +70,7 @@ impl ModelDirectory {
         })
     }
 
-    /// Reads the ONNX file that was located, and inlines its external data.
+    /// Reads the ONNX file `model_path` of this directory, and inlines its external data.
     pub(crate) fn read_model(&self, model_path: &Path) -> Result<Vec<u8>, ReadError> {
         let mut total = 0;
         let mut add_to_total = |length: u64| {
@@ -173,7 +174,7 @@ impl ModelDirectory {
         Ok(bytes)
     }
 
-    /// Reads the companion file `name` as UTF-8, if it exists.
+    /// Reads the file `name` beside the model as UTF-8, if it exists.
     pub(crate) fn read_text(&self, name: &str) -> Result<Option<String>, ReadError> {
         if !self.has(name) {
             return Ok(None);
@@ -184,7 +185,7 @@ impl ModelDirectory {
         Ok(Some(text.trim_start_matches('\u{feff}').into()))
     }
 
-    /// Parses the companion file `name` as JSON. Returns `Null` if it does not exist.
+    /// Parses the file `name` beside the model as JSON. Returns `Null` if it does not exist.
     pub(crate) fn read_json(&self, name: &str) -> Result<Value, ReadError> {
         let parsed =
             self.read_text(name)?.map_or(Ok(Value::Null), |text| serde_json::from_str(&text));
@@ -192,8 +193,9 @@ impl ModelDirectory {
     }
 }
 
-/// Returns whether the file `name` may be, or be a link to, the file `target` in the same
-/// directory.
+/// Returns whether it is safe for the model's file `name` to resolve to `target` in the same
+/// directory. A link must lead to the same kind of file, so that it cannot expose the user's other
+/// files.
 fn may_lead_to(name: &Path, target: &Path) -> bool {
     let is_hidden = target.iter().any(|part| part.as_encoded_bytes().starts_with(b"."));
     target == name
@@ -284,7 +286,8 @@ pub enum ReadError {
          files in one directory"
     )]
     WeightsOutside(String),
-    /// The external data may be one of the user's other files.
+    /// The file with the external data is not named like weights, so it may be a private file of
+    /// the user.
     #[error(
         "the model takes its external weights from {0:?}, which may be one of your other files: if \
          you trust it, save it again as one file, or with its weights in NAME.onnx.data"

@@ -17,6 +17,9 @@
 //! | [`labels`] | embeds zero-shot labels with the model's text tower |
 //! | [`onnx_download`] | downloads the ONNX file of a repository that has nothing to export |
 //! | [`cache`] | caches all of these results, and survives interruptions |
+//!
+//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A
+//! verdict is the sentence that tells the user how closely the export matches the original.
 
 mod cache;
 mod checkpoint;
@@ -150,6 +153,7 @@ pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryM
         module.path = path.join(format!("{name}.onnx"));
         return Ok(DirectoryModel::Exported(module.into()));
     }
+    // There is no checkpoint to export, but the directory may have a ready ONNX file.
     if let Err(refusal) = checked {
         let file = ONNX_FILES.into_iter().find(|file| directory.has(file)).ok_or(refusal)?;
         directory.resolve(file).map_err(ExportError::file(file))?;
@@ -181,7 +185,7 @@ pub fn check_description(path: &Path) -> Result<(), ExportError> {
 /// One revision of a model, as this version of the exporter converts it.
 struct Export {
     display_name: String,
-    /// The stem of the export's file names, from which the published model gets its name.
+    /// The stem of the export's file names, from which the model gets its name in the cluster.
     name: String,
     /// A commit, or the digest of a directory.
     revision: String,
@@ -297,14 +301,16 @@ struct VerifiedModel {
     preprocessing: String,
     /// Whether `preprocessing` names a difference from Python, and so is a warning for every use.
     differs_from_python: bool,
-    /// Whether this command has reached the verdict, as opposed to reading it from the cache.
+    /// Whether this command has just produced `verdict`, as opposed to reading that text from the
+    /// cache.
     is_new: bool,
 }
 
 impl VerifiedModel {
-    /// Prints the verdict and the preprocessing, at a model's first use.
+    /// Prints how the model was verified and how it resizes images, at a model's first use.
     fn announce(&self, subject: &str) {
         progress::notice(&format!("{subject} {}", self.verdict));
+        // Otherwise the same text is printed elsewhere, as a warning at every use.
         if !self.differs_from_python {
             progress::notice(&self.preprocessing);
         }

@@ -56,7 +56,8 @@ pub(crate) struct ExportMetadata {
 }
 
 impl ExportMetadata {
-    /// Reads all sources. Fails on an invalid companion file.
+    /// Collects the settings and labels in an ONNX file and in the files beside it. Fails if one of
+    /// those files is invalid.
     pub(crate) fn collect(
         model: &GraphInfo,
         directory: &ModelDirectory,
@@ -108,12 +109,12 @@ impl ExportMetadata {
         self.label_lists.iter().min_by_key(|list| Some(list.value.len() as u64) != count)
     }
 
-    /// Returns whether some source has exactly `count` labels.
+    /// Returns whether any of the model's label lists has exactly `count` labels.
     pub(crate) fn has_labels(&self, count: u64) -> bool {
         self.label_lists.iter().any(|list| list.value.len() as u64 == count)
     }
 
-    /// Returns whether some source has one label per value of `output`.
+    /// Returns whether any of the model's label lists has one label per value of `output`.
     pub(crate) fn has_labels_for(&self, output: &Output) -> bool {
         output.length().is_some_and(|length| self.has_labels(length))
     }
@@ -332,6 +333,7 @@ fn keras_settings(model: &GraphInfo) -> Option<Value> {
     ]) {
         json!({ "mean": 0.5, "std": 0.5 })
     } else if is_family(&["resnet", "vgg"]) {
+        // ImageNet's mean in BGR order, as in the "caffe" mode of Keras.
         json!({ "do_rescale": false, "do_flip_channel_order": true, "mean": [103.939, 116.779, 123.68] })
     } else {
         json!({ "do_normalize": is_family(&["densenet"]) })

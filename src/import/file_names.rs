@@ -12,7 +12,7 @@ pub(crate) const CONFIG_FILES: [&str; 3] =
     ["config.json", "preprocessor_config.json", "processor_config.json"];
 /// Where a directory may have an ONNX file of its own.
 pub const ONNX_FILES: [&str; 3] = ["model.onnx", "onnx/vision_model.onnx", "onnx/model.onnx"];
-/// Where a `dlc.Model` has its graph, among the exporter's other files.
+/// The path of the ONNX file within a directory that Python's `dlc.Model.save` has written.
 pub(crate) const MODULE_FILE: &str = "dlc-export/model.onnx";
 /// The weights of transformers and timm, in their order of precedence. An index lists shards.
 pub(crate) const WEIGHTS: [&str; 4] = [

@@ -146,7 +146,8 @@ impl<'a> Repository<'a> {
         format!("{}/{owner}/{name}/resolve/{revision}/{file}", settings::endpoint())
     }
 
-    /// Returns the snapshot of a commit if transformers or timm has downloaded its file `name`.
+    /// Returns this commit's directory in the local Hugging Face cache, if transformers or timm has
+    /// downloaded its file `name`.
     fn snapshot_with(&self, name: &str) -> Option<CachedSnapshot> {
         let snapshot = CachedSnapshot::find(&self.id(), &parse_commit(self.revision)?)?;
         snapshot.has(name).then_some(snapshot)
@@ -223,6 +224,7 @@ impl<'a> Repository<'a> {
             }
             if last_progress.elapsed() > stall_timeout || interruptible.check().is_err() {
                 download.is_cancelled.store(true, Ordering::Relaxed);
+                // After Ctrl-C, the check below the loop reports the interruption instead.
                 break Err(HubError::Stalled(stall_timeout));
             }
         };

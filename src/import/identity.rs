@@ -12,6 +12,10 @@
 //!
 //! Result tables store the aspects. If their definition changes, every existing table rejects the
 //! model that wrote it.
+//!
+//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A chain
+//! is a detector with a second model that runs on each box (`--each-box`), and a bundle is several
+//! models that run on the same images (`--also`). The decoder is dlc's image decoder.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +27,8 @@ use dlc_protocol::types::Digest;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Returns the identity of a model whose file has the digest `weights`.
+/// Returns the digests of everything that determines a model's results, by which a rerun tells
+/// whether the model has changed. `weights` is the digest of the model's file.
 pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     let input = manifest.input.with_steps(manifest.input.steps().into());
     // Leave out the declared shapes, which depend on the exporter's version.
@@ -41,34 +46,37 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     if let Some(head) = &manifest.head {
         aspects.insert("head".into(), digest_of(&(head, Value::Null, Value::Null)));
     }
-    // If the source has a digest of the weights, it replaces the digest of the whole file.
+    // If `manifest.source` has a digest of the weights, it replaces the digest of the whole file.
     aspects.extend(manifest.source.aspects.clone());
     ModelIdentity { aspects, ..manifest.source.clone() }
 }
 
-/// Returns the [`Manifest::source`] of a chain, given the identities of its two models.
+/// Combines the identifying digests of a `detector` and of the `second` model that `--each-box`
+/// runs on its boxes, for [`Manifest::source`].
 pub fn of_chain(mut detector: ModelIdentity, second: ModelIdentity) -> ModelIdentity {
     add_aspects(&mut detector, second.aspects, "--each-box");
     ModelIdentity { each_box_commit: second.commit, ..detector }
 }
 
-/// Adds the identity of the `extra` model for `column` to the [`Manifest::source`] of a `bundle`.
+/// Adds the identifying digests of the `extra` model that `--also` runs for `column` to `bundle`,
+/// the [`Manifest::source`] of all the job's models together.
 pub fn add_extra(bundle: &mut ModelIdentity, column: &str, extra: ModelIdentity) {
     add_aspects(bundle, extra.aspects, &format!("--also {column}"));
     bundle.also_commits.extend(extra.commit.map(|commit| (column.into(), commit)));
 }
 
-/// Adds the `aspects` of the model that `option` names.
+/// Adds `aspects`, the named digests of a further model, to `identity`. Each name gets the
+/// command-line `option` of that model as a suffix.
 fn add_aspects(identity: &mut ModelIdentity, aspects: BTreeMap<String, String>, option: &str) {
     for (name, value) in aspects {
         identity.aspects.insert(format!("{name} for {option}"), value);
     }
-    // Drop the decoder's version, because a later release may run the published model. `of_model`
-    // adds the current version.
+    // Drop the decoder's version, because a later release may run the combined model that the
+    // cluster stores. `of_model` adds the current version.
     identity.aspects.retain(|name, _| !name.starts_with("decoder"));
 }
 
-/// Returns the [`Manifest::source`] of an ONNX file.
+/// Returns the digests of an ONNX file's graph and weights, for [`Manifest::source`].
 ///
 /// # Errors
 /// The file is malformed.

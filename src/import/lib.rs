@@ -1,4 +1,4 @@
-//! Turns a user's model into the weights and the manifest that a runner loads. It needs no cluster.
+//! Turns a user's model into the weights and the manifest that a node loads. It needs no cluster.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), dlc_import::ImportError> {
@@ -23,6 +23,10 @@
 //! | `exporters` | collects the metadata that each exporter writes |
 //! | `preprocessor` | derives the image preprocessing from that metadata |
 //! | `directory`, `file_names` | find and read the files of an untrusted model |
+//!
+//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A
+//! shipped graph is the ONNX graph of a popular model, without weights, that is embedded in dlc so
+//! that the model needs no Python.
 
 mod commits;
 mod detectors;

@@ -1,4 +1,6 @@
 //! Turns an ONNX file and the files beside it into the weights and the manifest that nodes run.
+//!
+//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels.
 
 use std::ffi::OsStr;
 use std::ops::RangeInclusive;
@@ -21,9 +23,9 @@ use crate::tasks::{self, Meaning, UnclearTask};
 
 const IMAGENET_CLASSES: u64 = 1_000;
 
-/// A model that has been adapted for the runners.
+/// An ONNX file that takes the input format that nodes use, with the manifest that describes it.
 pub(crate) struct PreparedModel {
-    /// The path from which the model's published name is derived.
+    /// The path from which the model's name in the cluster is derived.
     pub(crate) path: PathBuf,
     pub(crate) file: Vec<u8>,
     /// The model's manifest, whose fields `name` and `weights` may be placeholders.
@@ -37,8 +39,9 @@ pub(crate) struct PreparedModel {
     pub(crate) is_chosen: bool,
 }
 
-/// Reads the ONNX file at `path`. A complete manifest of the same name beside it replaces all
-/// inference from other files. `request` decides the task if the files leave a choice.
+/// Reads the ONNX file at `path`. A complete manifest of the same name beside it is used as it is.
+/// Otherwise the preprocessing, the labels and the task are derived from the model's files, and
+/// `request` decides the task if those are ambiguous.
 pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedModel, PrepareError> {
     let directory = ModelDirectory::locate(path).map_err(ReadError::from)?;
     let file = directory.read_model(path)?;
@@ -99,7 +102,8 @@ fn parse_partial_manifest(
     }
 }
 
-/// Refuses a second input with two values per image, unless it is the size that scales the boxes.
+/// Refuses a model that has a second input with two values per image, unless that input is the
+/// image size by which a detector such as D-FINE scales its boxes.
 pub(crate) fn check_size_input(graph: &GraphInfo, manifest: &Manifest) -> Result<(), PrepareError> {
     let scales_boxes = manifest.detector.is_some_and(|detector| detector.layout == Layout::DFine);
     match graph.size_input() {
@@ -169,6 +173,7 @@ fn padded_to_stride(letterbox: &InputSpec, stride: u32) -> InputSpec {
 fn check_pixel_range(manifest: &Manifest, range: &RangeInclusive<i32>) -> Result<(), PrepareError> {
     for (mean, std) in manifest.mean.iter().zip(&manifest.std) {
         let [black, white] = [0.0, 1.0].map(|value| ((value - mean) / std).round() as i32);
+        // Black and white must be at least a quarter of the 256 levels apart.
         if !range.contains(&black) || !range.contains(&white) || white - black < 64 {
             return Err(PrepareError::PixelRange { holds: range.clone(), gets: black..=white });
         }

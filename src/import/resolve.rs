@@ -18,7 +18,7 @@ use crate::hub::{DownloadError, HubError, Repository};
 use crate::identity;
 use crate::prepare::{PrepareError, PreparedModel, prepare};
 
-/// A model that a runner can load.
+/// The weights of a model and the manifest that describes it, ready for a node to load.
 pub struct ImportedModel {
     /// One ONNX file, without external data.
     pub weights: Vec<u8>,
@@ -69,7 +69,7 @@ impl ImportedModel {
 /// Imports a file `NAME.onnx`, a repository on Hugging Face, or a directory that `save_pretrained`
 /// has written. Returns `None` if `name` is none of these.
 ///
-/// `request` decides the task if the model's files leave a choice. To verify an export, the calling
+/// `request` decides the task if the model's files are ambiguous. To verify an export, the calling
 /// program must start with [`dlc_inference::run_if_sandboxed`].
 ///
 /// # Errors
@@ -143,7 +143,8 @@ fn download_onnx(
         onnx_download::get(snapshot.pinned()).map_err(|cause| ImportError::export(&name, cause))?;
     let mut prepared =
         read_onnx(&download.path, request).map_err(|cause| ImportError::onnx(&name, cause))?;
-    // The model is named like its repository, or else like this directory if that name is taken.
+    // The model is named like its repository, or else `OWNER-NAME` if that name is taken. Both
+    // names are later derived from this made-up path.
     prepared.path =
         format!("{}/{}.onnx", repository.id().replace('/', "-"), repository.name()).into();
     Ok(prepared)

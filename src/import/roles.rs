@@ -2,14 +2,17 @@
 //!
 //! An output must have a suitable shape. Among several such outputs, the labels and the usual names
 //! decide, or else the user must. The outputs of a detector are chosen in `detectors`.
+//!
+//! An output's role says what it holds, such as scores, boxes or an embedding. A task is what a
+//! model computes, such as classification.
 
 use dlc_model::manifest::{Output, Role};
 use dlc_protocol::model::OutputKind;
 
 use crate::exporters::ExportMetadata;
 
-/// The embeddings of transformers, in order of preference: CLIP has both `image_embeds`, which is
-/// in the space of its texts, and `pooler_output`.
+/// The names of embedding outputs in transformers, in order of preference: CLIP has both
+/// `image_embeds`, which is in the space of its texts, and `pooler_output`.
 const KNOWN_EMBEDDINGS: [&str; 2] = ["image_embeds", "pooler_output"];
 /// Parts of the names that other exporters give to an embedding.
 const EMBEDDING_NAMES: [&str; 4] = ["feature", "embed", "pooler", "pooled"];
@@ -21,7 +24,7 @@ const TOKENS: &str = "last_hidden_state";
 /// token.
 const WITHOUT_CLASS_TOKEN: [&str; 9] =
     ["siglip", "swin", "donut", "focalnet", "levit", "hiera", "ijepa", "aimv2", "dinat"];
-/// The maps of transformers and torchvision, in order of preference.
+/// The names of per-pixel outputs in transformers and torchvision, in order of preference.
 const KNOWN_MAPS: [&str; 3] = ["logits", "predicted_depth", "out"];
 
 /// Why no output can be chosen. The message follows a list of the outputs.
@@ -61,7 +64,8 @@ pub(crate) fn assign(outputs: &mut [Output], name: &str, role: Role) {
     }
 }
 
-/// Gives a role to the output that `task` needs. The user may have `named` that output.
+/// Chooses the output that `task` needs, and marks it as the scores, the embedding or the per-pixel
+/// map. The user may have `named` that output.
 ///
 /// # Errors
 /// No output suits the task, or several do.
@@ -79,6 +83,7 @@ pub(crate) fn assign_for_task(
         }
     }
     let (role, needs) = match task {
+        // `detectors` chooses a detector's outputs, and the task `raw` returns outputs unchanged.
         OutputKind::Detection | OutputKind::Raw => return Ok(()),
         OutputKind::Classification | OutputKind::MultiLabel => {
             keep_scores(&mut candidates, metadata)?;

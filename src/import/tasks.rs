@@ -1,4 +1,4 @@
-//! Decides what the outputs of an ONNX file mean, and refuses a file that leaves a choice.
+//! Decides what the outputs of an ONNX file mean, and refuses a file whose outputs are ambiguous.
 //!
 //! | evidence | task |
 //! |---|---|
@@ -9,6 +9,11 @@
 //!
 //! If the evidence gives no task, or a task that could fail the model's warm-up, the options of the
 //! command that imports the file decide.
+//!
+//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
+//! and any outputs for a test image. An output's role says what it holds, such as scores, boxes or
+//! an embedding. The warm-up is the trial run of a model when it is loaded. The task `raw` returns
+//! the outputs unchanged.
 
 use dlc_model::manifest::{Activation, Detector, Output, Role};
 use dlc_model::onnx::{Ending, GraphInfo, GraphOutput};
@@ -19,7 +24,7 @@ use crate::detectors::{self, DetectorError, Evidence};
 use crate::exporters::ExportMetadata;
 use crate::roles::{self, RoleError, is_embedding};
 
-/// The task of a model, and the roles of its outputs.
+/// The task of a model, and which of its outputs hold the scores, the embedding and so on.
 pub(crate) struct Meaning {
     pub(crate) task: OutputKind,
     pub(crate) outputs: Vec<Output>,
@@ -29,7 +34,8 @@ pub(crate) struct Meaning {
     pub(crate) is_chosen: bool,
 }
 
-/// Interprets the outputs of a model. `request` matters only if the `evidence` leaves a choice.
+/// Interprets the outputs of a model. `request` matters only if the model's files do not settle the
+/// task.
 pub(crate) fn interpret(
     evidence: &Evidence,
     request: &OutputRequest,
@@ -44,7 +50,8 @@ pub(crate) fn interpret(
     }
 }
 
-/// Refuses class scores whose positions are ranks.
+/// Fails if the output with the class scores comes from `TopK`, because a position in it is then a
+/// rank and not a class.
 pub(crate) fn check_unsorted(graph: &GraphInfo, outputs: &[Output]) -> Result<(), TaskError> {
     for sorted in graph.outputs.iter().filter(|output| output.ending == Ending::Sorted) {
         if outputs
@@ -65,6 +72,7 @@ impl Meaning {
             Ok(()) if request.task.is_some_and(|task| self.yields_to(task, evidence.metadata)) => {
                 self.follow_request(evidence, request)
             }
+            // The model's files are ambiguous, but the user's options may settle the task.
             Err(_) if has_choice => self.follow_request(evidence, request),
             result => result,
         }
@@ -82,8 +90,8 @@ impl Meaning {
     }
 
     /// Returns whether the requested `task` must replace the inferred task in the manifest. Usually
-    /// each job can choose its task later. But a model is published only if its default task works,
-    /// and detection and per-pixel tasks need their own manifest settings.
+    /// each job can choose its task later. But the cluster accepts a model only if its default task
+    /// works, and detection and per-pixel tasks need their own manifest settings.
     fn yields_to(&self, task: OutputKind, metadata: &ExportMetadata) -> bool {
         let is_certain = match (self.task, self.output(Role::Scores)) {
             (OutputKind::Detection, _) => false,
@@ -102,6 +110,7 @@ impl Meaning {
             self.set_detector(found);
             return Ok(());
         }
+        // A regression keeps the initial task, `raw`.
         if metadata.config["problem_type"] == "regression" {
             return Ok(());
         }
@@ -185,7 +194,8 @@ fn to_output(graph_output: &GraphOutput, metadata: &ExportMetadata) -> Output {
     Output { activation, ..output }
 }
 
-/// Refuses a vector that may just as well be a regression or an embedding.
+/// Checks that an output can be taken for class scores. Fails if its length suggests a regression
+/// value or an embedding instead, and nothing else shows that the model is a classifier.
 fn check_scores(scores: &Output, metadata: &ExportMetadata) -> Result<(), TaskError> {
     let is_declared =
         scores.activation == Some(Activation::None) || metadata.config["problem_type"].is_string();
@@ -233,13 +243,15 @@ pub(crate) enum TaskError {
          model without that operator"
     )]
     Sorted(String),
-    /// The only value is a regression or the logit of a binary classifier.
+    /// The model returns a single value, which could be either a regression or the logit of a
+    /// binary classifier.
     #[error(
         "Use --task raw if that value is a regression, or --task classification if it is the logit \
          of a binary classifier"
     )]
     SingleValue,
-    /// The only vector has no labels, and the size of a hidden layer.
+    /// The only vector has no labels, and has the size of a hidden layer, so it could be either
+    /// class scores or an embedding.
     #[error(
         "Use --embeddings if that is an embedding. If it is class scores, use --task \
          classification, or put a labels.txt with one label per class beside the file"

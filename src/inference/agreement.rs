@@ -1,4 +1,6 @@
 //! Compares a GPU's result for a test image with the CPU's, before the GPU gets real images.
+//!
+//! Each result comes from a *runner*, a sandboxed process that runs the model on one device.
 
 use dlc_image::{InputImage, Layout, Plan, Samples};
 use dlc_model::backend::{BackendError, GpuError};
@@ -8,8 +10,8 @@ use dlc_protocol::model::OutputKind;
 
 use crate::runner::Runner;
 
-/// The largest relative error of an output. Half precision stays below it, and a wrong kernel does
-/// not.
+/// The largest accepted relative error between a GPU's output and the CPU's. Half precision stays
+/// below it, and a wrong kernel does not.
 const ERROR_MAX: f64 = 0.02;
 
 /// Returns all outputs of the model for the test image.
@@ -18,7 +20,8 @@ pub(crate) fn compute(runner: &Runner, manifest: &Manifest) -> Result<NamedTenso
     Ok(runner.request(&[test_image(&manifest.input)], &names)??.remove(0))
 }
 
-/// Fails unless `runner` computes about the `expected` outputs.
+/// Fails unless the model process `runner` computes about the `expected` outputs for the test
+/// image.
 pub(crate) fn check(
     runner: &Runner,
     manifest: &Manifest,

@@ -76,6 +76,8 @@ impl Gpus {
     }
 }
 
+/// Has a sandboxed process run a test model on `gpu`, and returns the names of all GPUs that the
+/// process sees.
 fn list_names(gpu: Gpu) -> Result<Vec<String>, BackendError> {
     let json = serde_json::to_string(&gpu).expect("plain values serialize to JSON");
     let libraries = gpu.provider.libraries();

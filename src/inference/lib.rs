@@ -7,7 +7,8 @@
 //!
 //! A model has one runner on the CPU, or one for each GPU (`device`, `gpu`).
 //!
-//! The HEIF decoder runs in a sandbox too. Manifests are in `dlc_model`.
+//! The HEIF decoder runs in a sandbox too. Manifests, the TOML files that describe models, are in
+//! `dlc_model`.
 
 mod agreement;
 mod device;

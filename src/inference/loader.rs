@@ -1,4 +1,7 @@
 //! Starts the runners (sandboxed model processes) of a node, on the device that `--device` selects.
+//!
+//! A model's *manifest* describes its input and outputs. Its *warm-up* is a first run on synthetic
+//! images, which checks the model against the manifest.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -22,13 +25,14 @@ use crate::warm_up::warm_up;
 
 /// The program that links libtorch.
 const TORCH_RUNNER: &str = "torch-runner";
-/// The number of images that each GPU adds to a node's parallelism. A smaller task leaves a GPU
+/// How many images a node wants to compute at once for each of its GPUs. Fewer images leave a GPU
 /// partly idle.
 const IMAGES_PER_GPU: usize = 32;
-/// How many runners may be killed while they load a model, before the load fails.
+/// How often loading a model is tried if its process is killed meanwhile, as by the OOM killer.
 const START_ATTEMPTS: usize = 3;
 
-/// What two models must have in common to share their runners: the weights, and the options.
+/// What two models must have in common to run in the same processes: the digest of the weights, and
+/// the options of the process.
 type RunnerKey = (Digest, String);
 
 /// Loads each model into runners, which are sandboxed processes. Models that differ only in their
@@ -57,8 +61,8 @@ impl ModelLoader {
         })
     }
 
-    /// Returns a pool of runners that has passed the model's warm-up. Reuses a running pool with
-    /// the same weights and options.
+    /// Returns the processes that run the model, after a trial run on synthetic images. Reuses
+    /// running processes with the same weights and options.
     fn warm_pool(
         &mut self,
         manifest: &mut Manifest,
@@ -76,7 +80,7 @@ impl ModelLoader {
         Ok(pool)
     }
 
-    /// Starts the runners of a model. The model is always loaded on the CPU first, because each GPU
+    /// Starts a model's processes. The model is always loaded on the CPU first, because each GPU
     /// must reproduce the CPU's result for a test image.
     fn start_pool(&self, manifest: &Manifest, weights: &[u8]) -> Result<RunnerPool, BackendError> {
         let on_cpu = start_runner(&self.torch_runner, &options(manifest, None), weights)?;
@@ -115,6 +119,7 @@ impl ModelLoader {
             let arguments = [GPU_COUNT_WORKLOAD];
             let sandbox = Sandbox::start(&self.torch_runner, &arguments, 0, libraries.as_deref());
             let count = sandbox.and_then(|sandbox| sandbox.request::<SandboxError>(&[])?);
+            // The response is one byte, the number of GPUs.
             count.is_ok_and(|count| count != [0])
         })
     }
@@ -150,7 +155,8 @@ fn start_runner(
     })
 }
 
-/// Returns the directory of libtorch's libraries, unless `torch-runner` finds them by itself.
+/// Returns the directory of libtorch's libraries if dlc was installed as a wheel, which downloads
+/// them on first use. Otherwise returns `None`, and `torch-runner` finds them by itself.
 fn fetched_libtorch() -> Result<Option<PathBuf>, BackendError> {
     let Some(python) = fetch::wheel_python() else { return Ok(None) };
     let prefix = fetch::wait(&python, Component::Libtorch)
@@ -171,6 +177,7 @@ impl BackendLoader for ModelLoader {
         let earlier_oom_kills = oom_kill_count();
         for _ in 0..START_ATTEMPTS {
             match self.warm_pool(manifest, weights, digest) {
+                // A kill comes from outside and need not be the model's fault, so try again.
                 Err(BackendError::Sandbox(error)) if error.is_kill() => {
                     log::warn!(
                         "the runner of model `{}` was killed while it loaded",

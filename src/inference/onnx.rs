@@ -1,4 +1,4 @@
-//! Runs a model on ONNX Runtime, in its runner process.
+//! Runs a model on ONNX Runtime, inside the sandboxed process that a node starts for the model.
 
 mod cpu;
 mod gpu;

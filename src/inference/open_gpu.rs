@@ -9,7 +9,8 @@ use ort::session::Session;
 use crate::gpu::{Gpu, Provider, cuda, webgpu};
 use crate::onnx::{self, SessionOptions, TEST_MODEL};
 
-/// The workload that opens the [`Gpu`] in its argument, and responds with the names of all GPUs.
+/// The argument that makes a sandboxed process open the GPU that its next argument names, and
+/// respond with the names of all GPUs.
 pub(crate) const PROBE_WORKLOAD: &str = "gpu-probe";
 
 /// A GPU that has run a test model in this process, and stays open while this value lives.
@@ -20,8 +21,9 @@ pub(crate) struct OpenGpu {
     _session: Session,
 }
 
-/// Restricts this process's file access, and opens `gpu`. This must precede serving, because a
-/// driver starts threads and makes system calls that the sandbox forbids from then on.
+/// Restricts this process's file access, and opens `gpu`. This must happen before the process
+/// serves requests, because a driver starts threads and makes system calls that the sandbox forbids
+/// from then on.
 pub(crate) fn enter(gpu: Gpu) -> io::Result<(Server, Result<OpenGpu, BackendError>)> {
     onnx::preload();
     let loaded = match gpu.provider {
@@ -55,7 +57,8 @@ fn unusable(error: BackendError) -> GpuError {
     }
 }
 
-/// Serves the [`PROBE_WORKLOAD`].
+/// Opens the GPU that the JSON text `gpu` describes, and answers the parent process with the names
+/// of all GPUs.
 pub(crate) fn serve_probe(gpu: &str) -> io::Result<()> {
     let (server, opened) = enter(serde_json::from_str(gpu)?)?;
     let names = opened.as_ref().map(|gpu| dlc_protocol::encode(&gpu.names));

@@ -1,6 +1,6 @@
-//! A runner for an ONNX file that has no manifest yet. `dlc.Model.from_onnx` uses it to find out
-//! what the file computes on the arrays of the user's own preprocessing, and the import uses it to
-//! recognize a detector.
+//! A sandboxed process for an ONNX file whose preprocessing and task dlc does not know yet.
+//! `dlc.Model.from_onnx` uses it to find out what the file computes on the arrays of the user's own
+//! preprocessing, and the import of a model uses it to recognize a detector.
 
 use std::io;
 
@@ -43,7 +43,8 @@ impl RawRunner {
         self.0.request(&[inputs])?
     }
 
-    /// Runs a model that has a single `input`. `outputs` must be all outputs of the signature.
+    /// Runs a model that has a single `input`. `outputs` must name all outputs that `start` has
+    /// listed, in that order.
     ///
     /// # Errors
     ///

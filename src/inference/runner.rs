@@ -21,18 +21,20 @@ use serde::{Deserialize, Serialize};
 pub use self::server::{Images, Model, serve_model};
 use crate::gpu::Gpu;
 
-/// The workload of a runner. Its argument is the [`RunnerOptions`] as JSON.
+/// The argument that makes a sandboxed process run a model. The next argument is the
+/// [`RunnerOptions`] as JSON.
 pub const MODEL_WORKLOAD: &str = "model";
-/// The workload of `torch-runner` that responds with one byte, the number of usable GPUs.
+/// The argument that makes the program `torch-runner` respond with one byte, the number of usable
+/// GPUs.
 pub const GPU_COUNT_WORKLOAD: &str = "gpu-count";
 
-/// The maximum size of the images in one request to a runner, in bytes. Only the written part of
-/// the shared memory takes physical memory.
+/// The maximum size of the images in one request to a model's process, in bytes. Only the written
+/// part of the shared memory takes physical memory.
 const ROUND_BYTES_MAX: usize = 128 << 20;
-/// The maximum number of images in one request to a runner.
+/// The maximum number of images in one request to a model's process.
 pub(crate) const ROUND_IMAGES_MAX: usize = 1_024;
 
-/// The settings with which a runner process starts.
+/// The settings of a runner, the sandboxed process that runs a model.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RunnerOptions {
     /// The format of the weights.
@@ -47,10 +49,10 @@ pub struct RunnerOptions {
     pub gpu: Option<Gpu>,
 }
 
-/// What a runner reports to the node once its model is loaded.
+/// What a model's sandboxed process reports to the node once the model is loaded.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Readiness {
-    /// The number of images per request at which the runner is efficient.
+    /// The number of images per request at which the model runs efficiently.
     pub round_images: usize,
     /// How many operators run on the GPU. Present only for an ONNX model on a GPU.
     pub operators: Option<Operators>,
@@ -71,15 +73,15 @@ struct Round {
     outputs: Vec<String>,
 }
 
-/// A model in a runner process. Two calls can be under way at once.
+/// The handle to a sandboxed process that runs one model. Two requests can be under way at once.
 pub(crate) struct Runner {
     sandbox: Sandbox,
     pub(crate) readiness: Readiness,
 }
 
 impl Runner {
-    /// Starts `program` as a runner, and has it load `weights`. For `libraries`, see
-    /// [`Sandbox::start`].
+    /// Starts `program` in a sandbox, and has it load `weights`. The process searches the directory
+    /// `libraries` first for shared libraries.
     ///
     /// # Errors
     ///
@@ -102,8 +104,8 @@ impl Runner {
     }
 
     /// Runs the model, and returns the tensors named in `outputs` for each image. The outer error
-    /// is a failure of the process. The inner error is normally what the runner reports, which it
-    /// could forge.
+    /// is a failure of the model's process. The inner error is normally what that process reports,
+    /// which a malicious model could forge.
     pub(crate) fn request(
         &self,
         mut images: &[InputImage],
@@ -132,7 +134,7 @@ impl Runner {
         Ok(Ok(tensors))
     }
 
-    /// Returns the total time during which the runner has had a request in flight.
+    /// Returns the total time during which the model's process has had a request in flight.
     pub(crate) fn busy_time(&self) -> Duration {
         self.sandbox.busy_time()
     }

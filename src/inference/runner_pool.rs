@@ -1,4 +1,4 @@
-//! The runners of one model: one on the CPU, or one for each GPU.
+//! The runners (sandboxed processes) of one model: one on the CPU, or one for each GPU.
 
 use std::time::Duration;
 
@@ -13,15 +13,16 @@ use crate::runner::{Operators, Runner};
 pub(crate) struct RunnerPool {
     /// The processes that run the model. Never empty.
     runners: Vec<Runner>,
+    /// The device and the batch size with which the model runs.
     placement: Placement,
-    /// For each runner, the number of batches in flight, and the total number of batches that it
-    /// has been given.
+    /// For each of the model's processes, the number of batches in flight, and the total number of
+    /// batches that it has been given.
     loads: Mutex<Vec<(usize, u64)>>,
 }
 
 impl RunnerPool {
-    /// Creates a pool with one runner on the CPU. If the node has GPUs, `reason` says why the model
-    /// does not use them.
+    /// Creates a pool with one process on the CPU. If the node has GPUs, `reason` says why the
+    /// model does not use them.
     pub(crate) fn on_cpu(runner: Runner, reason: Option<&str>) -> RunnerPool {
         let description = reason.map_or("the CPU".into(), |reason| format!("the CPU ({reason})"));
         RunnerPool::new(vec![runner], false, description)
@@ -49,7 +50,7 @@ impl RunnerPool {
         &self.runners[0]
     }
 
-    /// Assigns a batch to the least loaded runner, and returns that runner's index.
+    /// Assigns a batch to the least loaded of the model's processes, and returns its index.
     fn acquire(&self) -> usize {
         let mut loads = self.loads.lock();
         let index = (0..loads.len()).min_by_key(|index| loads[*index]).unwrap_or_default();
@@ -69,6 +70,9 @@ impl Backend for RunnerPool {
         let index = self.acquire();
         let response = self.runners[index].request(images, outputs);
         self.loads.lock()[index].0 -= 1;
+        // The model has worked on synthetic images in its warm-up, so a timeout or an error that it
+        // reports is blamed on these images. Wrapping the error also keeps a malicious model from
+        // faking a crash, which the caller would retry.
         let error = match response {
             Ok(Ok(tensors)) => return Ok(tensors),
             Ok(Err(error @ BackendError::UnknownOutput { .. })) => return Err(error),

@@ -1,4 +1,7 @@
 //! Checks a loaded model against its manifest, before it gets real images.
+//!
+//! The manifest describes the model's input, outputs and task. A *runner* is the sandboxed process
+//! that runs the model.
 
 use dlc_image::{Geometry, InputImage, Plan};
 use dlc_model::backend::{BackendError, SignatureError};
@@ -13,7 +16,8 @@ use dlc_protocol::types::Rng;
 use crate::agreement::test_image;
 use crate::runner::Runner;
 
-/// Computes the row of one blank image, and decides each [`Activation::Auto`].
+/// Checks that the model gives a result for a blank image. Also finds out whether outputs without a
+/// declared activation hold logits or probabilities, and records that in `manifest`.
 pub(crate) fn warm_up(runner: &Runner, manifest: &mut Manifest) -> Result<(), BackendError> {
     let names = Vec::from_iter(manifest.outputs.iter().map(|output| output.name.as_str()));
     let blank = image(&manifest.input, || 0.0);
@@ -48,6 +52,7 @@ fn decide_activations(
     for output in &mut manifest.outputs {
         if output.activation == Some(Activation::Auto) && is_distribution(blank, &output.name) {
             let mut rng = Rng::new(2);
+            // Two images of noise from -2 to 2, which is about the range of normalized pixels.
             let noise = [(); 2].map(|()| image(&manifest.input, || 4.0 * rng.next_f32() - 2.0));
             let tensors = runner.request(&noise, &[&output.name])??;
             if tensors.iter().all(|tensors| is_distribution(tensors, &output.name)) {
@@ -58,8 +63,9 @@ fn decide_activations(
     Ok(())
 }
 
-/// Sets the activation of each single-plane output, depending on whether it holds logits or
-/// opacities. This uses the test image, because noise does not consist of valid pixel values.
+/// Sets the activation of each output that has one value per pixel, depending on whether it holds
+/// logits or the opacities of a mask. This uses a synthetic test image, because noise does not
+/// consist of valid pixel values.
 fn decide_opacities(
     runner: &Runner,
     manifest: &mut Manifest,

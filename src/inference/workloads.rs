@@ -1,8 +1,12 @@
 //! The workloads that `node` runs when it is started as a sandbox, and their resource limits.
 //!
+//! To isolate untrusted models and images, the program starts itself again as a confined
+//! subprocess. An argument names the *workload*, which is what that subprocess does. A *warm-up*
+//! is a model's first run, on synthetic images.
+//!
 //! | workload | first request | later requests | limits |
 //! |---|---|---|---|
-//! | `model` | an ONNX file | a round of images | derived from the warm-up |
+//! | `model` | an ONNX file | a batch of images | derived from the warm-up |
 //! | `raw-model` | an ONNX file | its input tensors | the limits of a warm-up |
 //! | `exporter` | | | none |
 //! | `gpu-probe` | a request for the names of the GPUs | | none |
@@ -37,8 +41,8 @@ const DECODER_BYTES: u64 = 8 << 30;
 /// MiB stack.
 const STACK_BYTES_PER_CORE: u64 = 64 << 20;
 
-/// If this process was started as a sandbox, runs its workload and exits. Otherwise returns
-/// immediately. `main` must call this first.
+/// If this process was started as a sandboxed subprocess, runs the model, decoder or other helper
+/// that its arguments name, and exits. Otherwise returns immediately. `main` must call this first.
 pub fn run_if_sandboxed() {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let arguments = Vec::from_iter(arguments.iter().map(|text| text.to_str().unwrap_or_default()));
@@ -59,6 +63,7 @@ pub fn run_if_sandboxed() {
 fn serve_onnx(options: &str) -> io::Result<()> {
     let options: RunnerOptions = serde_json::from_str(options)?;
     if let Some(gpu) = options.gpu {
+        // This process must preempt the threads that decode images, or the GPU would idle.
         Priority::Feeder.apply();
         let (server, opened) = open_gpu::enter(gpu)?;
         return serve_model(server, &options, |file| {

@@ -59,6 +59,7 @@ impl Membership {
             {
                 return self.probe_holder(now, &holder, &member);
             }
+            // The new record must supersede the old record of this name.
             let next = Incarnation(holder.incarnation.0 + 1);
             member.incarnation = member.incarnation.max(next);
         }

@@ -1,8 +1,9 @@
 //! Anti-entropy and partition healing.
 //!
-//! Pings and acks carry a digest of the sender's view. Two members whose digests keep differing
-//! perform a push-pull sync of their full state over TCP. Members also ping removed members and
-//! announce themselves to the introducers, so that the sides of a partition find each other again.
+//! Pings and acks carry a digest of the sender's *view*, its list of the live members. Two members
+//! whose digests keep differing perform a push-pull sync of their full state over TCP. Members also
+//! ping removed members and announce themselves to the introducers, so that the sides of a
+//! partition find each other again.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ use crate::{DIVERGENT_VIEWS_MAX, ExchangePurpose, Membership, config};
 /// Reconnection attempts are more frequent for this long after startup or the latest removal.
 const RECONNECT_EAGER: Duration = Duration::from_secs(60);
 
-/// A member whose view digest differs from this node's.
+/// A member whose digest of the member list differs from this node's.
 #[derive(Clone, Debug)]
 pub(super) struct DivergentView {
     pub(super) since: Time,
@@ -25,7 +26,8 @@ pub(super) struct DivergentView {
 }
 
 impl Membership {
-    /// Compares the view digest of `sender` with this node's, and schedules or cancels a full sync.
+    /// Compares the digest of the member list of `sender` with this node's, and schedules or
+    /// cancels a full sync.
     pub(super) fn compare_digest(
         &mut self,
         now: Time,
@@ -51,7 +53,8 @@ impl Membership {
         self.divergent_views.insert(sender.node.clone(), divergent);
     }
 
-    /// Returns when the next full sync is due, or `None` if no view differs or a sync is running.
+    /// Returns when the next full sync is due, or `None` if no peer's member list differs or a sync
+    /// is running.
     pub(super) fn sync_due(&self) -> Option<Time> {
         let since = self.divergent_views.values().map(|divergence| divergence.since).min()?;
         if self.is_exchanging(ExchangePurpose::Sync) {
@@ -60,7 +63,8 @@ impl Membership {
         Some(since + config::SYNC_AFTER)
     }
 
-    /// Syncs with the member whose view has differed the longest. Only one sync runs at a time.
+    /// Syncs with the peer whose member list has differed from this node's the longest. Only one
+    /// sync runs at a time.
     pub(super) fn sync_if_due(&mut self, now: Time) {
         if self.sync_due().is_none_or(|due| due > now) {
             return;
@@ -114,6 +118,7 @@ impl Membership {
         self.next_reconnect = now + config::RECONNECT_PERIOD * factor;
         if !failed.is_empty() {
             let chosen = self.rng.below(failed.len() as u64) as usize;
+            // No probe has the sequence number 0, so the ack does not complete a probe.
             self.ping(&failed[chosen], 0);
         }
         let next = self.members.successors_of(&self.me.node).next();
@@ -133,7 +138,7 @@ impl Membership {
         }
     }
 
-    /// Announces this member's address and view digest to the introducers.
+    /// Announces this member's address and the digest of its member list to the introducers.
     pub(super) fn announce(&mut self, now: Time) {
         self.next_announce = now + config::ANNOUNCE_PERIOD;
         let addr = self.me.addr;

@@ -1,8 +1,8 @@
 //! Timeouts and limits of the membership protocol. They must be the same on all members.
 //!
 //! Compile-time assertions at the end check the relations that two guarantees depend on: all live
-//! members learn of a silent machine within 5 s (P1), and neither 30 % packet loss nor a pause of 1
-//! s removes a live member (P2).
+//! members learn of a silent machine within 5 s, and neither 30 % packet loss nor a pause of 1 s
+//! removes a live member.
 //!
 //! A member's *monitors* are its ring predecessors, which ping it. *Helpers* probe it on a
 //! monitor's behalf. To *accuse* a member is to declare it suspect.
@@ -22,38 +22,39 @@ const fn millis(count: u64) -> Duration {
 pub(crate) const PROBE_PERIOD: Duration = millis(1000);
 /// Interval between retries of an unacknowledged ping.
 pub(crate) const RETRY_INTERVAL: Duration = millis(100);
-/// Time without an ack after which the monitor also requests indirect probes. Must be well above
-/// the round-trip time.
+/// Time without an ack after which the pinging member also requests indirect probes. Must be well
+/// above the round-trip time.
 pub(crate) const ACK_TIMEOUT: Duration = millis(300);
-/// Time from the first unacknowledged ping to the accusation. Long enough that a process which
-/// pauses for 1 s is not suspected, even if the pings just before the pause were lost.
+/// Time from the first unacknowledged ping until the target is declared suspect. Long enough that a
+/// process which pauses for 1 s is not suspected, even if the pings just before the pause were
+/// lost.
 pub(crate) const PROBE_WINDOW: Duration = millis(1750);
 /// Interval between TCP probes of a silent target, and the delay before the first one.
 pub(crate) const CONNECT_INTERVAL: Duration = millis(600);
-/// Extra time for a probe during which the monitor received nothing from anyone, because the
-/// monitor itself may be the faulty member.
+/// Extra time for a probe during which this node received nothing from anyone, because this node
+/// itself may be the faulty member.
 pub(crate) const ISOLATION_GRACE: Duration = millis(300);
 /// Time added to the probe window for each point of the local health score. The score rises with
 /// each pause of this process and each probe during which it received nothing (Lifeguard, section
 /// 3.1).
 pub(crate) const LOCAL_HEALTH_STEP: Duration = millis(100);
-/// Maximum local health score.
+/// Maximum of Lifeguard's local health score. A higher score makes this node wait longer for acks.
 pub(crate) const LOCAL_HEALTH_MAX: u32 = 3;
-/// Time after which a suspect is removed unless it refutes the suspicion. A second accusation
-/// removes it immediately.
+/// Time after which a suspect is removed unless it refutes the suspicion. It is removed immediately
+/// if a second member suspects it.
 pub(crate) const SUSPICION_TIMEOUT: Duration = millis(1500);
 /// Time after which a suspect is removed if no third member is left to confirm the suspicion, or if
 /// the suspect's host refuses connections.
 pub(crate) const SUSPICION_TIMEOUT_SHORT: Duration = millis(300);
-/// Number of helpers asked in each round of indirect probes.
+/// Number of other members that are asked to ping the target in each round of indirect probes.
 pub(crate) const HELPERS: usize = 3;
-/// Number of a target's nearest predecessors from which helpers are chosen. It is twice the number
-/// of monitors, so that helpers remain if a member and its three monitors fail together.
+/// Number of a target's nearest predecessors that may be asked to probe it indirectly. Some of them
+/// remain even if the target and the three members that ping it fail together.
 pub(crate) const HELPER_CANDIDATES: usize = 2 * SUCCESSORS;
 /// A timer that fires later than this indicates that the process was paused. Acks missed during the
 /// pause are not evidence against other members.
 pub(crate) const PAUSE_TOLERANCE: Duration = millis(300);
-/// How long the views of two members may differ before they perform a full state sync.
+/// How long the member lists of two nodes may differ before they perform a full state sync.
 pub(crate) const SYNC_AFTER: Duration = millis(2000);
 /// Interval at which a member pings one removed member, to heal partitions. Five times as long once
 /// the latest removal is more than a minute old.
@@ -74,14 +75,15 @@ pub(crate) const FORMER_MEMBERS_SAVED_MAX: usize = 10;
 pub(crate) const FORMER_MEMBERS_PER_ROUND: usize = 5;
 /// Number of other members that try to connect to a joining node if the first one cannot.
 pub(crate) const REFERRALS_MAX: usize = 2;
-/// Interval at which a joining node polls a member for the result of the member's reachability
-/// check or name check.
+/// Interval at which a joining node polls a member that is checking whether the node is reachable,
+/// or whether its name is still in use.
 pub(crate) const CHECK_INTERVAL: Duration = millis(100);
-/// How long a member caches a reachability check, so that repeated join requests are cheap.
+/// How long a member remembers whether it could connect to a joining node, so that repeated join
+/// requests are cheap.
 pub(crate) const CHECK_LIFETIME: Duration = millis(5000);
 /// Maximum number of concurrent reachability checks. Further joining nodes must retry.
 pub(crate) const CHECKS_MAX: usize = 64;
-/// Timeout of a TCP exchange.
+/// Timeout of a membership request over TCP, including its reply.
 pub(crate) const EXCHANGE_TIMEOUT: Duration = millis(3000);
 /// Number of times that a leaving member announces its departure.
 pub(crate) const LEAVE_ROUNDS: u32 = 3;
@@ -103,7 +105,7 @@ pub(crate) const PIGGYBACK_MAX: u32 = 4 * SUCCESSORS as u32;
 /// Time after which an update leaves the gossip queue, however rarely it was piggybacked.
 pub(crate) const PIGGYBACK_LIFETIME: Duration = millis(10_000);
 
-/// All live members must learn of a silent failure within this time (guarantee P1).
+/// All live members must learn of a silent failure within this time.
 const DETECTION_MAX: Duration = millis(5000);
 
 const _: () = {

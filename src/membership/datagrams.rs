@@ -1,7 +1,7 @@
 //! Sending, validating and dispatching membership datagrams.
 //!
 //! A datagram identifies its sender only by a short hash, its tag. A receiver that does not know
-//! the tag starts a full sync with the sender, and ignores its pings until then.
+//! the tag exchanges full member lists with the sender, and ignores its pings until then.
 
 use std::net::SocketAddr;
 
@@ -100,7 +100,8 @@ impl Membership {
         }
     }
 
-    /// Acks a ping. `ping_digest` is the view digest that the ping carried.
+    /// Acks a ping. `ping_digest` is the digest of the sender's member list, or `None` if the
+    /// message was a request for an indirect probe.
     fn acknowledge(
         &mut self,
         to: SocketAddr,

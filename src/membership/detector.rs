@@ -17,6 +17,9 @@
 //!
 //! Sources: SWIM, section 3.1 (indirect probes); Lifeguard, section 3.1 (local health: a member
 //! that receives little is slower to accuse).
+//!
+//! To *accuse* a member is to declare it suspect. A *helper* is a member that probes indirectly. A
+//! *server* is a node name together with the id of its data directory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -27,8 +30,8 @@ use dlc_protocol::types::{NodeId, Rng, ServerId, Time};
 use crate::config;
 use crate::events::ProbeFailure;
 
-/// How long the result of an indirect probe is retained. A failure confirms any accusation that
-/// arrives within this time.
+/// How long the result of an indirect probe is retained. A failure confirms any suspicion of the
+/// target that arrives within this time.
 const RESULT_LIFETIME: Duration = Duration::from_secs(2);
 /// Delay before a refused or broken connection is retried. It takes two refusals to fail a probe.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -49,7 +52,7 @@ pub(crate) enum Action {
         /// Sequence number of the probe, which the ack echoes.
         sequence: u64,
     },
-    /// Ask the next helpers to probe the target indirectly.
+    /// Ask other members (helpers) to probe the target on this node's behalf.
     RequestIndirectProbes {
         /// The member to probe.
         target: NodeId,
@@ -73,8 +76,8 @@ pub(crate) enum Action {
         target: NodeId,
         /// How the probe failed.
         failure: ProbeFailure,
-        /// Whether this node may be the first to accuse the target. True if it monitors the
-        /// target, or if the target's host refused two connections.
+        /// Whether this node may be the first to declare the target suspect. True if it monitors
+        /// the target, or if the target's host refused two connections.
         accuse: bool,
     },
     /// The target of an indirect probe responded. Relay that to the requester.
@@ -134,7 +137,8 @@ struct ProbeTarget {
     /// Whether the target is a ring successor of this node, and is therefore probed periodically.
     monitored: bool,
     next_probe: Time,
-    /// When to start the second probe. Cleared once the first one succeeds.
+    /// When to start the second probe of a new target. The time is random, so that the members do
+    /// not all ping the target at once. Cleared once the first probe succeeds.
     second_probe: Option<Time>,
     probe: Option<Probe>,
     failed_at: Option<Time>,
@@ -200,7 +204,7 @@ impl Detector {
         self.targets.iter().filter(|(_, target)| target.monitored).map(|(node, _)| node)
     }
 
-    /// Sets the monitored members to exactly `successors`.
+    /// Sets the members that are probed periodically to exactly `successors`.
     ///
     /// New successors are pinged immediately, because they may have failed while they had no
     /// monitor.
@@ -292,6 +296,7 @@ impl Detector {
         let due = target.second_probe.take().unwrap_or(probe.started + config::PROBE_PERIOD);
         target.next_probe = now.max(due);
         let span = now.since(probe.started);
+        // Only a prompt ack counts as a round-trip sample and as a sign of local health.
         if span < config::ACK_TIMEOUT {
             self.local_health = self.local_health.saturating_sub(1);
             if self.round_trips.len() >= ROUND_TRIP_SAMPLES {
@@ -382,7 +387,7 @@ impl Detector {
 
     /// Advances all probes that are due.
     ///
-    /// `has_other_members` says whether the view contains members besides this node and the target.
+    /// `has_other_members` says whether there are live members besides this node and the target.
     /// Only then does total silence suggest that this node is isolated.
     pub(crate) fn handle_timeout(&mut self, now: Time, has_other_members: bool) {
         let due: Vec<NodeId> = self
@@ -462,7 +467,8 @@ impl Detector {
     }
 }
 
-/// Looks up the state of a server. A different server of the same name does not match.
+/// Looks up the state of a server. A node with the same name but another data directory does not
+/// match.
 fn target_mut<'a>(
     targets: &'a mut BTreeMap<NodeId, ProbeTarget>,
     server: &ServerId,

@@ -23,7 +23,7 @@ pub enum ProbeFailure {
 /// Why a member was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemovalReason {
-    /// These members all accused the removed member.
+    /// These members all declared the removed member suspect.
     Agreement(Vec<NodeId>),
     /// The member did not refute the suspicion in time.
     Expired,
@@ -67,7 +67,8 @@ pub enum EventKind {
     Stopped,
     /// The member moved to this address.
     Moved(SocketAddr),
-    /// This process was paused for this long, and discarded its evidence against other members.
+    /// This process was paused for this long, and did not count the acks that it missed meanwhile
+    /// as failures.
     Paused(Duration),
     /// A newer process took over the member's name.
     Evicted,

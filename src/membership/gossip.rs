@@ -2,8 +2,8 @@
 //!
 //! Every change is also broadcast once (see `suspicion`), and piggybacking makes up for lost
 //! broadcasts. A member exchanges pings and acks with six ring neighbours, and repeats each update
-//! to each of them about twice. A member that still misses an update is detected by its view digest
-//! (see `anti_entropy`).
+//! to each of them about twice. A member that still misses an update is detected by the digest of
+//! its member list (see `anti_entropy`).
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,8 @@ impl Gossip {
     /// Drops the updates that were queued before `since`.
     ///
     /// Updates only get that old when so many members join or fail at once that the datagrams have
-    /// no room for them. Members that missed them catch up through the view digest.
+    /// no room for them. Members that missed them catch up with a full sync, because the digests of
+    /// their member lists differ.
     pub(crate) fn expire(&mut self, since: Time) {
         self.queue.retain(|_, queued| queued.since >= since);
     }

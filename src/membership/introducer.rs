@@ -27,7 +27,7 @@ use dlc_protocol::types::{Rng, ServerId, Time};
 const STARTUP_WAIT: Duration = Duration::from_secs(3);
 /// Maximum time after startup for which unreadable datagrams can postpone a new cluster. There is a
 /// limit because anyone can send them. It leaves time for five handshakes of a member that is never
-/// told that its session was reset.
+/// told that its encryption session was reset.
 const STARTUP_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A member that has not announced itself for this long is no longer considered live.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ struct Announcement {
     /// The announcement's recipient tag, which is a hash of the cluster id and so identifies the
     /// cluster.
     cluster: RecipientTag,
-    /// Digest of the member's view.
+    /// Digest of the member's list of live members.
     digest: ViewDigest,
     heard: Time,
 }
@@ -66,7 +66,8 @@ pub struct Introducer {
 }
 
 impl Introducer {
-    /// Creates an introducer that knows no members. `seed` determines its random referrals.
+    /// Creates an introducer that knows no members. `seed` determines which members it names to
+    /// joining nodes.
     pub fn new(seed: u64, now: Time) -> Introducer {
         Introducer {
             started: now,
@@ -127,7 +128,7 @@ impl Introducer {
     ///
     /// Such a datagram postpones the bootstrap of a new cluster, because it suggests that members
     /// exist. After the introducer restarts, it can read nothing from a member until they have a
-    /// new session, which packet loss or a flood can delay.
+    /// new encryption session, which packet loss or a flood can delay.
     pub fn handle_unreadable_datagram(&mut self, now: Time) {
         self.bootstrap_from = (now + SILENCE_TIMEOUT).min(self.started + STARTUP_WAIT_MAX);
     }

@@ -5,8 +5,11 @@
 //! `introducer`.
 //!
 //! A node that belongs to a cluster but reaches none of its members starts alone. Otherwise a
-//! cluster could not restart after a power outage. Divergent views are reconciled later (see
+//! cluster could not restart after a power outage. Divergent member lists are reconciled later (see
 //! `anti_entropy`).
+//!
+//! To *bootstrap* is to found a cluster with a new id. A node that *starts alone* keeps its cluster
+//! id, and is the only member until it finds the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -30,8 +33,9 @@ pub(super) struct Contacts {
     /// Number of introducers that must report that they know no cluster before this node may
     /// bootstrap a cluster. See [`Membership::set_bootstrap_quorum`].
     pub(super) bootstrap_quorum: usize,
-    /// Members from before this start. Includes this node's previous address if it has changed: a
-    /// process that responds there reveals this data directory as a clone.
+    /// Addresses of the members that this node knew before it restarted. Includes this node's
+    /// previous address if it has changed: a process that responds there reveals this data
+    /// directory as a clone.
     pub(super) former_members: Vec<SocketAddr>,
     /// Whether the former members included any other node.
     pub(super) knows_others: bool,
@@ -63,7 +67,7 @@ pub(super) struct JoinState {
     wrong_cluster: Option<JoinRefusal>,
     /// For each contact, the latest reason why it did not admit this node.
     reasons: BTreeMap<SocketAddr, WaitReason>,
-    /// Whether the driver is persisting the cluster id.
+    /// Whether the join is waiting for the cluster id to be written to disk.
     saving_cluster_id: bool,
 }
 
@@ -306,6 +310,7 @@ impl Membership {
             {
                 joining.reasons.insert(to, WaitReason::NoAnswer(to));
             }
+            // This contact cannot help, so the round continues with the next contact.
             Ok(_) | Err(_) => {}
         }
         self.advance_join(now);
@@ -385,7 +390,7 @@ impl Membership {
         let mut new_events = self.events.split_off(recorded);
         new_events.retain(|event| event.kind != EventKind::Joined);
         self.events.append(&mut new_events);
-        // One of the updates may have evicted this node.
+        // One of the updates may have shown that a newer process owns this node's name.
         if !self.is_member() {
             return;
         }

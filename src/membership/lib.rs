@@ -3,7 +3,7 @@
 //!
 //! [`Membership`] tracks whether this node is a member and which other members are live. It decides
 //! when each of them is probed, suspected, removed and readmitted. Sockets, clocks and encoding
-//! belong to the driver.
+//! belong to the caller, the *driver*. A node's *view* is its list of the live members.
 //!
 //! # Usage
 //!
@@ -84,9 +84,10 @@ use self::members::{MemberTable, is_live};
 pub(crate) const INCARNATION_MAX: Incarnation = Incarnation(1 << 62);
 /// Maximum number of updates applied from one datagram or sync. The rest are dropped and counted.
 pub(crate) const UPDATES_MAX: usize = 8192;
-/// Maximum number of tracked members with a divergent view. Others are detected again later.
+/// Maximum number of tracked members whose member list differs from this node's. Others are
+/// detected again later.
 const DIVERGENT_VIEWS_MAX: usize = 64;
-/// The view of a node that is not a member.
+/// The member list of a node that is not a member.
 static EMPTY_VIEW: View = View { revision: 0, members: BTreeMap::new(), failed: BTreeSet::new() };
 
 /// Identifies a request-response exchange over TCP.
@@ -163,13 +164,13 @@ pub struct Stats {
     pub not_member: u64,
     /// Datagrams and requests dropped because they were addressed to another member or cluster.
     pub wrong_destination: u64,
-    /// Datagrams from unknown senders, which trigger a full sync.
+    /// Datagrams from unknown senders, which trigger an exchange of the full member lists.
     pub unknown_senders: u64,
     /// Updates, datagrams and requests dropped as invalid.
     pub invalid: u64,
     /// Updates dropped because the cluster is at its maximum size.
     pub refused_members: u64,
-    /// Accusations made by this node.
+    /// Times that this node declared a member suspect.
     pub accusations: u64,
     /// Times that this node refuted its own suspicion or removal.
     pub refutations: u64,
@@ -197,7 +198,7 @@ enum Phase {
         next_at: Time,
         rounds: u32,
     },
-    /// The node has left, has stopped or was evicted. This phase is final.
+    /// The node has left, has stopped or has lost its name to a newer process. This phase is final.
     Ended,
 }
 
@@ -244,14 +245,14 @@ pub struct Membership {
     checks: BTreeMap<SocketAddr, ReachabilityCheck>,
     /// For each name claimed by a joining node, when the probe of its current holder began.
     holder_probes: BTreeMap<NodeId, Time>,
-    /// Alternative names suggested to refused nodes, with the time of the suggestion.
+    /// Alternative names suggested to nodes whose name was taken, with the time of the suggestion.
     suggested_names: BTreeMap<NodeId, Time>,
     /// A node that could not join because this node's address is local to its machine.
     unroutable_joiner: Option<SocketAddr>,
     /// Whether this node receives unsolicited datagrams, as determined at admission.
     receives_datagrams: bool,
-    /// When this node last refuted a report of a live process with its storage id at another
-    /// address.
+    /// When this node last refuted a report of a live process with this node's data directory at
+    /// another address. A second report soon afterwards means that the directory was cloned.
     clone_seen_at: Option<Time>,
     /// When this member next announces itself to the introducers.
     next_announce: Time,
@@ -330,7 +331,8 @@ impl Membership {
         self.contacts.first_may_bootstrap = first_may_bootstrap;
     }
 
-    /// Lets this node bootstrap a cluster only if `count` introducers report that they know none.
+    /// Lets this node bootstrap a cluster only if `count` introducers report that they know no
+    /// existing cluster.
     ///
     /// By default the first introducer decides alone. That is not enough if the node hosts that
     /// introducer: it starts together with the node, so it cannot tell a first start from a lost
@@ -361,7 +363,8 @@ impl Membership {
         self.finish_input(now);
     }
 
-    /// Reports this node's health, which is broadcast if it has changed.
+    /// Reports whether this node's disk is full or stalled, and whether the node is about to leave.
+    /// This is broadcast if it has changed.
     pub fn handle_health(&mut self, now: Time, health: Health) {
         self.detect_pause(now);
         if self.is_member() && self.me.health != health {
@@ -549,7 +552,8 @@ impl Membership {
         self.cluster
     }
 
-    /// Returns whether this node has joined and has neither begun to leave nor been evicted.
+    /// Returns whether this node has joined and has neither begun to leave nor lost its name to a
+    /// newer process.
     pub fn is_member(&self) -> bool {
         matches!(self.phase, Phase::Member)
     }

@@ -3,6 +3,9 @@
 //! Updates about a name are totally ordered, and a merge keeps the greater one, as in a
 //! last-writer-wins register. Nodes that have received the same updates therefore agree, regardless
 //! of the order of arrival. Removed members are retained as tombstones.
+//!
+//! The *view* is the list of the live members. A member's *accusers* are the members that have
+//! declared it suspect. A *storage id* identifies a data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,7 +18,8 @@ use dlc_protocol::types::{
 
 use crate::config::{MEMBERS_MAX, TOMBSTONE_LIFETIME, TOMBSTONES_MAX};
 
-/// Maximum number of accusers recorded per member. Two are enough to remove it.
+/// Maximum number of members that are recorded as suspecting one member. Two are enough to remove
+/// it.
 const ACCUSERS_MAX: usize = 4;
 
 /// Orders the states of one process as in SWIM, section 4.2. `Left` ranks highest because the
@@ -58,7 +62,7 @@ pub(crate) struct MemberRecord {
     pub(crate) by: NodeId,
     /// When this node accepted the update.
     pub(crate) since: Time,
-    /// The members that have accused this incarnation. Empty unless it is suspect.
+    /// The members that have declared this incarnation suspect. Empty unless it is suspect.
     pub(crate) accusers: BTreeSet<NodeId>,
     /// Whether this node ever saw the member reported as live. If not, it does not gossip the
     /// removal.
@@ -97,7 +101,7 @@ impl MemberTable {
         if let Some(old) = self.records.get_mut(&member.node)
             && !supersedes(&old.member, &member)
         {
-            // The sender may have missed the removal.
+            // The sender may have missed the removal, so full syncs must include it from now on.
             old.was_live |= is_live(member.state);
             return add_accuser(old, &member, by);
         }
@@ -199,7 +203,8 @@ impl MemberTable {
         self.records.get(node)
     }
 
-    /// Returns the record of the member with `tag`, live or removed.
+    /// Returns the record of the member whose datagrams carry the short hash `tag`. The member may
+    /// be live or removed.
     pub(crate) fn by_tag(&self, tag: SenderTag) -> Option<&MemberRecord> {
         self.tags.get(&tag).and_then(|node| self.records.get(node))
     }
@@ -285,7 +290,7 @@ fn add_accuser(old: &mut MemberRecord, new: &Member, by: NodeId) -> bool {
     old.accusers.insert(by)
 }
 
-/// Returns the member's contribution to the view digest.
+/// Returns the member's contribution to the digest of the member list.
 fn fingerprint(member: &Member) -> u64 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(member.node.as_str().as_bytes());

@@ -1,7 +1,7 @@
 //! Executes the failure detector's actions: pings, indirect probes and TCP probes.
 //!
-//! Helpers for an indirect probe are chosen round-robin from the target's nearest responsive ring
-//! predecessors.
+//! In an indirect probe, other members (*helpers*) ping the target for this node. They are chosen
+//! round-robin from the target's nearest responsive ring predecessors.
 
 use std::net::SocketAddr;
 
@@ -14,6 +14,7 @@ use crate::{ExchangeError, ExchangePurpose, Membership, config};
 impl Membership {
     /// Advances the probes that are due, and executes the resulting actions.
     pub(super) fn run_detector(&mut self, now: Time) {
+        // Two of the members are this node and the probe's target.
         let has_other_members = self.members.alive_count() > 2;
         self.detector.handle_timeout(now, has_other_members);
         self.run_probe_actions(now);
@@ -96,7 +97,7 @@ impl Membership {
             Ok(MembershipReply::Present { digest, .. }) => {
                 self.detector.record_heard(now, &target.node);
                 self.detector.handle_ack(now, target, sequence);
-                // This lets the two views converge even if no datagrams get through.
+                // This lets the two member lists converge even if no datagrams get through.
                 if let Some(member) = self.members.live(&target.node).cloned() {
                     self.compare_digest(now, addr, &member, digest);
                 }
@@ -108,6 +109,7 @@ impl Membership {
             Err(ExchangeError::Unreachable) => {
                 self.detector.handle_broken_connection(now, target, sequence);
             }
+            // The probe's own deadline decides when silence becomes a failure.
             Err(ExchangeError::TimedOut) => {}
         }
         self.run_probe_actions(now);

@@ -3,6 +3,10 @@
 //!
 //! A suspect is removed when a second member accuses it or when its suspicion times out.
 //! Accusations, removals and refutations are broadcast to all live members.
+//!
+//! To *accuse* a member is to declare it suspect. A member's *monitors* are its ring predecessors,
+//! which ping it. A process is *evicted*, and must stop, when a newer process owns its name.
+//! Failpoints are deliberate bugs that only the simulator enables.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -153,7 +157,8 @@ impl Membership {
         }
     }
 
-    /// Accuses `node` and broadcasts the accusation, including to `node`, which may refute it.
+    /// Declares `node` suspect and broadcasts this accusation, including to `node`, which may
+    /// refute it.
     fn accuse(&mut self, now: Time, node: &NodeId) {
         let Some(member) = self.members.live(node) else {
             return;
@@ -178,8 +183,8 @@ impl Membership {
         }
     }
 
-    /// Removes `node`. Only its accusers broadcast the removal, because the other members received
-    /// the same accusations and remove it on their own.
+    /// Removes `node`. Only the members that declared it suspect broadcast the removal, because the
+    /// other members received the same accusations and remove it on their own.
     fn remove(&mut self, now: Time, node: &NodeId) {
         let Some(record) = self.members.record(node) else {
             return;

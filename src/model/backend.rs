@@ -2,6 +2,9 @@
 //!
 //! `dlc_inference` implements these traits, and `bin/node.rs` passes the implementation to the
 //! daemon. The daemon's tests use a stub, so they start no runner processes.
+//!
+//! A runner is the sandboxed subprocess in which a model runs. A manifest is the TOML file that
+//! describes a model's preprocessing, outputs and labels.
 
 mod device;
 mod error;
@@ -18,9 +21,10 @@ use crate::tensor::NamedTensors;
 
 /// Creates a [`Backend`] for each model that a node loads.
 pub trait BackendLoader: Send {
-    /// Loads a model and warms it up, so that its first task is as fast as later ones. Models
-    /// with the same weights may share a backend. Updates each
-    /// [`Activation::Auto`](crate::manifest::Activation::Auto) that the warm-up decides.
+    /// Loads a model and warms it up, so that its first task is as fast as later ones. Models with
+    /// the same weights may share a backend. Replaces an
+    /// [`Activation::Auto`](crate::manifest::Activation::Auto) in `manifest` if the warm-up shows
+    /// whether that output holds logits or probabilities.
     ///
     /// # Errors
     ///
@@ -46,14 +50,15 @@ pub struct Placement {
     pub runners: usize,
     /// The number of images with which a call of [`Backend::run`] is efficient. At least 1.
     pub batch_size: usize,
-    /// Whether the runners use GPUs.
+    /// Whether the model runs on GPUs.
     pub is_on_gpu: bool,
     /// A description of the devices, such as `CUDA, 2 x NVIDIA L4`. In messages, it follows the
     /// words "runs on".
     pub description: String,
 }
 
-/// A loaded model, ready for inference. Concurrent calls are spread over its runners.
+/// A loaded model, ready for inference. Concurrent calls are spread over the subprocesses that run
+/// it.
 pub trait Backend: Send + Sync {
     /// Runs the model on a batch, and returns the tensors named in `outputs` for each image.
     ///
@@ -62,8 +67,8 @@ pub trait Backend: Send + Sync {
     /// # Errors
     ///
     /// Fails for the whole batch if a name is unknown, if the runtime reports an error, or if the
-    /// model exceeds its time or memory limit. [`BackendError::Sandbox`] means that the runner has
-    /// failed for a reason that may have nothing to do with the images.
+    /// model exceeds its time or memory limit. [`BackendError::Sandbox`] means that the model's
+    /// subprocess has failed for a reason that may have nothing to do with the images.
     fn run(
         &self,
         images: &[InputImage],
@@ -73,12 +78,14 @@ pub trait Backend: Send + Sync {
     /// Returns the devices that run the model, and its preferred batch size.
     fn placement(&self) -> &Placement;
 
-    /// Returns the time spent on inference so far, averaged over the model's runners.
+    /// Returns the time spent on inference so far, averaged over the subprocesses that run the
+    /// model.
     fn busy_time(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Returns whether a runner process of the model has exited, in which case it must be reloaded.
+    /// Returns whether a subprocess that runs the model has exited, in which case the model must be
+    /// reloaded.
     fn has_exited(&self) -> bool {
         false
     }

@@ -17,6 +17,8 @@ pub struct TooManyValues;
 ///
 /// The tree might need more than a few hundred megabytes.
 pub fn check_complexity(document: &[u8]) -> Result<(), TooManyValues> {
+    // Each weight is the rough relative memory cost of what the character begins: a table or an
+    // array costs much more than a plain value.
     let cost = |byte: &u8| match byte {
         b'{' => 16,
         // In a TOML key, each of these characters begins a table.

@@ -154,6 +154,8 @@ impl LinearHead {
         let sample_weights: Array1<f32> =
             labels.iter().map(|label| 1.0 / (classes as f32 * counts[*label])).collect();
         let decay = 1.0 / (LOSS_WEIGHT * labels.len() as f32);
+        // The step is 1/L, where L bounds the curvature of the loss. The Hessian of softmax
+        // cross-entropy with respect to the logits has no eigenvalue above 0.5.
         let step = 1.0 / (0.5 * largest_eigenvalue(samples, &sample_weights) + decay);
         let mut weights = Parameter::new(Array2::zeros((classes, samples.ncols())));
         let mut biases = Parameter::new(Array1::zeros(classes));

@@ -31,7 +31,8 @@ pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of labels of a model.
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
-/// Maximum number of outputs. Outputs are limited because each task may carry their names.
+/// Maximum number of outputs. Outputs are limited because the messages that assign work to nodes
+/// may carry their names.
 const OUTPUTS_MAX: usize = 256;
 const OUTPUT_NAME_BYTES_MAX: usize = 400;
 const OUTPUT_RANK_MAX: usize = 8;
@@ -129,8 +130,9 @@ pub struct Manifest {
     /// key is `layer`.
     #[serde(rename = "layer", default, skip_serializing_if = "Option::is_none")]
     pub head: Option<LinearHead>,
-    /// The identity of the checkpoint or ONNX file that the model came from, which the other fields
-    /// do not capture. Publishing computes it, and ignores the value in a user's manifest.
+    /// The digests that identify the checkpoint or ONNX file that the model came from, which the
+    /// other fields do not capture. dlc computes them when it imports the model, and ignores the
+    /// value in a user's manifest.
     #[serde(default, skip_serializing_if = "is_default")]
     pub source: ModelIdentity,
     /// The second model of a *chain* (`--each-box`), which runs on each box that a detector finds.
@@ -145,7 +147,8 @@ pub struct Manifest {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bundle {
-    /// The name of the first model, for messages. The manifest has the name of the whole bundle.
+    /// The name of the first model, for messages. The manifest has the name of all the models
+    /// together.
     pub first_name: ModelName,
     /// Where the first model came from, so that a client can find its text encoder for zero-shot
     /// labels.
@@ -154,15 +157,17 @@ pub struct Bundle {
     pub extras: Vec<ExtraModel>,
 }
 
-/// A model that runs beside the first model of a bundle, with its default task and options.
+/// A model that runs on the same images as a job's first model (`--also`), with its default task
+/// and options.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExtraModel {
     /// The name of the struct column that gets the model's results.
     pub column: String,
-    /// Where the model's weights begin in the bundle's file, in bytes.
+    /// Where the model's weights begin in the file that concatenates the weights of all the job's
+    /// models, in bytes.
     pub offset: usize,
-    /// The model's own manifest, which is neither a chain nor a bundle.
+    /// The model's own manifest, which must not contain further models.
     pub manifest: Manifest,
 }
 
@@ -170,13 +175,13 @@ pub struct ExtraModel {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecondModel {
-    /// The byte offset of the second model's weights in the chain's weights file, where they follow
-    /// the detector's weights.
+    /// The byte offset of the second model's weights in the combined weights file, where they
+    /// follow the detector's weights.
     pub offset: usize,
     /// Where the second model came from, so that a client can find its text encoder for zero-shot
     /// labels.
     pub origin: ModelOrigin,
-    /// The second model's own manifest, which is neither a chain nor a bundle.
+    /// The second model's own manifest, which must not contain further models.
     pub manifest: Manifest,
 }
 
@@ -479,12 +484,12 @@ impl Manifest {
         Ok(())
     }
 
-    /// Returns the models that `--also` has added. The slice is empty unless the model is a bundle.
+    /// Returns the models that `--also` has added, if any.
     pub fn extras(&self) -> &[ExtraModel] {
         self.bundle.as_ref().map_or(&[], |bundle| &bundle.extras)
     }
 
-    /// Returns the name of the model, or of the first model of a bundle.
+    /// Returns the name of the model, or of the first model if `--also` has combined several.
     pub fn first_name(&self) -> &ModelName {
         self.bundle.as_ref().map_or(&self.name, |bundle| &bundle.first_name)
     }
@@ -518,7 +523,8 @@ impl Manifest {
         self.output(Role::Embedding).or(scores)
     }
 
-    /// Returns whether the weights are built in. User files are never published under such a name.
+    /// Returns whether the weights file has the name of a built-in model. The cluster never stores
+    /// a user's file under such a name.
     pub fn is_builtin(&self) -> bool {
         self.weights.is_builtin()
     }

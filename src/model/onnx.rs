@@ -1,8 +1,8 @@
 //! Inspects and rewrites ONNX files without loading them into ONNX Runtime.
 //!
 //! An ONNX file can reference external data files for its weights. The client inlines them before
-//! publishing a model. Nodes reject such references, because a malicious model could use them to
-//! read local files.
+//! uploading a model to the cluster. Nodes reject such references, because a malicious model could
+//! use them to read local files.
 //!
 //! A file with inlined weights can exceed protobuf's limit of 2 GB. Only this crate's parser reads
 //! such a file: ONNX Runtime gets its graph [without the weights](detach_weights).

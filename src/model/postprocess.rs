@@ -2,6 +2,10 @@
 //!
 //! A job's [`OutputSpec`] selects the postprocessor. Each [`OutputKind`] has a module here. To add
 //! a kind, follow "Add a task" in `src/README.md`.
+//!
+//! An `Outcome` is the result for one image, such as an encoded row or an error message. A manifest
+//! is the TOML file that describes a model's preprocessing, outputs and labels. An output's role
+//! says what it holds, such as scores, boxes or an embedding.
 
 mod budget;
 pub mod classification;
@@ -50,7 +54,7 @@ pub trait Postprocessor {
 /// Why a model's outputs for one image cannot be converted to a row.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OutputError {
-    /// The manifest gives no output the role that the job needs.
+    /// The model lacks the kind of output that the job needs, such as class scores or boxes.
     #[error("the model has no output for this task: see `models show`")]
     Missing,
     /// An output has the wrong shape.
@@ -141,7 +145,7 @@ pub enum OutputError {
         budget::BYTES_MAX >> 20
     )]
     MemoryLimit,
-    /// A [`StopSignal`] was raised.
+    /// The work was cancelled through a [`StopSignal`], because the row is no longer needed.
     #[error("the job has ended before this row was complete")]
     Stopped,
 }
@@ -194,7 +198,8 @@ pub fn known_schemas() -> Vec<Schema> {
     schemas
 }
 
-/// Returns the postprocessor of a job. `labels` is the content of [`OutputSpec::parameters`].
+/// Returns the postprocessor of a job. `labels` has the job's zero-shot labels, if any, from the
+/// file [`OutputSpec::parameters`].
 pub fn postprocessor<'a>(
     spec: &'a OutputSpec,
     manifest: &'a Manifest,

@@ -1,5 +1,6 @@
 //! The state that a node shares with its coordinator: Raft, the replicated state, the membership
-//! view and the output queues.
+//! view and the output queues. A *blob* is the contents of one file version, and to *locate* it is
+//! to name its *holders*, the live nodes with a replica.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

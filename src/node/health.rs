@@ -1,7 +1,7 @@
 //! This node's self-reported health, and the members that it cannot reach.
 //!
 //! The node announces when its disk is full, hanging or failing, when its link is slow, and when it
-//! is leaving. Membership gossips that to all views, so that nothing waits for a degraded node
+//! is leaving. Membership gossips that to all members, so that nothing waits for a degraded node
 //! (guarantees P13 and P17). Raft detects a hanging disk from its log writes; the driver detects
 //! full disks, slow links and unreachable members.
 
@@ -61,8 +61,8 @@ impl Node {
         LostReplicas { total: self.lost_replicas, versions: versions.collect() }
     }
 
-    /// Announces this node's health if it has changed. A view that was already in flight may still
-    /// show the previous value and trigger another announcement, which is harmless.
+    /// Announces this node's health if it has changed. A membership list that was already in flight
+    /// may still show the previous value and trigger another announcement, which is harmless.
     pub(super) fn announce_health(&mut self) {
         let health = self.health();
         if let Some(me) = &mut self.joining.member

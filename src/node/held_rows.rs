@@ -1,6 +1,6 @@
-//! This node's side of [holding rows](dlc_protocol::held) in memory: it writes them as parts on the
-//! coordinator's orders, and shows them to clients. Before the node stops or leaves, it *drains*:
-//! it takes no further task, and waits until its rows are stored.
+//! This node's side of [holding rows](dlc_protocol::held) in memory: it writes them as *parts*
+//! (Parquet files) on the coordinator's orders, and shows them to clients. Before the node stops or
+//! leaves, it *drains*: it takes no further task, and waits until its rows are stored.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// an election.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The progress of storing a node's held rows before the node stops or leaves.
+/// The progress of storing the rows in a node's memory before the node stops or leaves.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Drain {
     /// The node has not been asked to stop or to leave.
@@ -68,6 +68,7 @@ impl Node {
             return;
         }
         // Even a node without rows waits, because the parts of other nodes may need its vote.
+        // Only rows that go through the Raft log are safe without a part.
         let may_lose_rows = self.ctx.state.jobs.unfinished().any(|job| !job.logs_rows());
         let must_wait = may_lose_rows && self.joining.member.is_some();
         let now = self.ctx.now;
@@ -86,13 +87,14 @@ impl Node {
         }
     }
 
-    /// Returns when a draining node stops waiting.
+    /// Returns when a stopping or leaving node gives up waiting for its rows to be stored.
     pub(super) fn drain_deadline(&self) -> Option<Time> {
         let Drain::Waiting { since, leader_seen_at } = self.drain else { return None };
         Some((since + DRAIN_TIMEOUT).min(leader_seen_at + LEADERLESS_TIMEOUT))
     }
 
-    /// Frees the rows that are no longer needed, and ends a drain that takes too long.
+    /// Frees the rows that are no longer needed, and ends a stopping node's wait for its rows to be
+    /// stored if that takes too long.
     pub(super) fn advance_held_rows(&mut self) {
         let ctx = &self.ctx;
         self.worker.rows.prune(ctx.now, &ctx.state.jobs, &ctx.me.node);

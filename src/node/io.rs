@@ -1,5 +1,8 @@
 //! The interface between a node and its driver: events in, outputs out.
 //!
+//! A *blob* is the contents of one version of an SDFS file. A *page* lists consecutive inputs of a
+//! job, and a *part* is a Parquet file of its rows. A *writer* manages a job's output table.
+//!
 //! The driver is `dlc-daemon` in production and `tests/sim` in simulation. Each output is a single
 //! I/O operation. Drivers match outputs without a wildcard, so the compiler reports a missing case.
 
@@ -127,7 +130,7 @@ pub enum NodeEvent {
     Pushed {
         /// The file, with the nodes that have stored it.
         file: UploadedFile,
-        /// How the rows of a part compare with the ground truth.
+        /// How the rows in the file, if any, compare with the ground truth.
         accuracy: Accuracy,
     },
     /// Completes an [`Output::WritePart`].
@@ -169,7 +172,7 @@ pub enum NodeEvent {
     },
     /// Completes an [`Output::Download`].
     Downloads(DownloadReport),
-    /// The state of a writer that an [`Output::Write`] has started.
+    /// The state of the writer of an output table, which an [`Output::Write`] has started.
     Writer(WriterReport),
     /// Completes an [`Output::Load`].
     ModelLoaded {
@@ -178,7 +181,8 @@ pub enum NodeEvent {
         /// The device on which the model is now loaded, or why loading has failed.
         result: Result<DeviceName, LoadFailure>,
     },
-    /// These models were evicted to make room for another one, or their runner has exited.
+    /// These models were evicted to make room for another one, or the subprocess that ran them has
+    /// exited.
     ModelsEvicted(Vec<ModelKey>),
     /// The event loop was blocked for this long by the previous events. Delivered before the events
     /// that queued up in the meantime.
@@ -204,7 +208,7 @@ impl JobFileUpload {
     /// Returns the bytes of the file. A summary gets the `labels` of the job's model.
     ///
     /// # Errors
-    /// The rows of a part do not fit its columns.
+    /// The rows do not fit the columns of their Parquet file.
     pub fn encode(&self, encoder: &dyn Encoder, labels: Vec<String>) -> Result<Vec<u8>, Cause> {
         Ok(match &self.file.content {
             JobFileContent::Page { files, .. } => files.to_stored(),
@@ -250,23 +254,25 @@ pub enum Output {
     },
     /// Upload a job's file, as a client would. Completes with [`NodeEvent::Pushed`].
     Push(JobFileUpload),
-    /// Encode rows as a part, and store it where its order says. Completes with
+    /// Encode rows as a Parquet file, and store it where its order says. Completes with
     /// [`NodeEvent::PartWritten`], unless the destination hangs.
     WritePart {
-        /// The coordinator's order.
+        /// The coordinator's request: which rows to write, and where.
         order: Box<PartOrder>,
         /// The rows that the order names, in input order.
         rows: Vec<Row>,
     },
-    /// Limit the time for encoding the parts of this job, which was cancelled. There is no reply.
+    /// Limit the time for encoding the Parquet files of this job, which was cancelled. There is no
+    /// reply.
     LimitParts(JobId),
-    /// Read and decode a page of a job's inputs. Completes with [`NodeEvent::PageRead`].
+    /// Read and decode a stored page of a job's input listing. Completes with
+    /// [`NodeEvent::PageRead`].
     ReadPage {
         /// The job whose inputs the page lists.
         job: JobId,
         /// The index of the page's first input.
         first: u32,
-        /// The stored page.
+        /// The SDFS file that lists the inputs.
         file: LocatedBlob,
     },
     /// Delete these blobs from this node's disk. Completes with [`NodeEvent::Removed`].
@@ -279,8 +285,8 @@ pub enum Output {
     StopTask,
     /// Records in the history of events that this node has learned of a new coordinator.
     NewCoordinator(NodeId, Term),
-    /// Check whether this node can read a job's directory, which is below one of its shares.
-    /// Completes with [`NodeEvent::SourceChecked`], even if the mount hangs.
+    /// Check whether this node can read a job's directory, which is below one of its `--share`
+    /// paths. Completes with [`NodeEvent::SourceChecked`], even if the mount hangs.
     CheckSource {
         /// The job that needs the directory.
         job: JobId,
@@ -292,10 +298,11 @@ pub enum Output {
     List(ListRequest),
     /// Start and drop downloads. Completes at once with [`NodeEvent::Downloads`].
     Download(DownloadOrder),
-    /// Give these orders to the writer of their job, which starts if there is none. It sends
-    /// [`NodeEvent::Writer`] until it is stopped.
+    /// Give these instructions to the writer of the job's output table, which starts if there is
+    /// none. It sends [`NodeEvent::Writer`] until it is stopped.
     Write(Box<WriterOrders>),
-    /// Stop the writer of this job, once its current storage operation returns. There is no reply.
+    /// Stop the writer of this job's output table, once its current storage operation returns.
+    /// There is no reply.
     StopWriter(JobId),
     /// Fetch, load and warm up a model. Completes with [`NodeEvent::ModelLoaded`].
     Load {

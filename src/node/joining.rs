@@ -42,7 +42,8 @@ impl Joining {
 }
 
 impl Node {
-    /// Returns whether this node has joined as a worker.
+    /// Returns whether this node has joined with `--worker`, so that it never votes or holds a
+    /// replica.
     pub(super) fn is_worker(&self) -> bool {
         self.joining.member.as_ref().is_some_and(|member| member.is_worker)
     }

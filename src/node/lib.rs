@@ -2,7 +2,9 @@
 //!
 //! Every [`Node`] has a Raft instance, the replicated [`state`], its local replicas, a worker, and
 //! the pending requests of its clients. While it is the Raft leader it also runs the coordinator.
-//! The failure detector (`dlc-membership`) runs on its own thread and delivers views as events.
+//! The failure detector (`dlc-membership`) runs on its own thread and delivers *views*, the current
+//! lists of members, as events. A *part* is a Parquet file of a job's rows, and a *writer* moves
+//! parts into the job's output table.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -85,7 +87,7 @@ pub struct Node {
     joining: Joining,
     leaving: Option<Leaving>,
     drain: Drain,
-    /// The clients that have asked this node to stop, until its drain has ended.
+    /// The clients that have asked this node to stop, until the rows in its memory are stored.
     stop_waiters: Vec<RequestToken>,
     /// The clients that wait for this node's `rebuild`.
     rebuild_waiters: Vec<RequestToken>,
@@ -93,10 +95,10 @@ pub struct Node {
     writers: Writers,
     gateway: Gateway,
     replicas: LocalReplicas,
-    /// When to next report missing and unlisted replicas to the leader.
+    /// When to next report to the leader where the replicas on this disk differ from the catalog.
     report_at: Time,
-    /// The id of the last report of unlisted replicas. It starts at a random value, so that
-    /// replies meant for an earlier process are ignored.
+    /// The id of the last report of replicas that the catalog does not list for this node. It
+    /// starts at a random value, so that replies meant for an earlier process are ignored.
     report_id: u64,
     /// The number of replicas found corrupt or missing since the start.
     lost_replicas: u64,
@@ -410,7 +412,7 @@ impl Node {
         }
     }
 
-    /// Starts the checks of shared directories that are due.
+    /// Starts the checks that are due of whether this node can read each job's input directory.
     fn check_sources(&mut self) {
         let ctx = &mut self.ctx;
         while let Some((job, source)) = self.worker.sources.next_check(ctx.now, &ctx.state.jobs) {
@@ -462,11 +464,12 @@ impl Node {
     }
 
     fn handle_listed(&mut self, request: ListRequest, listed: Option<Listed>) {
+        // Only the request for a range of a shard has a read id.
         if request.read.is_some() {
             return self.worker.handle_shard_read(self.ctx.now, &request, listed);
         }
         self.worker.sources.end_listing(&request);
-        // A page of the root is valid whichever leader has asked for it.
+        // A page of a directory's listing is valid whichever leader has asked for it.
         if let Some(Listed { page, .. }) = listed {
             self.send_to_leader(SchedulerMessage::Listed(request, page.into()));
         }
@@ -650,7 +653,8 @@ impl Node {
     fn install_snapshot(&mut self, snapshot: &dlc_raft::Snapshot) {
         let previous = std::mem::replace(&mut self.ctx.state, decode_snapshot(snapshot));
         self.ctx.applied_at = self.ctx.now;
-        // The files of a worker's log are salvaged by the storage nodes that hold them.
+        // An empty snapshot means that this node's log is being discarded. The files of a worker's
+        // log are salvaged by the storage nodes that hold them.
         if snapshot.index.0 == 0 && !self.is_worker() {
             self.salvage_files(&previous.catalog);
         }

@@ -1,6 +1,9 @@
 //! Decides which model files SDFS keeps: those of the published models, of unfinished jobs, and of
 //! publications in progress. It is part of the replicated state.
 //!
+//! A *publication* is a client's upload of a model. It begins by *announcing* the names of the
+//! files that it will put.
+//!
 //! Only names with the role [`FileRole::Model`] are ever deleted. They can be put only during a
 //! publication that has announced them, so none is a user's file.
 
@@ -14,15 +17,15 @@ use dlc_scheduler::jobs::Jobs;
 use dlc_sdfs::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of publications in progress. Further ones are refused.
+/// Maximum number of model uploads in progress. Further ones are refused.
 const PUBLICATIONS_MAX: usize = 1_000;
 
-/// The files of each publication in progress.
+/// The names of the files that each model upload in progress may put.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Publications(BTreeMap<RequestId, Vec<FileName>>);
 
 impl Publications {
-    /// Applies a command.
+    /// Records the beginning or the end of a model upload (publication).
     ///
     /// # Errors
     /// [`Refusal::Busy`] if too many publications are in progress.
@@ -41,7 +44,8 @@ impl Publications {
         self.0.keys().copied()
     }
 
-    /// Returns whether `name` is a model file that a publication in progress has announced.
+    /// Returns whether `name` is a model file that a client has declared for a model upload in
+    /// progress.
     pub(crate) fn has_announced(&self, name: &FileName) -> bool {
         name.role() == FileRole::Model && self.files().any(|file| file == name)
     }

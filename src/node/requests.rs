@@ -1,5 +1,5 @@
 //! The entry point for client requests. Serves those that need only this node, and passes the rest
-//! to the gateway.
+//! to the gateway, which forwards them to the coordinator.
 
 use dlc_protocol::client::{
     BLOB_SHARDS, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, ShardReplicas,
@@ -160,7 +160,8 @@ impl Node {
 
     fn stored_versions(&self) -> Vec<StoredVersion> {
         let listed = self.ctx.state.catalog.held_by(&self.ctx.me);
-        // A deleted version stays in the catalog while it is pinned, but users must not see it.
+        // A deleted version stays in the catalog while something such as a job still needs it, but
+        // users must not see it.
         let held = listed.filter(|record| !record.deleted && self.replicas.holds(&record.blob.id));
         let mut stored_versions: Vec<StoredVersion> = held
             .map(|record| StoredVersion { version: record.version, blob: record.blob.clone() })

@@ -1,6 +1,7 @@
 //! Graceful shutdown.
 //!
-//! The node first [drains](crate::held_rows), so that the rows that it has computed are stored.
+//! The node first [drains](crate::held_rows): it takes no further task, and waits until the rows
+//! that it has computed are stored.
 //!
 //! A cluster of two nodes has a single voter, without which the other node could do nothing. A sole
 //! voter therefore hands over its vote before it stops; the coordinator makes that change. Replicas

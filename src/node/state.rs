@@ -1,5 +1,10 @@
 //! The replicated state machine: the SDFS catalog, the datasets and the jobs.
 //!
+//! A *blob* is the contents of one file version, and a *pinned* blob outlives the deletion of its
+//! file. A job's own files are *pages*, which list its inputs, and *parts*, which are Parquet files
+//! of its rows. A *publication* is the upload of a model. `rebuild` recovers from a lost quorum,
+//! and *adopts* the blobs on the nodes' disks into the catalog.
+//!
 //! Every member applies the same log entries in the same order, and so reaches the same state. One
 //! entry may change both catalog and jobs atomically. Outcomes are cached by request id, so a
 //! retried request is executed only once (Raft, section 8).
@@ -223,8 +228,8 @@ impl ReplicatedState {
     }
 
     /// Deletes the model files and temporary files among the new `files` that have no owner to
-    /// delete them later. A put may be committed after its publication has ended or its temporary
-    /// dataset has expired, and `rebuild` adopts any file.
+    /// delete them later. A put may be committed after the upload of its model has ended or its
+    /// temporary dataset has expired, and `rebuild` adopts any file.
     fn delete_ownerless(&mut self, files: &[UploadedFile]) {
         let names = || files.iter().map(|file| &file.blob.name);
         if names().any(|name| name.role() == FileRole::Model) {
@@ -326,7 +331,7 @@ impl ReplicatedState {
             return Ok(job);
         }
         // A cancelled job does not count, so that a command can be run again at once. The new job
-        // gets its writer when the old job has ended.
+        // opens the table when the old job has ended.
         if let Some(parts) = spec.parts()
             && let Some(other) = self.jobs.writing_to(&parts.root).find(|job| !job.cancelled)
         {
@@ -404,9 +409,9 @@ impl ReplicatedState {
         }
     }
 
-    /// Applies an event of the writer of `job`, and deletes from SDFS the parts and pages that the
-    /// job no longer needs. Opening the table may remove unchanged files from the job's inputs, and
-    /// those files are unpinned.
+    /// Applies an event of the node that manages the output table of `job`, and deletes from SDFS
+    /// the files of rows and lists of inputs that the job no longer needs. Opening the table may
+    /// remove unchanged files from the job's inputs, and those files are unpinned.
     fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
         let parts = |jobs: &Jobs| -> BTreeSet<FileName> {
             let parts = jobs.job(job).into_iter().flat_map(|job| job.parts.values());
@@ -428,7 +433,8 @@ impl ReplicatedState {
         self.catalog.apply(&CatalogCommand::Delete(written.into_iter().collect()));
     }
 
-    /// Ends a job, and releases its inputs, its pages, its model and any temporary dataset.
+    /// Ends a job, and releases its inputs, its stored listing, its model and any temporary
+    /// dataset.
     fn complete(&mut self, job: JobId, at: WallTime, summary: Option<UploadedFile>) {
         // The job forgets all of these when it ends.
         let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
@@ -525,7 +531,7 @@ impl ReplicatedState {
             });
         }
         let blobs = self.catalog.matching(dataset).map_err(|error| {
-            // For a path, the likely mistake is a missing share, and not a wrong SDFS pattern.
+            // For a path, the likely mistake is a missing `--share`, and not a wrong SDFS pattern.
             let is_root = dataset.starts_with('/') || is_in_bucket(dataset);
             if is_root { Refusal::NotShared(dataset.into()) } else { Refusal::NoInputs(error) }
         })?;

@@ -1,5 +1,10 @@
 //! This node's side of writing parts: it turns the replicated state into the orders of its writers,
 //! passes on their status, and answers lookups. See [`dlc_protocol::parts`].
+//!
+//! A job's *writer* runs on one node, and moves *parts* (Parquet files) into the job's output
+//! table. Its *orders* say what it must do, and each assignment of a writer has a new *generation*.
+//! A *lookup* asks which inputs of a *page* of the dataset's listing have rows from an earlier run,
+//! and gets a *verdict* for each input.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,15 +26,17 @@ use rangemap::RangeSet;
 use crate::context::Context;
 use crate::io::Output;
 
-/// The interval at which the writers' orders are rebuilt, because the replicas of their parts move.
+/// The interval at which the writers of output tables get new instructions, because the replicas of
+/// the files that they must copy move.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// A writer without a report for this long counts as stuck in a storage operation.
+/// The writer of an output table without a report for this long counts as stuck in a storage
+/// operation.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// Maximum number of ranges of earlier rows that a job over SDFS files may keep or replace. The
 /// ranges must fit into one log entry.
 const CLAIMED_RANGES_MAX: usize = 500_000;
 
-/// The writers on this node, by their jobs.
+/// The writers of the output tables that this node manages, by their jobs.
 #[derive(Default)]
 pub(crate) struct Writers {
     records: BTreeMap<JobId, WriterRecord>,
@@ -46,13 +53,14 @@ struct WriterRecord {
     reported_at: Time,
     /// The index of the rows of earlier runs, which answers lookups. Dropped when the listing ends.
     earlier: Option<Arc<EarlierRows>>,
-    /// The last lookup request and its sender. The request waits here until this node has applied
-    /// the pages before it.
+    /// The last request to look up a page of listed inputs in the table, and its sender. The
+    /// request waits here until this node has applied the pages before it.
     lookup: Option<(ServerId, LookupRequest)>,
 }
 
 impl Writers {
-    /// Starts, updates and stops the writers. Returns all their statuses if one has changed.
+    /// Starts, updates and stops this node's writers of output tables. Returns all their statuses
+    /// if one has changed.
     pub(crate) fn advance(&mut self, ctx: &mut Context) -> Option<BTreeMap<JobId, WriterStatus>> {
         let revision = ctx.state.jobs.revision();
         if self.revision != Some(revision) || self.refresh_at <= ctx.now {
@@ -107,6 +115,7 @@ impl Writers {
             return;
         }
         record.reported_at = ctx.now;
+        // `first_epoch` is `None` until the log has recorded that the table is open.
         let is_awaited = record.orders.first_epoch.is_none();
         let opened = if is_awaited { status.opened.take() } else { None };
         // The earlier rows come with only one report, so the verdicts from then are kept.
@@ -180,7 +189,8 @@ impl WriterRecord {
         is_stuck
     }
 
-    /// Replies to the pending lookup, once this node has applied all pages before it.
+    /// Tells the coordinator which inputs of a page of the listing have rows from earlier runs,
+    /// once this node has applied all pages before it.
     fn answer(&mut self, ctx: &mut Context) {
         let job = self.orders.job;
         let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
@@ -197,7 +207,7 @@ impl WriterRecord {
     }
 }
 
-/// Returns the orders for `job`, if this node is its writer.
+/// Returns the instructions for writing the output table of `job`, if this node manages that table.
 fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     let writing = job.writing.as_ref().filter(|writing| !writing.is_closed)?;
     if writing.writer.as_ref() != Some(&ctx.me.node) {
@@ -238,7 +248,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     })
 }
 
-/// Returns the committed parts of `job` that are not in its table yet, oldest first.
+/// Returns the committed Parquet files of `job` that are not in its table yet, oldest first.
 fn pending_parts(ctx: &Context, job: &Job, writing: &Writing) -> Vec<PendingPart> {
     // Release 0.2 stored rows in another format. Its unfinished jobs fail, and the next run
     // computes those rows again.
@@ -249,6 +259,7 @@ fn pending_parts(ctx: &Context, job: &Job, writing: &Writing) -> Vec<PendingPart
     for (id, part) in &job.parts {
         let file = match ctx.state.catalog.record(id) {
             Some(record) => ctx.locate_blob(record),
+            // A part that its worker has written to the output directory is not in SDFS.
             None => LocatedBlob { blob: part.file.blob.clone(), holders: Vec::new() },
         };
         pending.push(PendingPart { file, kind: part.kind, sequence: writing.sequences[id] });
@@ -257,7 +268,7 @@ fn pending_parts(ctx: &Context, job: &Job, writing: &Writing) -> Vec<PendingPart
     pending
 }
 
-/// Records that the new row of `input` replaces the earlier row with this `serial`.
+/// Records that the new row of `input` replaces the earlier row whose row id is `serial`.
 fn add_replaced(replaced: &mut Vec<ReplacedRows>, input: u32, serial: u64) {
     if let Some(last) = replaced.last_mut()
         && last.inputs.end == input

@@ -1,4 +1,8 @@
-//! Loads and runs the extra models of a *bundle*, which `--also` has added to a first model.
+//! Loads and runs the extra models that `--also` adds to a job's main model, the *first model*.
+//! Together they are a *bundle*.
+//!
+//! A *runner* is a sandboxed subprocess that executes a model. A *view* is an image that has been
+//! resized and cropped to a model's input.
 //!
 //! The runners of a model sleep while they have no batch, so an idle model holds no cores.
 
@@ -12,14 +16,14 @@ use dlc_table::{Record, Value};
 
 use crate::model::{BatchError, LoadedModel, RowSize, RowSpec};
 
-/// A model of `--also` whose runner processes have started.
+/// A model of `--also` whose subprocesses have started.
 pub(crate) struct LoadedExtra {
     pub(crate) model: LoadedModel,
-    /// The rows that the model gives in a job of its own.
+    /// How the model's outputs would become rows if it ran in a job of its own.
     pub(crate) spec: RowSpec,
 }
 
-/// Loads the first model and all models of `--also` from their concatenated `weights`.
+/// Loads the job's main model and all models of `--also` from their concatenated `weights`.
 pub(crate) fn load(
     loader: &mut dyn BackendLoader,
     manifest: Manifest,
@@ -43,7 +47,7 @@ pub(crate) fn load(
     Ok(LoadedModel { extras, ..first })
 }
 
-/// Adds context to the `error` from loading the model `name` in a bundle of `count` models.
+/// Adds context to the `error` from loading the model `name`, one of a job's `count` models.
 fn explain(error: BackendError, name: &str, count: usize) -> BackendError {
     match error {
         // The model that runs out of memory need not be the largest, so the error names no model.
@@ -58,7 +62,8 @@ fn explain(error: BackendError, name: &str, count: usize) -> BackendError {
 }
 
 impl LoadedExtra {
-    /// Returns for each of `views` the value of the model's column, or the message of an error row.
+    /// Returns for each preprocessed image in `views` the value of the model's column, or the
+    /// message of an error row.
     pub(crate) fn run(
         &self,
         views: &[Arc<View>],

@@ -1,4 +1,7 @@
 //! Decodes image files in this process, or in sandboxes once a file may have crashed a process.
+//!
+//! A *view* is an image that has been resized and cropped to a model's input. An *outcome* is an
+//! image's result row, or the reason why it has none.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -30,7 +33,7 @@ static POOL: LazyLock<Pool> = LazyLock::new(|| {
 });
 
 /// Whether [`set_isolated`] has asked for decoding in sandboxes. The flag is global, because it
-/// must also apply to the images that are decoded ahead of their pass.
+/// must also apply to the images that are decoded ahead of time, for later tasks.
 static IS_ISOLATED: AtomicBool = AtomicBool::new(false);
 /// The number of [`Isolation`] guards that exist.
 static ISOLATIONS: AtomicUsize = AtomicUsize::new(0);
@@ -41,7 +44,8 @@ static TOTAL_TIME: AtomicU64 = AtomicU64::new(0);
 /// An image that is ready for the model.
 #[derive(Default)]
 pub struct Prepared {
-    /// The whole image, preprocessed for the first model. `None` if only tiles or crops are left.
+    /// The whole image, preprocessed for the job's main model. `None` if only tiles or crops are
+    /// left.
     pub view: Option<Arc<View>>,
     /// The image, preprocessed for each model of `--also` that has not run yet.
     pub(crate) extra_views: Vec<Arc<View>>,
@@ -69,7 +73,7 @@ impl Prepared {
     }
 }
 
-/// An image's pixels, or the outcome that it gets instead of a row.
+/// An image's pixels, or the reason why it could not be read or decoded.
 pub type Decoded = Result<Prepared, Outcome>;
 
 /// Returns for how long this process has decoded so far, summed over all threads.
@@ -87,7 +91,7 @@ pub fn set_isolated(is_isolated: bool) {
 pub struct Isolation(());
 
 impl Isolation {
-    /// Isolates all decoding until the guard is dropped.
+    /// Moves all decoding into sandboxes until the guard is dropped.
     pub fn begin() -> Isolation {
         ISOLATIONS.fetch_add(1, Ordering::SeqCst);
         Isolation(())
@@ -183,7 +187,8 @@ pub(crate) fn cut(
     }))
 }
 
-/// Runs jobs on the pool, each with its limit of CPU time, and waits for their results.
+/// Runs closures on the decoding threads, each with its limit of CPU time, and waits for their
+/// results.
 fn run_all<T: Send + 'static>(
     jobs: impl Iterator<Item = (Duration, impl FnOnce() -> Result<T, DecodeError> + Send + 'static)>,
 ) -> Vec<Result<T, Outcome>> {
@@ -264,7 +269,8 @@ fn run_watched<T: 'static>(
     );
 }
 
-/// Runs `work`, adds its duration to [`TOTAL_TIME`], and turns an error or a panic into an outcome.
+/// Runs `work`, adds its duration to [`TOTAL_TIME`], and turns an error or a panic into the failure
+/// that is reported for the image.
 fn run_timed<T>(work: impl FnOnce() -> Result<T, DecodeError>) -> Result<T, Outcome> {
     let started = Instant::now();
     let result = catch_unwind(AssertUnwindSafe(work));

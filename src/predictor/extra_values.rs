@@ -1,4 +1,7 @@
 //! The values of an image's extra columns, which wait for the row of the first model.
+//!
+//! The *first model* is the job's main model, and the *extra models* are those that `--also` runs
+//! on the same images. An *outcome* is an image's result row, or the reason why it has none.
 
 use dlc_image::metadata::FileMetadata;
 use dlc_model::postprocess::{detection, extras};
@@ -9,21 +12,21 @@ use dlc_table::{Record, Value};
 /// What `--also` and `--metadata` add to the row of one image.
 #[derive(Default)]
 pub(crate) struct ExtraValues {
-    /// The result of each extra model that has run.
+    /// The result of each model of `--also` that has run.
     pub(crate) results: Vec<Value>,
     /// The metadata of the image file, if the job has the column `metadata`.
     pub(crate) metadata: Option<Box<FileMetadata>>,
-    /// The upright width and height for the column `metadata`. They are unknown if the image is
-    /// decoded only for its tiles.
+    /// The width and height after EXIF rotation, for the column `metadata`. They are unknown if the
+    /// image is decoded only for its tiles.
     pub(crate) size: Option<(u32, u32)>,
 }
 
 impl ExtraValues {
-    /// Adds these values to the `outcome` of the first model. An error stays as it is.
+    /// Adds these values to the row of the job's main model in `outcome`. An error stays as it is.
     pub(crate) fn complete(mut self, outcome: Outcome, spec: &OutputSpec) -> Outcome {
         let Ok(row) = Record::decode(&outcome) else { return outcome };
-        // A client has made the job's columns, and a wrong count would put values under other
-        // names.
+        // The job's list of columns comes from a client, so it may not match the models. Values
+        // would then end up in the wrong columns.
         if self.results.len() != spec.also.len() {
             return Outcome::Error(
                 "the job has other columns than its models: report a bug".into(),

@@ -1,4 +1,5 @@
-//! The bounded queue through which the images of one pass get from the decoder to the model.
+//! The *feed*: the bounded queue through which images get from the decoder to the model. Each
+//! `Pass`, one run of a model over a set of images, has its own feed.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,9 +11,9 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::decoder::{Decoded, Prepared};
 
-/// The minimum capacity of a feed, in bytes.
+/// The minimum capacity of the queue of decoded images, in bytes.
 const BYTES_MIN: usize = 48 << 20;
-/// The capacity of a feed per compute thread, in bytes.
+/// The capacity of the queue of decoded images per compute thread, in bytes.
 const BYTES_PER_THREAD: usize = 10 << 20;
 
 /// Returns how many bytes of decoded images may wait for a model.
@@ -23,12 +24,12 @@ fn capacity() -> usize {
 /// Decoded images, each with its index.
 pub(crate) type Batch = Vec<(u32, Prepared)>;
 
-/// What is left of a feed when all batches are taken.
+/// The failures and the timing that remain once the model has taken all decoded images.
 #[derive(Default)]
 pub(crate) struct Remainder {
-    /// The outcomes of the images that could not be read or decoded.
+    /// The indices and errors of the images that could not be read or decoded.
     pub(crate) failures: Vec<(u32, Outcome)>,
-    /// The time from the creation of the feed until it was closed.
+    /// The time from the creation of the image queue until it was closed.
     pub(crate) open_time: Duration,
 }
 
@@ -66,7 +67,8 @@ impl Feed {
         capacity().saturating_sub(self.state.lock().bytes)
     }
 
-    /// Adds an image, whose outcome will have this `index`. Does not block.
+    /// Adds a decoded image, or its failure. `index` identifies the image in the results. Does not
+    /// block.
     pub fn push(&self, index: u32, decoded: Decoded) {
         let mut state = self.state.lock();
         match decoded {

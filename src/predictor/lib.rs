@@ -7,7 +7,7 @@
 //! use dlc_model::{backend::Device, manifest::Manifest, postprocess::OutputRequest};
 //! use dlc_predictor::{Predictor, RowSpec};
 //!
-//! // The runner of the model is this program, started again.
+//! // The model runs in a subprocess, which is this program, started again.
 //! dlc_inference::run_if_sandboxed();
 //!
 //! let manifest = Manifest::parse(&read("pets.toml")?, "pets.toml")?;
@@ -40,8 +40,9 @@
 //! boxes. There may be very many, so a pass can stop between two regions, and leave the rest of the
 //! image to a later pass.
 //!
-//! The extra models of a [`bundle`] get their [`views`] from the same decoded image. They run on
-//! each batch before the first model does, and their results wait as [`extra_values`] for its rows.
+//! `--also` adds extra models to the main model, with which they form a [`bundle`]. They get their
+//! [`views`], the resized and cropped inputs, from the same decoded image. They run on each batch
+//! before the main model does, and their results wait as [`extra_values`] for its rows.
 //!
 //! # Failures
 //!

@@ -1,5 +1,7 @@
 //! Images that are decoded during one pass for a later pass, so that the model does not wait for
 //! the first batch of each pass.
+//!
+//! A *pass* is one attempt to run a model over a set of images.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +9,13 @@ use dlc_protocol::types::Time;
 
 use crate::decoder::Prepared;
 
-/// Decoded images that wait for their pass. A key `K` must identify the file and the model.
+/// A cache of images that were decoded before the model needs them. A key `K` must identify the
+/// file and the model.
 ///
-/// The caller should keep their size within the [room](crate::Feed::room) of the current feed.
+/// The caller should keep their size within the [room](crate::Feed::room) of the model's current
+/// input queue.
 pub struct Lookahead<K> {
-    /// The images with their expiry times. The key includes a sequence number, because two passes
+    /// The images with their expiry times. The key includes a sequence number, because two tasks
     /// may need the same image.
     images: BTreeMap<(K, u64), (Time, Prepared)>,
     next_sequence: u64,
@@ -30,7 +34,8 @@ impl<K: Ord + Clone> Lookahead<K> {
         self.bytes
     }
 
-    /// Keeps an image for one pass, at least until `expiry`. A very large image is dropped instead.
+    /// Keeps an image for a single `take`, at least until `expiry`. A very large image is dropped
+    /// instead.
     pub fn insert(&mut self, key: K, image: Prepared, expiry: Time) {
         // An image with tiles or crops holds its whole file. Reading a large file again is better
         // than keeping it in memory.
@@ -50,7 +55,7 @@ impl<K: Ord + Clone> Lookahead<K> {
         Some(image)
     }
 
-    /// Drops the images whose pass has not come in time.
+    /// Drops the images that were not taken before their expiry.
     pub fn drop_expired(&mut self, now: Time) {
         for (_, (_, image)) in self.images.extract_if(.., |_, (expiry, _)| *expiry <= now) {
             self.bytes -= image.bytes();

@@ -1,4 +1,7 @@
 //! A loaded model, and how one batch of images becomes rows.
+//!
+//! A *runner* is a sandboxed subprocess that executes a model. A *view* is an image that has been
+//! resized and cropped to a model's input. A *manifest* is the TOML file that describes a model.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -54,16 +57,16 @@ impl RowSpec {
 /// How large a row may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowSize {
-    /// A row that is too large for a job becomes an error as soon as it is made.
+    /// A row that is larger than a cluster job allows becomes an error as soon as it is made.
     Limited,
-    /// Only the budget of the postprocessor limits a row, because the caller keeps it in memory.
+    /// Only the postprocessor's own limits apply, because the row stays in the caller's memory.
     Any,
 }
 
 /// Why a whole batch has no rows. The message is meant for an error row.
 #[derive(Debug, thiserror::Error)]
 pub enum BatchError {
-    /// The model with this [name](LoadedModel::name) has failed, or its runner has died.
+    /// The model with this [name](LoadedModel::name) has failed, or its subprocess has died.
     #[error("model {0}: {1}")]
     Backend(String, BackendError),
     /// Inference or postprocessing has panicked, which is a bug in dlc.
@@ -84,7 +87,7 @@ pub struct FailedBatch {
 
 /// A model whose *runners*, the sandboxed processes that execute it, have started.
 pub struct LoadedModel {
-    /// The interface to the model's runner processes.
+    /// The interface to the subprocesses that execute the model.
     pub backend: Arc<dyn Backend>,
     /// The model's manifest, completed with what the warm-up run has found out.
     pub manifest: Manifest,
@@ -97,13 +100,13 @@ pub struct LoadedModel {
 }
 
 impl LoadedModel {
-    /// Wraps the runners of a single model.
+    /// Wraps the running subprocesses of a single model.
     pub fn new(backend: Arc<dyn Backend>, manifest: Manifest) -> LoadedModel {
         let name = manifest.first_name().to_string();
         LoadedModel { backend, manifest, each_box: None, extras: Vec::new(), name }
     }
 
-    /// Starts the runners of a model, and of its models for `--each-box` and `--also`.
+    /// Starts the subprocesses of a model, and of its models for `--each-box` and `--also`.
     ///
     /// # Errors
     ///
@@ -119,12 +122,13 @@ impl LoadedModel {
         }
     }
 
-    /// Loads a model, and the model for its boxes if it has one.
+    /// Loads a model, and its model of `--each-box` if it has one.
     pub(crate) fn load_without_extras(
         loader: &mut dyn BackendLoader,
         mut manifest: Manifest,
         weights: &[u8],
     ) -> Result<LoadedModel, BackendError> {
+        // The weights of both models are concatenated. Without a second model, `rest` is empty.
         let offset = manifest.each_box.as_ref().map_or(usize::MAX, |second| second.offset);
         let (own, rest) = weights.split_at(offset.min(weights.len()));
         let backend = loader.load(&mut manifest, own)?;
@@ -135,15 +139,16 @@ impl LoadedModel {
         Ok(model)
     }
 
-    /// Returns whether any runner has exited, so that the model must be loaded again.
+    /// Returns whether any of the model's subprocesses has exited, so that the model must be loaded
+    /// again.
     pub fn has_exited(&self) -> bool {
         self.backend.has_exited()
             || self.each_box.as_deref().is_some_and(LoadedModel::has_exited)
             || self.extras.iter().any(|extra| extra.model.has_exited())
     }
 
-    /// Returns the busy time so far of the first model, including `--each-box`, followed by the
-    /// busy time of each model of `--also`.
+    /// Returns the busy time so far of the main model, including `--each-box`, followed by the busy
+    /// time of each model of `--also`.
     pub(crate) fn busy_times(&self) -> Vec<Duration> {
         let second =
             self.each_box.as_ref().map_or(Duration::ZERO, |second| second.backend.busy_time());
@@ -177,7 +182,8 @@ impl LoadedModel {
         postprocess::postprocessor(&spec.output, &self.manifest, spec.labels.as_deref())
     }
 
-    /// Runs the model and the postprocessor, and returns one outcome per view.
+    /// Runs the model and the postprocessor, and returns a row or an error for each preprocessed
+    /// image.
     pub(crate) fn run(
         &self,
         views: &[Arc<View>],
@@ -222,8 +228,8 @@ impl LoadedModel {
         backend.placement().batch_size.min(by_outputs)
     }
 
-    /// Returns a batch size that divides `image_count` images evenly, so that all runners finish
-    /// together.
+    /// Returns a batch size that divides `image_count` images evenly, so that all of the model's
+    /// subprocesses finish together.
     pub(crate) fn batch_size(&self, image_count: usize, spec: &RowSpec) -> usize {
         let placement = self.backend.placement();
         let size_max = self.batch_size_max(spec);
@@ -236,7 +242,7 @@ impl LoadedModel {
 }
 
 /// Estimates the number of values that `output` has per image. If its size is unknown, the output,
-/// or each plane of a map, is taken to be as large as the input.
+/// or each plane of a segmentation or depth map, is taken to be as large as the input.
 fn estimate_length(output: &Output, input: &InputSpec) -> u64 {
     let known_sizes = output.shape.iter().flatten().filter_map(|size| u64::try_from(*size).ok());
     let planes = match output.role {

@@ -1,4 +1,10 @@
 //! Runs a model over some images, batch by batch as they are decoded.
+//!
+//! The *first model* is the job's main model, and the *extra models* are those that `--also` runs
+//! on the same images. A *runner* is a sandboxed subprocess that executes a model. A *view* is an
+//! image that has been resized and cropped to a model's input. *Regions* are an image's tiles, or
+//! the crops of its detected boxes. An *outcome* is an image's result row, or the reason why it has
+//! none.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -18,12 +24,12 @@ use crate::feed::{Batch, Feed};
 use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec};
 use crate::regions::Regions;
 
-/// The number of batches in flight per runner. The runner computes one batch while this process
-/// postprocesses the previous batch and sends the next.
+/// The number of batches in flight per model subprocess. The subprocess computes one batch while
+/// this process postprocesses the previous batch and sends the next.
 const BATCHES_PER_RUNNER: usize = 2;
 
 /// One attempt to run a model over a set of images. One thread [runs](Pass::run) the pass while
-/// other threads push decoded images into its feed.
+/// other threads push decoded images into its queue, `feed`.
 pub struct Pass {
     /// The model that the pass runs.
     pub model: Arc<LoadedModel>,
@@ -44,13 +50,13 @@ pub struct Pass {
     first_region: OnceLock<Instant>,
 }
 
-/// What a pass has made of its images, by their indices and in no particular order.
+/// The results of running a model over a set of images, by image index and in no particular order.
 #[derive(Default)]
 pub struct PassResult {
     /// The rows, and the errors that concern a single image.
     pub outcomes: Vec<(u32, Outcome)>,
-    /// The batches that have failed as a whole. Unless the time slice has ended, they contain all
-    /// images without an outcome.
+    /// The batches that have failed as a whole. Unless `Pass::time_slice` has run out, they contain
+    /// all images that are missing from `outcomes`.
     pub failed_batches: Vec<FailedBatch>,
     /// The images that had tiles or crops left when the time slice ended. Another pass with the
     /// same model and options continues them, if they are pushed into its feed.
@@ -61,7 +67,7 @@ pub struct PassResult {
     pub times: PassTimes,
 }
 
-/// The measurements of a pass.
+/// The time that one run of a model over a set of images has spent in each stage.
 #[derive(Default)]
 pub struct PassTimes {
     /// The time spent decoding this pass's images, perhaps during earlier passes, summed over
@@ -69,22 +75,24 @@ pub struct PassTimes {
     own_decoding: Duration,
     /// The time spent decoding while this pass ran, perhaps for later passes, summed over threads.
     concurrent_decoding: Duration,
-    /// The busy time of the first model, followed by the busy time of each model of `--also`.
+    /// The busy time of the main model, followed by the busy time of each model of `--also`.
     inference: Vec<Duration>,
-    /// The time from the creation of the pass until its feed was closed.
+    /// The time from the creation of the pass until its last image was queued.
     open_time: Duration,
     is_on_gpu: bool,
 }
 
 impl PassTimes {
-    /// Attributes the `elapsed` time of the pass to its stages.
+    /// Attributes the `elapsed` time of the pass to reading, decoding, inference and waiting.
     pub fn stages(&self, elapsed: Duration) -> StageTimes {
         let threads = compute_threads::count() as u32;
-        // The models of a bundle work on different batches at once, so their sum can be too large.
+        // The first and the extra models work on different batches at once, so their sum can be too
+        // large.
         let summed: Duration = self.inference.iter().sum();
         let inference = if self.inference.len() > 1 { summed.min(elapsed) } else { summed };
         let idle = elapsed.saturating_sub(inference.max(self.concurrent_decoding / threads));
         let mut stages = StageTimes::default();
+        // Idle time counts as reading for as long as images were still arriving.
         stages.add(Stage::Reading, idle.min(self.open_time));
         stages.add(Stage::Decoding, self.own_decoding / threads);
         stages.add(Stage::Inference, inference);
@@ -100,7 +108,7 @@ impl PassTimes {
 
 impl Pass {
     /// Plans the batches for up to `image_count` images. `drained` needs a capacity of 1, and gets
-    /// a message whenever the feed may have [room](Feed::room) again.
+    /// a message whenever the queue of decoded images may have [room](Feed::room) again.
     pub fn new(
         model: Arc<LoadedModel>,
         spec: RowSpec,
@@ -120,8 +128,8 @@ impl Pass {
         }
     }
 
-    /// Blocks until the feed is closed and all its images have run. Calls `on_batch` with the size
-    /// of each batch that begins.
+    /// Blocks until the queue of decoded images is closed and all its images have run. Calls
+    /// `on_batch` with the size of each batch that begins.
     pub fn run(&self, on_batch: impl Fn(usize) + Sync) -> PassResult {
         let backend = &self.model.backend;
         let earlier_decoding = decoder::total_time();
@@ -168,7 +176,8 @@ impl Pass {
         result
     }
 
-    /// Returns whether the time slice has not started, or has not run out.
+    /// Returns whether more work may begin: `time_slice` has not elapsed since the first tile or
+    /// crop.
     fn has_time(&self) -> bool {
         self.first_region.get().is_none_or(|start| start.elapsed() < self.time_slice)
     }
@@ -206,7 +215,7 @@ impl Pass {
         result
     }
 
-    /// Returns the images of `batch` that all extra models have accepted, with their results.
+    /// Returns the images of `batch` that all models of `--also` have accepted, with their results.
     fn run_extra_models(&self, mut batch: Batch, result: &mut PassResult) -> Batch {
         for extra in &self.model.extras {
             let views =
@@ -232,7 +241,8 @@ impl Pass {
         batch
     }
 
-    /// Runs the first model on the whole images of `batch`, and on their regions.
+    /// Runs the main model on the whole images of `batch`, and then processes their tiles and
+    /// crops.
     fn run_first_model(&self, batch: Batch, result: &mut PassResult) {
         let mut regions = Regions::new(&self.model, &self.spec, &self.stop);
         let mut indices = Vec::new();
@@ -268,7 +278,8 @@ impl Pass {
         result.add(regions);
     }
 
-    /// Makes the whole row of an image from the `outcome` of the first model.
+    /// Makes the whole row of an image from the main model's `outcome` and the `values` of `--also`
+    /// and `--metadata`.
     fn complete(&self, outcome: Outcome, values: ExtraValues) -> Outcome {
         // Among several models, an error must say which model has refused the image.
         if let Outcome::Error(reason) = &outcome
@@ -304,6 +315,7 @@ impl PassResult {
 
     /// Adds the finished, failed and unfinished images of `regions`.
     fn add(&mut self, regions: Regions) {
+        // `cutting` is wall-clock time, whereas `own_decoding` is summed over the threads.
         self.times.own_decoding += regions.cutting * compute_threads::count() as u32;
         self.failed_batches.extend(regions.failed_batches);
         for (index, input) in regions.inputs {

@@ -24,7 +24,8 @@ type Job = Box<dyn FnOnce(Watch<'_>) + Send>;
 
 /// A pool of decoding threads, which run until the process ends.
 pub(crate) struct Pool {
-    /// The queue of jobs. It is unbounded, so callers must limit the number of their jobs.
+    /// The queue of closures (*jobs*) to run. It is unbounded, so callers must limit the number of
+    /// their jobs.
     jobs: Sender<Job>,
     abandoned: Arc<AtomicUsize>,
 }
@@ -41,12 +42,13 @@ impl Pool {
         Ok(Pool { jobs, abandoned })
     }
 
-    /// Queues a job. Does not block.
+    /// Queues a closure for a decoding thread. Does not block.
     pub(crate) fn spawn(&self, job: impl FnOnce(Watch<'_>) + Send + 'static) {
         self.jobs.send(Box::new(job)).expect("the watchdog keeps the queue open");
     }
 
-    /// Returns the number of abandoned threads that still run.
+    /// Returns the number of threads that were replaced for exceeding their time limit, and still
+    /// run.
     pub(crate) fn abandoned(&self) -> usize {
         self.abandoned.load(Ordering::SeqCst)
     }
@@ -67,7 +69,8 @@ struct WatchedWork {
     on_overdue: Box<dyn FnOnce() + Send>,
 }
 
-/// A handle with which a job runs its last step under the watchdog's time limit.
+/// A handle with which a closure on a decoding thread runs its last step under the watchdog's time
+/// limit.
 pub(crate) struct Watch<'a>(&'a Mutex<Slot>);
 
 impl Watch<'_> {
@@ -118,7 +121,8 @@ impl Worker {
         Ok(Worker { thread, slot })
     }
 
-    /// Charges the current work for the last `period`. If it is overdue, takes it from the thread.
+    /// Deducts the CPU time used in the last `period` from the current work's limit. If no time is
+    /// left, takes the work from the thread.
     fn take_overdue(&self, period: Duration) -> Option<WatchedWork> {
         let mut slot = self.slot.lock();
         let work = slot.work.as_mut()?;

@@ -1,4 +1,7 @@
-//! Repeats passes, and replaces dead runners, until every file has a row.
+//! Runs a model over image files, and retries after failures until every file has a row.
+//!
+//! A *pass* is one attempt to run a model over a set of images. Its *feed* is the queue of decoded
+//! images. A *runner* is a sandboxed subprocess that executes a model.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -18,12 +21,12 @@ use crate::model::{LoadedModel, RowSpec};
 use crate::pass::{Pass, PassResult};
 use crate::runner_deaths::{DEATHS_MAX, RunnerDeaths};
 
-/// The maximum number of images per pass. When a runner dies, the rest of its pass is decoded in
-/// vain, and this bounds the loss.
+/// The maximum number of images in one attempt to run the model. When the model's subprocess dies,
+/// the remaining images are decoded in vain, and this bounds the loss.
 const PASS_IMAGES_MAX: usize = 1_024;
-/// The number of consecutive passes without progress after which prediction fails. An image that
-/// kills runners gets its error row much sooner, so this is reached only if the runners die before
-/// they receive an image.
+/// The number of consecutive attempts without progress after which prediction fails. An image that
+/// kills the model's subprocess gets its error row much sooner, so this is reached only if the
+/// subprocesses die before they receive an image.
 const FUTILE_PASSES_MAX: usize = 4 * DEATHS_MAX;
 /// The number of files in flight per decoding thread: one file is decoded while another waits.
 const FILES_PER_THREAD: usize = 2;
@@ -61,8 +64,8 @@ pub struct Predictor<'a> {
 }
 
 impl<'a> Predictor<'a> {
-    /// Starts the runners of a model. The predictor keeps `loader` and `weights` to replace runners
-    /// that die.
+    /// Starts the subprocesses of a model. The predictor keeps `loader` and `weights` to replace
+    /// subprocesses that die.
     ///
     /// # Errors
     ///
@@ -76,7 +79,7 @@ impl<'a> Predictor<'a> {
         Ok(Predictor { loader, weights, model })
     }
 
-    /// Returns the model with its current runners.
+    /// Returns the model as currently loaded. It is loaded again after its subprocess has died.
     pub fn model(&self) -> &LoadedModel {
         &self.model
     }
@@ -86,7 +89,8 @@ impl<'a> Predictor<'a> {
     ///
     /// # Errors
     ///
-    /// Fails only if a runner has died and cannot be replaced. The next call tries again.
+    /// Fails only if a subprocess of the model has died and cannot be replaced. The next call tries
+    /// again.
     pub fn predict(
         &mut self,
         files: &[impl ImageFile],
@@ -99,7 +103,7 @@ impl<'a> Predictor<'a> {
         Ok(rows)
     }
 
-    /// Returns the number of images per pass.
+    /// Returns the number of images per pass, which is one attempt to run the model over them.
     ///
     /// Overlapping decoding with inference on the CPU takes up to twice as many cores as there are
     /// compute threads. So if the threads are limited to a part of the machine, a pass is a single
@@ -130,6 +134,8 @@ impl<'a> Predictor<'a> {
             warnings.extend(result.warnings);
             let mut excused = Vec::new();
             for batch in result.failed_batches {
+                // Excused images are not blamed for a runner's death, and simply run again. There
+                // is only one list of files, so its number is 0.
                 if deaths.excuse(0, &batch) {
                     excused.extend(batch.indices);
                 } else if let [index] = batch.indices[..] {
@@ -175,7 +181,8 @@ impl<'a> Predictor<'a> {
     }
 }
 
-/// Starts to decode each file once the feed has room. The feed closes when all files are decoded.
+/// Starts to decode each file once the model's queue has room. The queue closes when all files are
+/// decoded.
 fn fill_feed(
     pass: &Pass,
     files: impl Iterator<Item = (u32, impl ImageFile)>,
@@ -203,8 +210,8 @@ fn fill_feed(
     }
 }
 
-/// A guard that closes a feed when it is dropped. Without it, a producer that panics would wait
-/// forever for the pass to end.
+/// A guard that closes the queue of decoded images when it is dropped. Without it, a producer that
+/// panics would wait forever for the pass to end.
 struct OpenFeed(Arc<Feed>);
 
 impl Drop for OpenFeed {

@@ -5,6 +5,9 @@
 //! ```
 //!
 //! A job skips the stage that it does not have, and an error finishes the image at once.
+//!
+//! A detector runs on the tiles or on the whole image. A second model (`--each-box`) runs on the
+//! crop of each detected box. An *outcome* is an image's result row, or the reason why it has none.
 
 use std::sync::Arc;
 
@@ -24,16 +27,16 @@ const UNMERGED_BOXES_MAX: usize = 1 << 20;
 pub(crate) struct RegionInput {
     /// The encoded file, until it is decoded.
     file: Option<Vec<u8>>,
-    /// The decoded pixels, until the image's last region is cut out.
+    /// The decoded pixels, until the image's last tile or crop is cut out.
     image: Option<Arc<DecodedImage>>,
     stage: Stage,
     pub(crate) warning: Option<Warning>,
 }
 
-/// The kind of the regions that an image needs next.
+/// Whether an image's tiles or the crops of its boxes are computed next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RegionKind {
-    /// A tile, for the first model.
+    /// A tile, for the detector.
     Tile,
     /// The crop of a detected box, for the model of `--each-box`.
     Crop,
@@ -49,11 +52,11 @@ enum Stage {
 /// The detected boxes of an image, while the model of `--each-box` runs on their crops.
 struct Crops {
     found: Detections,
-    /// The columns of the second model.
+    /// The columns of the model of `--each-box`.
     schema: Schema,
-    /// The number of boxes that have a result from the second model.
+    /// The number of boxes that have a result from the model of `--each-box`.
     done: usize,
-    /// The total size of the second model's results so far, in bytes.
+    /// The total size of the crops' results so far, in bytes.
     bytes: usize,
 }
 
@@ -72,7 +75,7 @@ impl RegionInput {
         !matches!(self.stage, Stage::New)
     }
 
-    /// Returns the kind of the image's next regions, or `None` if the image is finished.
+    /// Returns whether tiles or crops come next, or `None` if the image is finished.
     pub(crate) fn next_kind(&self) -> Option<RegionKind> {
         match self.stage {
             Stage::New | Stage::Tiles(_) => Some(RegionKind::Tile),
@@ -106,7 +109,8 @@ impl RegionInput {
         self.image = Some(image.into());
     }
 
-    /// Returns up to `count` regions. Each needs a [`RegionInput::record`] before the next call.
+    /// Returns up to `count` tiles or crops to compute. Each needs a [`RegionInput::record`] before
+    /// the next call.
     pub(crate) fn next_regions(
         &mut self,
         count: usize,
@@ -122,14 +126,15 @@ impl RegionInput {
             Stage::New | Stage::Finished(_) => Vec::new(),
         };
         let is_last_stage = matches!(self.stage, Stage::Crops(_)) || spec.each_box.is_none();
+        // After the last regions, the pixels are no longer needed.
         if is_last_stage && self.regions_left() <= count {
             self.image = None;
         }
         regions.into_iter().map(|region| (image.clone(), region)).collect()
     }
 
-    /// Records a model's outcome for the next region. Before any tiles or crops have begun,
-    /// `outcome` is the detector's row for the whole image.
+    /// Records a model's row or error for the next tile or crop. Before any tiles or crops have
+    /// begun, `outcome` is the detector's row for the whole image.
     pub(crate) fn record(&mut self, outcome: Outcome, spec: &OutputSpec, stop: &StopSignal) {
         match &mut self.stage {
             Stage::New => match detection::of_row(&outcome) {

@@ -1,5 +1,9 @@
 //! Runs the models on the tiles and crops of some images, in short steps.
 //!
+//! A *region* is a tile, or the crop of a detected box. Its *view* is its pixels, resized to the
+//! model's input, and its *outcome* is its result or error. A *runner* is a sandboxed subprocess
+//! that executes a model.
+//!
 //! A step fills one batch for each runner, with the regions of as many images as that takes. An
 //! image is decoded at its full size only when its turn has come, so few are in memory at once.
 
@@ -17,10 +21,12 @@ use crate::decoder;
 use crate::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec};
 use crate::region_input::{RegionInput, RegionKind};
 
-/// The target duration of a step. The batch size doubles while steps are faster. Steps must stay
-/// short, because a pass can end only between two steps.
+/// The target duration of a step, which computes one batch of tiles or crops per model subprocess.
+/// The batch size doubles while steps are faster. Steps must stay short, because a task can end
+/// only between two steps.
 const STEP_TIME_TARGET: Duration = Duration::from_millis(250);
-/// The size in bytes of the decoded, unfinished images above which a step decodes no further image.
+/// The size in bytes of the decoded, unfinished images above which no further image is decoded to
+/// fill a batch of tiles or crops.
 const OPEN_BYTES_MAX: usize = 256 << 20;
 
 /// Runs the models on the tiles and box crops (*regions*) of one batch of images.
@@ -37,10 +43,10 @@ pub(crate) struct Regions<'a> {
     batch_sizes: [usize; 2],
 }
 
-/// The regions of one step.
+/// The tiles or crops that the model computes at once.
 #[derive(Default)]
 struct Step {
-    /// The index of each region's image, with an error if the region has no view.
+    /// The index of the image of each tile or crop, with an error if it could not be cut out.
     regions: Vec<(u32, Option<Outcome>)>,
     views: Vec<Arc<View>>,
 }
@@ -62,13 +68,13 @@ impl<'a> Regions<'a> {
         }
     }
 
-    /// Returns the kind of regions that the first unfinished image needs, or `None` if all images
-    /// are finished.
+    /// Returns whether the first unfinished image needs tiles or crops next, or `None` if all
+    /// images are finished.
     pub(crate) fn next_kind(&self) -> Option<RegionKind> {
         self.inputs.values().find_map(|input| input.next_kind())
     }
 
-    /// Records each outcome for the next region of the image with its index.
+    /// Records each result for the next tile or crop of the image with its index.
     pub(crate) fn record(&mut self, outcomes: impl Iterator<Item = (u32, Outcome)>) {
         let output = &self.spec.output;
         let stop = self.stop;
@@ -84,7 +90,8 @@ impl<'a> Regions<'a> {
         self.failed_batches.push(FailedBatch { indices, error });
     }
 
-    /// Computes up to one batch of regions of this `kind` on each runner, and records the outcomes.
+    /// Computes up to one batch of tiles or crops in each of the model's subprocesses, and records
+    /// the outcomes.
     pub(crate) fn step(&mut self, kind: RegionKind) {
         let started = Instant::now();
         let (model, spec) = match (&self.model.each_box, self.spec.of_crops()) {
@@ -110,7 +117,7 @@ impl<'a> Regions<'a> {
         }
     }
 
-    /// Cuts up to `count` regions from the first images that need regions of this `kind`.
+    /// Cuts up to `count` tiles or crops from the first images that need this `kind`.
     fn cut(&mut self, kind: RegionKind, count: usize, input: &InputSpec) -> Step {
         let waiting = self.inputs.iter().filter(|(_, image)| image.next_kind() == Some(kind));
         let waiting = Vec::from_iter(waiting.map(|(index, _)| *index));
@@ -151,7 +158,7 @@ impl<'a> Regions<'a> {
         }
     }
 
-    /// Adds the next regions of the images in `group` to `step`, until the step has `count`.
+    /// Adds the next tiles or crops of the images in `group` to `step`, until the step has `count`.
     fn add_regions(&mut self, step: &mut Step, group: &[u32], count: usize, input: &InputSpec) {
         let output = &self.spec.output;
         let mut regions = Vec::new();
@@ -182,7 +189,8 @@ impl<'a> Regions<'a> {
     }
 }
 
-/// Divides `views` evenly among the model's runners, and returns the outcomes in order.
+/// Divides the preprocessed `views` evenly among the model's subprocesses, and returns the outcomes
+/// in order.
 fn run_on_all_runners(
     model: &LoadedModel,
     views: &[Arc<View>],
@@ -203,9 +211,9 @@ fn run_on_all_runners(
     })
 }
 
-/// Runs `model` on a batch of regions. If the batch fails, each region runs alone, so that a
-/// rejected region does not affect the others. Fails only if a runner has died, or `stop` is
-/// raised.
+/// Runs `model` on a batch of tiles or crops. If the batch fails, each runs alone, so that a
+/// rejected input does not affect the others. Fails only if the model's subprocess has died, or
+/// `stop` is raised.
 fn run(
     model: &LoadedModel,
     views: &[Arc<View>],

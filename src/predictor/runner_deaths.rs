@@ -1,4 +1,5 @@
-//! Decides whether the death of a model's runner counts against the images of its batch.
+//! Decides whether the death of a *runner*, the subprocess that executes a model, counts against
+//! the images of its batch.
 //!
 //! An image may have killed the runner process, but so may `kill -9` or the OOM killer. A batch of
 //! several images counts as failed at once, which only makes each image run again alone. A single
@@ -11,20 +12,22 @@ use dlc_sandbox::SandboxError;
 
 use crate::model::{BatchError, FailedBatch};
 
-/// An image fails when this many runners have died while it ran alone.
+/// An image fails when the model's subprocess has died this many times with only that image in its
+/// batch.
 pub(crate) const DEATHS_MAX: usize = 5;
-/// How many deaths are remembered. Retries go before fresh images, so the deaths of one image are
-/// close together.
+/// How many deaths of model subprocesses are remembered. Retries go before fresh images, so the
+/// deaths of one image are close together.
 const HISTORY_MAX: usize = 8_192;
 
-/// The recent deaths of runner processes during a batch of one image, as `(dataset, image index)`,
-/// oldest first. They show whether an image keeps killing the runner.
+/// The recent deaths of model subprocesses during a batch of one image, as `(dataset, image
+/// index)`, oldest first. They show whether an image keeps killing the subprocess.
 #[derive(Default)]
 pub struct RunnerDeaths(VecDeque<(u64, u32)>);
 
 impl RunnerDeaths {
     /// Records a failure, and returns whether its images get another attempt as if nothing had
-    /// happened. `dataset` is any number that tells apart the lists to which indices refer.
+    /// happened. `dataset` identifies the list of images to which the batch's indices refer, and
+    /// may be a job's id.
     pub fn excuse(&mut self, dataset: u64, batch: &FailedBatch) -> bool {
         let BatchError::Backend(_, BackendError::Sandbox(failure)) = &batch.error else {
             return false;

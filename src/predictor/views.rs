@@ -10,10 +10,10 @@ use dlc_image::{InputImage, InputSpec, View};
 /// Specifies how a job decodes and preprocesses each image file.
 #[derive(Clone)]
 pub struct DecodeSpec {
-    /// The preprocessing of the whole image for each model, in order. The first model is left out
-    /// if it runs on tiles.
+    /// The preprocessing of the whole image for each model, in order. The job's main model is left
+    /// out if it runs on tiles.
     pub(crate) views: Arc<[ViewSpec]>,
-    /// Whether the first model runs on tiles.
+    /// Whether the job's main model runs on tiles.
     pub(crate) is_tiled: bool,
     /// Whether the metadata of the file is read.
     pub(crate) has_metadata: bool,
@@ -23,7 +23,8 @@ pub struct DecodeSpec {
 }
 
 impl DecodeSpec {
-    /// Returns the largest size of the pixels of all views of one image, in bytes.
+    /// Returns the largest size of one image's preprocessed pixels for all models together, in
+    /// bytes.
     pub fn view_bytes_max(&self) -> usize {
         self.views.iter().map(|view| InputImage::decoded_bytes_max(&view.input)).sum()
     }
@@ -43,8 +44,8 @@ pub(crate) struct ViewSpec {
     pub(crate) input: InputSpec,
 }
 
-/// Returns one view of `file` for each model of `spec`. If `is_isolated`, sandboxes decode the
-/// file.
+/// Returns the image in `file`, resized and cropped for each model of `spec`. If `is_isolated`,
+/// sandboxes decode the file.
 pub(crate) fn decode(
     file: &[u8],
     spec: &DecodeSpec,

@@ -6,7 +6,7 @@
 
 pub use crate::redaction::redact;
 
-/// The start of a root or a share that is in an S3 bucket.
+/// The start of an address that is in an S3 bucket.
 pub const S3_SCHEME: &str = "s3://";
 
 /// Returns whether `path` is the directory `share` or lies below it. Both must be normalized.

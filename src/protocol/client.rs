@@ -1,5 +1,11 @@
 //! The requests that a client (`dlc`, or a node's console) sends to a node, and the replies.
 //!
+//! A *blob* is the content of one version of an SDFS file, and the *catalog* is the replicated list
+//! of all files. A *destination* is the directory or bucket prefix of a job's output table (`--out
+//! DIR/`). A *part* is one Parquet file of the table. A *share* is a directory or bucket prefix
+//! that a node may read (`--share`). To *publish* a model is to register it in the cluster under a
+//! name. The command `rebuild` recovers a cluster that has permanently lost its quorum.
+//!
 //! Requests are grouped by the component that serves them. Each handler matches its group without a
 //! wildcard, so the compiler reports a missing case.
 
@@ -29,7 +35,7 @@ use crate::types::{
     ModelName, NodeId, RequestId, ServerId, Term, Version,
 };
 
-/// The number of bytes of a part that one request reads.
+/// The number of bytes of a Parquet file that one request reads.
 pub const PART_CHUNK_MAX: u64 = 8 << 20;
 
 /// Serves the requests of an in-process client, which needs no connection.
@@ -106,17 +112,18 @@ pub enum ConnectionRequest {
     },
     /// Returns the address of this node's web server.
     Dashboard,
-    /// Lists the parts in this destination, which must be writable for the node.
+    /// Lists the Parquet files in this output directory, which must be writable for the node.
     ListParts(String),
-    /// Returns the commits of the hub models with which the table in this destination was computed.
+    /// Returns the commits of the Hugging Face models with which the table in this output directory
+    /// was computed.
     TableCommits(String),
-    /// Reads up to [`PART_CHUNK_MAX`] bytes of a part.
+    /// Reads up to [`PART_CHUNK_MAX`] bytes of a Parquet file.
     ReadPart {
         /// The directory or prefix that holds the table.
         root: String,
-        /// The part to read.
+        /// The Parquet file to read.
         name: PartName,
-        /// The byte offset to read from, within the part.
+        /// The byte offset to read from, within the Parquet file.
         offset: u64,
     },
 }
@@ -132,7 +139,7 @@ pub enum NodeRequest {
     /// Leaves the cluster once this node's files are replicated elsewhere. `Left` is the final
     /// reply. `Leaving` reports progress, and the client must send the request again.
     Leave,
-    /// Lists the members in this node's view.
+    /// Lists the members that this node considers live.
     Members,
     /// Returns this node's process id.
     Identity,
@@ -149,10 +156,11 @@ pub enum NodeRequest {
     LogState,
     /// Forces a new cluster from this node's log, without the voters that are permanently lost.
     ForceNewCluster,
-    /// Loads an unpublished model to check that it works. The reply is `Done` if it does, or
-    /// `Pending` if the client must send the request again.
+    /// Loads a model that is not registered in the cluster yet, to check that it works. The reply
+    /// is `Done` if it does, or `Pending` if the client must send the request again.
     TryModel(Box<ModelFiles>),
-    /// Lists the replicas in one of the [`BLOB_SHARDS`] shards, according to the state machine.
+    /// Lists the replicas in one of the [`BLOB_SHARDS`] shard directories on this node's disk,
+    /// according to the state machine.
     ShardReplicas(u8),
     /// Lists the replicas that this node has found corrupt or missing.
     LostReplicas {
@@ -162,8 +170,8 @@ pub enum NodeRequest {
     /// Prepares a graceful shutdown. The reply is `Done` once the node's rows are stored and the
     /// cluster no longer needs its vote, or after at most 18 s.
     PrepareStop,
-    /// Returns the last rows of a job that this node [holds](crate::held), as many as fit into a
-    /// reply.
+    /// Returns the last rows of a job that this node [holds](crate::held) in memory and has not
+    /// written yet, as many as fit into a reply.
     HeldRows {
         /// The job whose rows are wanted.
         job: JobId,
@@ -186,7 +194,8 @@ pub enum UploadRequest {
     },
     /// Abandons these uploads.
     PutAbort(Vec<BlobId>),
-    /// Keeps this temporary dataset for another [`TEMPORARY_TTL`](crate::datasets::TEMPORARY_TTL).
+    /// Keeps this temporary dataset, which has the uploaded images of one job, for another
+    /// [`TEMPORARY_TTL`](crate::datasets::TEMPORARY_TTL).
     Renew(FileName),
 }
 
@@ -237,30 +246,31 @@ pub enum ReadRequest {
     Devices,
     /// Lists the nodes whose sandbox is off.
     UnconfinedNodes,
-    /// Returns the logged rows of a job that are not in a part yet, one page at a time.
+    /// Returns the rows of a job that are in the Raft log and not in a Parquet file yet, one page
+    /// at a time.
     UnsealedRows {
         /// The job whose rows are wanted.
         job: JobId,
         /// The index of the first input to consider.
         from: u32,
     },
-    /// Lists the parts of a job in order, [`LOCATED_MAX`] at a time.
+    /// Lists the Parquet files of a job in order, [`LOCATED_MAX`] at a time.
     StoredParts {
-        /// The job whose parts are wanted.
+        /// The job whose Parquet files are wanted.
         job: JobId,
         /// The last name of the previous reply.
         after: Option<FileName>,
     },
-    /// Lists the members that hold rows of a job.
+    /// Lists the members that have unwritten rows of a job in memory.
     RowHolders(JobId),
-    /// Lists those parts of a job that have no live replica.
+    /// Lists those Parquet files of a job that have no live replica.
     LostParts(JobId),
     /// Describes one job. Refused if the job is stuck because no node can load its model.
     Progress(JobId),
-    /// Checks a dataset without submitting a job. Refused if it has no inputs, or no node shares
-    /// it.
+    /// Checks a dataset without submitting a job. Refused if it has no inputs, or no node may read
+    /// it (`--share`).
     CheckDataset(String),
-    /// Lists the members that may write to this destination. Refused if there is none.
+    /// Lists the members that may write to this output directory. Refused if there is none.
     Writers(String),
 }
 
@@ -425,7 +435,8 @@ pub struct Verified {
     pub orphaned: u64,
 }
 
-/// The state of a node's replica of the log, as `rebuild` needs it.
+/// The state of a node's replica of the log, as the command `rebuild` needs it to recover from a
+/// lost quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogState {
     /// The term of the last entry.
@@ -440,7 +451,7 @@ pub struct LogState {
     pub has_quorum: bool,
     /// The voters that are not live members.
     pub missing_voters: Vec<NodeId>,
-    /// Whether a `rebuild` has begun and not ended.
+    /// Whether a recovery from a lost quorum (`rebuild`) has begun and not ended.
     pub is_rebuilding: bool,
 }
 
@@ -458,7 +469,7 @@ pub struct LocalModel {
 pub struct PublishedModel {
     /// The model's metadata.
     pub model: Model,
-    /// Counts the publications under this name, from 0.
+    /// Counts the models that were registered under this name, from 0.
     pub version: u64,
     /// The manifest file.
     pub manifest: LocatedBlob,
@@ -519,11 +530,12 @@ pub struct JobInfo {
     pub skipped: u64,
     /// Why the job has failed, or why it waits. Always set for a job that makes no progress.
     pub problem: Option<String>,
-    /// The accuracy of the rows in committed parts, if the dataset has labels.
+    /// The accuracy of the rows in committed Parquet files, if the dataset has labels.
     pub accuracy: Option<Accuracy>,
-    /// The inputs so far whose rows may mislead. An input that is computed twice counts twice.
+    /// The inputs so far whose rows have caused a warning. An input that is computed twice counts
+    /// twice.
     pub warnings: Tally,
-    /// The destination and the progress of the table, for a job with `--out DIR/`.
+    /// The output directory and the progress of the table, for a job with `--out DIR/`.
     pub parts: Option<(PartsSpec, PartsProgress)>,
 }
 
@@ -713,7 +725,8 @@ pub enum Reply {
     Placements(Vec<Placement>),
     /// Send the request again. To `Put`: replication is still in progress. To `TryModel`: the model
     /// is still loading. To `UnsealedRows`: the names of the rows' inputs are still loading. To
-    /// `CheckDataset` and `Writers`: a member has yet to tell a new coordinator its shares.
+    /// `CheckDataset` and `Writers`: a member has yet to tell a new coordinator which directories
+    /// it may read and write.
     Pending,
     /// Reply to `Delete`: the number of deleted versions. To the `Delete` of a dataset: the number
     /// of its files. To its `Commit`: the number of deleted files.
@@ -738,7 +751,7 @@ pub enum Reply {
     UnconfinedNodes(Vec<NodeId>),
     /// Reply to `UnsealedRows` and `HeldRows`: the rows in input order; empty after the last row.
     Rows(Vec<Row>),
-    /// Reply to `StoredParts`: the names of the parts; empty after the last part.
+    /// Reply to `StoredParts`: the names of the Parquet parts; empty after the last part.
     StoredParts(Vec<FileName>),
     /// Reply to `RowHolders`.
     RowHolders(Vec<(SocketAddr, RowSpan)>),

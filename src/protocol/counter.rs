@@ -1,4 +1,7 @@
 //! The counters and gauges that a node reports to `stats` and `/metrics`.
+//!
+//! A *view* is one node's list of the live members. A *blob* is the content of one version of an
+//! SDFS file.
 
 use serde::{Deserialize, Serialize};
 
@@ -93,15 +96,15 @@ counters! {
     MembershipNotMember = "membership_not_member",
     /// Membership messages addressed to another member or cluster.
     MembershipWrongDestination = "membership_wrong_destination",
-    /// Membership messages from processes that are not in the view.
+    /// Membership messages from processes that are not in this node's member list.
     MembershipUnknownSenders = "membership_unknown_senders",
     /// Membership messages with invalid content.
     MembershipInvalid = "membership_invalid",
-    /// Members that were not added because the view was full.
+    /// Members that were not added because the member list was full.
     MembershipRefusedMembers = "membership_refused_members",
     /// Pings sent to other members.
     Pings = "pings",
-    /// Probes that needed more than one ping.
+    /// Liveness checks of a member that needed more than one ping.
     PingsRepeated = "pings_repeated",
     /// Pings that timed out.
     PingsUnanswered = "pings_unanswered",
@@ -115,11 +118,11 @@ counters! {
     Accusations = "accusations",
     /// Suspicions against this node that it refuted.
     Refutations = "refutations",
-    /// Members removed from the view.
+    /// Members removed from this node's member list.
     Removals = "removals",
     /// Removed members that returned without a restart.
     Flaps = "flaps",
-    /// Anti-entropy exchanges of the whole view.
+    /// Anti-entropy exchanges of the whole member list.
     FullExchanges = "full_exchanges",
     /// Pauses of this process that the failure detector noticed.
     Pauses = "pauses",

@@ -46,7 +46,8 @@ pub struct DatasetEntry {
 }
 
 /// A local file that is unreadable, or whose name SDFS cannot hold. Another file stands in for it
-/// in a temporary dataset, so that it gets the row that it would get on a share.
+/// in a temporary dataset, so that it gets the row that it would get if the nodes read its
+/// directory in place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Original {
     /// The name of the local file in the column `file`.
@@ -66,7 +67,7 @@ pub enum DatasetCommand {
         /// Whether the SDFS names begin with the dataset's name and a slash, which rows omit.
         is_prefixed: bool,
     },
-    /// Adds at most [`PUT_FILES_MAX`](crate::client::PUT_FILES_MAX) files to the draft.
+    /// Adds at most [`PUT_FILES_MAX`](crate::client::PUT_FILES_MAX) files to the unfinished upload.
     Append {
         /// The upload that began the draft.
         upload: DatasetUpload,
@@ -75,7 +76,8 @@ pub enum DatasetCommand {
         /// The files, in order.
         files: Vec<DatasetEntry>,
     },
-    /// Makes the draft the dataset, and deletes the files that only earlier uploads of it had.
+    /// Makes the uploaded list of files the dataset, and deletes the files that only earlier
+    /// uploads of it had.
     Commit {
         /// The upload that began the draft.
         upload: DatasetUpload,
@@ -86,7 +88,8 @@ pub enum DatasetCommand {
         /// The local paths that jobs over the dataset report as skipped.
         skipped: Skipped,
     },
-    /// Deletes a dataset, its draft and their files. Any other name is taken as a pattern.
+    /// Deletes a dataset, any unfinished upload of it, and their files. Any other name is taken as
+    /// a pattern.
     Delete(FileName),
 }
 
@@ -130,13 +133,13 @@ pub struct DatasetPage {
 /// Why a request about an uploaded dataset was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DatasetRefusal {
-    /// The name has a draft, but no complete upload.
+    /// An upload under this name has begun, but none has completed.
     #[error(
         "the upload of dataset {0:?} is not complete: wait for it, run `upload_data` again, or \
          remove it with `delete --dataset`"
     )]
     Incomplete(FileName),
-    /// The upload's draft is gone.
+    /// Another command has replaced or deleted the unfinished upload.
     #[error(
         "dataset {0:?} was uploaded or deleted by another command meanwhile, so this upload is \
          discarded: run it again if it is still needed"

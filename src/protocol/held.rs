@@ -1,6 +1,11 @@
 //! *Held rows*, which stay on the worker that has computed them until that worker writes them as a
 //! Parquet file (a *part*).
 //!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). The
+//! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
+//! whose number (*epoch*) rises with each acquisition. To *stage* a part is to store it there under
+//! a temporary name.
+//!
 //! ```text
 //! coordinator ── Assign: compute these inputs, and hold their rows ► a worker
 //!             ◄── WorkerReport: which inputs have rows ──────────────
@@ -29,17 +34,17 @@ use crate::results::{LoggedPart, PartKind, Row, count_errors};
 use crate::sdfs::{LocatedBlob, Placement, UploadedFile};
 use crate::types::{BlobId, FileName, JobId, WallTime};
 
-/// A part is full once it has this many rows.
+/// A Parquet file is full once it has this many rows.
 pub const PART_ROWS: u64 = 100_000;
-/// A part is full once its rows take this many bytes in memory.
+/// A Parquet file is full once its rows take this many bytes in memory.
 pub const PART_BYTES: u64 = 40 << 20;
 
-/// Returns whether a part with this many `rows`, which take `bytes` in memory, is full.
+/// Returns whether a Parquet file with this many `rows`, which take `bytes` in memory, is full.
 pub fn is_full(rows: u64, bytes: u64) -> bool {
     rows >= PART_ROWS || bytes >= PART_BYTES
 }
 
-/// What the listing knows about a [`Row`], which is everything but the model's values.
+/// What the dataset's listing knows about a [`Row`], which is everything but the model's values.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RowHead {
     /// The index of the input in its job.
@@ -50,7 +55,8 @@ pub struct RowHead {
     pub truth: Option<String>,
     /// The encoded values that the job copies from its dataset. See [`Row::kept`].
     pub kept: Option<RowBytes>,
-    /// The identity of the row in its table, with its final serial.
+    /// Identifies the input and its row across the jobs that write to one table. `None` without
+    /// `--out DIR/`.
     pub identity: Option<Identity>,
     /// Why the client could not upload the input. The worker sees only an empty file in its place.
     pub upload_error: Option<String>,
@@ -65,46 +71,47 @@ impl RowHead {
     }
 }
 
-/// Tells a worker to hold the rows of a task, instead of reporting their values.
+/// Tells a worker to keep the rows of a task in memory until it writes them itself, instead of
+/// reporting their values.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HoldOrder {
     /// When the job was submitted. After a `rebuild`, another job may get the same id.
     pub submitted: WallTime,
-    /// How often the job has dropped rows. While the worker's log has a lower count, that log may
-    /// show rows for the task's inputs that no longer exist.
+    /// How often the job has given up lost rows, to compute them again. While the worker's log has
+    /// a lower count, that log may show rows for the task's inputs that no longer exist.
     pub drop_count: u32,
 }
 
-/// The parameters that determine the schema and the metadata of a job's parts.
+/// The parameters that determine the schema and the metadata of a job's Parquet files.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartFormat {
     /// The model that has computed the rows.
     pub model: ModelKey,
     /// The columns of the rows.
     pub output: OutputSpec,
-    /// The further metadata that parts need if the job has `--out DIR/`.
+    /// The further metadata that Parquet files need if the job has `--out DIR/`.
     pub table: Option<TableFormat>,
 }
 
-/// What a part of a table records beside its columns.
+/// What a Parquet file of a table records beside its columns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TableFormat {
     /// The column of the dataset that has the inputs.
     pub input_column: Option<String>,
-    /// The length of the model's embeddings, for a part that has only error rows.
+    /// The length of the model's embeddings, for a Parquet file that has only error rows.
     pub embedding_length: Option<u32>,
 }
 
-/// Tells a worker to write rows that it holds as one part.
+/// Tells a worker to write rows that it has in memory as one Parquet file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartOrder {
     /// The job that the rows belong to.
     pub job: JobId,
-    /// Identifies the order and its part. Later orders have higher ids.
+    /// Identifies the order and its Parquet file. Later orders have higher ids.
     pub id: BlobId,
-    /// The name that the part has if it is in SDFS.
+    /// The name that the Parquet file has if it is in SDFS.
     pub name: FileName,
-    /// The inputs whose rows the part must have, in order.
+    /// The inputs whose rows the Parquet file must have, in order.
     pub inputs: Vec<Range<u32>>,
     /// The inputs that may have error rows, because the coordinator has accepted their errors.
     pub errors: Vec<Range<u32>>,
@@ -112,15 +119,15 @@ pub struct PartOrder {
     pub format: PartFormat,
     /// The file that names the labels: the job's zero-shot labels, or else its model's manifest.
     pub labels: Option<LocatedBlob>,
-    /// Where the part goes.
+    /// Where the Parquet file goes.
     pub target: PartTarget,
     /// Whether the job was cancelled, so that encoding must not take long.
     pub is_cancelled: bool,
 }
 
 impl PartOrder {
-    /// Returns the log's record of the ordered part, which has these `rows` and is stored as
-    /// `file`.
+    /// Returns the log's record of the ordered Parquet part, which has these `rows` and is stored
+    /// as `file`.
     pub fn record(&self, rows: &[Row], file: UploadedFile, kind: PartKind) -> LoggedPart {
         LoggedPart {
             job: self.job,
@@ -133,23 +140,25 @@ impl PartOrder {
     }
 }
 
-/// Where a worker stores a part.
+/// Where a worker stores a Parquet file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PartTarget {
-    /// In the job's destination, under a temporary name until the writer renames the part.
+    /// In the job's output directory, under a temporary name until the table writer renames the
+    /// Parquet file.
     Destination(StagingArea),
     /// In SDFS, on these nodes.
     Sdfs(Placement),
 }
 
-/// A destination whose writer holds the lease, and is ready to rename staged parts.
+/// An output directory in which workers may store Parquet files under temporary names, because the
+/// node that manages the table is ready to rename them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StagingArea {
     /// The directory or S3 prefix of the table: [`PartsSpec::root`](crate::parts::PartsSpec::root).
     pub root: String,
-    /// The run that the lease must belong to.
+    /// The random id of the job, which the table's lease file must contain.
     pub run: RunId,
-    /// The epoch of the lease.
+    /// The number of the table's current lease file.
     pub epoch: u32,
 }
 
@@ -160,18 +169,18 @@ pub struct PartReport {
     pub job: JobId,
     /// The id of the order that this report answers.
     pub id: BlobId,
-    /// The stored part or the failure, or `None` while the worker is still writing.
+    /// The stored Parquet file or the failure, or `None` while the worker is still writing.
     pub result: Option<Result<LoggedPart, PartFailure>>,
 }
 
-/// Why a [`PartOrder`] has led to no part.
+/// Why a [`PartOrder`] has led to no Parquet file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PartFailure {
     /// The rows of these inputs are lost, because their worker has restarted or does not answer.
     RowsLost(Vec<Range<u32>>),
     /// The rows do not fit their columns, or took too long after the job was cancelled.
     Encoding(String),
-    /// The worker cannot write to the destination.
+    /// The worker cannot write to the output directory.
     Destination(String),
     /// SDFS accepts no file at the moment, from any node.
     Placement(String),

@@ -63,7 +63,8 @@ pub struct IdempotencyKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SourceSpec {
     /// The SDFS files that [`JobSpec::dataset`] names: an uploaded dataset, or a pattern. The
-    /// coordinator changes this to [`SourceSpec::Share`] if a member shares that path.
+    /// coordinator changes this to [`SourceSpec::Share`] if a member may read that path in place
+    /// (`--share`).
     Sdfs,
     /// The path or address [`JobSpec::dataset`], which the nodes read in place.
     Share,
@@ -75,9 +76,9 @@ pub enum SourceSpec {
 /// Where the rows of a job go.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkSpec {
-    /// Into parts in SDFS: see [`results`](crate::results).
+    /// Into Parquet files in SDFS: see [`results`](crate::results).
     Sdfs,
-    /// Into the parts of a table in a destination: see [`parts`](crate::parts).
+    /// Into the Parquet files of a table in an output directory: see [`parts`](crate::parts).
     Parts(Box<PartsSpec>),
 }
 
@@ -108,7 +109,7 @@ pub struct OutputSpec {
     pub tiling: Option<Tiling>,
     /// The task of the model that runs on each box. See [`OutputSpec::of_crops`].
     pub each_box: Option<OutputKind>,
-    /// One struct column for each extra model, in the order of the models in the manifest.
+    /// One struct column for each model of `--also`, in the order of the models in the manifest.
     #[serde(deserialize_with = "since_v3")]
     pub also: Vec<ExtraColumn>,
     /// Whether there is a struct column `metadata`, which describes the image's file.
@@ -236,7 +237,7 @@ impl JobSpec {
         if let SourceSpec::Temporary(name) = &self.source { Some(name) } else { None }
     }
 
-    /// Returns the destination and its settings, if the job has `--out DIR/`.
+    /// Returns the output directory and its settings, if the job has `--out DIR/`.
     pub fn parts(&self) -> Option<&PartsSpec> {
         if let SinkSpec::Parts(parts) = &self.sink { Some(parts) } else { None }
     }
@@ -285,7 +286,7 @@ impl OutputSpec {
         !self.also.is_empty() || self.has_metadata
     }
 
-    /// Returns whether each row is small enough for the log.
+    /// Returns whether each row is small enough to be stored in the Raft log.
     pub fn has_small_rows(&self) -> bool {
         self.kind.is_classifier()
             && !self.has_ranking()

@@ -1,9 +1,9 @@
 //! *Kept columns*: the columns that a job copies from its dataset into its rows (`--keep`).
 //!
-//! No node sees all shards before the first row is computed. So each page of the listing reports
-//! the types that it has found, and the log [widens](widen) the job's types. The encoding of a kept
-//! value does not depend on the width or the unit of its type, and is converted only when a table
-//! is written.
+//! No node sees all shards before the first row is computed. So each page of the dataset's listing
+//! reports the types that it has found, and the log [widens](widen) the job's types. The encoding
+//! of a kept value does not depend on the width or the unit of its type, and is converted only when
+//! a table is written.
 //!
 //! A wider type can make an earlier value much larger: a list of nulls is small, until another row
 //! shows that its elements are structs with many fields. So a column also records the length of its
@@ -22,7 +22,8 @@ pub use self::types::{KeptField, KeptType, Representation, Slots, TimeUnit};
 
 /// An error quotes at most this many characters of a type.
 const TYPE_CHARS_MAX: usize = 120;
-/// One value has at most this many [`Slots`], which take about 32 MiB.
+/// One value that is copied from a dataset has at most this many [`Slots`] in Arrow's arrays, which
+/// take about 32 MiB.
 pub const SLOTS_MAX: usize = 1 << 21;
 
 /// A column that a job copies from its dataset into its rows. It comes from a column of a table, a

@@ -1,5 +1,10 @@
 //! Leases, which say which node owns which inputs of a job.
 //!
+//! A *shard* is a file with many inputs, such as a tar archive. A *page* is one batch of the
+//! dataset's listing. A job with `--out DIR/` is one *run* of that output table. Each of its rows
+//! has an *identity*, by which later runs recognize the input, and which includes the row's number
+//! (*serial*).
+//!
 //! ```text
 //! coordinator ── Lease: you own these inputs, and no others ──► a node, which reads and
 //!             ◄── WorkerReport: these inputs are ready ─────────  downloads ahead
@@ -26,7 +31,7 @@ use serde::{Deserialize, Serialize};
 pub enum InputRef {
     /// A version of an SDFS file.
     Stored(Blob),
-    /// A file below a share.
+    /// A file that the node reads in place, from a directory, a bucket or a URL.
     Shared(SharedFile),
 }
 
@@ -75,19 +80,21 @@ impl Input {
     }
 }
 
-/// What the rows of one run need to get their identities in its table.
+/// The values from which a job derives the identifiers of its rows in its output table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableRun {
-    /// The epoch of the run's first lease of the table, from which new serials are derived.
+    /// The number of the job's first lock file in the output table, from which the numbers of new
+    /// rows are derived.
     pub first_epoch: u32,
-    /// The index of the dataset's root among the table's roots. It is `None` for inputs whose
-    /// identities have got their root from a lookup already.
+    /// The index of the dataset's directory among the directories that the table has rows from. It
+    /// is `None` for inputs that have got this index already, when their earlier rows were looked
+    /// up.
     pub root_index: Option<u64>,
 }
 
 impl TableRun {
-    /// Returns the final identity of the input with this `index`, given its identity in the
-    /// listing.
+    /// Completes the identifier that the listing has given the input with this `index`, by adding
+    /// its dataset directory and its row number in the table.
     pub fn identify(self, listed: Identity, index: u32) -> Identity {
         let identity = self.root_index.map_or(listed, |root| listed.below_root(root));
         if !identity.lacks_serial() {
@@ -98,7 +105,7 @@ impl TableRun {
     }
 }
 
-/// Orders the updates of one node's lease in one job.
+/// Orders the updates of the set of inputs that one node owns in one job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LeaseVersion {
     /// The term of the leader that has sent the update.
@@ -134,12 +141,12 @@ pub enum LeasedRead {
         /// What the rows need for their identities, if the job has `--out DIR/`.
         run: Option<TableRun>,
     },
-    /// The inputs of the range are stored as a page in SDFS, so the node takes only the images from
+    /// The inputs of the range are listed in a file in SDFS, so the node takes only the images from
     /// this read.
     Page(ReadId),
 }
 
-/// The state of one node's lease in one job.
+/// The state of the inputs that one node owns in one job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseReport {
     /// The job that the inputs belong to.

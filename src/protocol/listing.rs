@@ -1,5 +1,11 @@
 //! Inputs that nodes read in place, from a directory or a bucket that their owners have shared.
 //!
+//! A *share* is a directory or bucket prefix that a node may read (`--share`). The *root* is the
+//! directory or bucket prefix of the job's dataset. A *page* is one batch of the dataset's listing.
+//! A *shard* is a file with many inputs, such as a tar archive. *Kept* columns and values are
+//! copied from the dataset into the rows (`--keep`). A job with `--out DIR/` is one *run* of that
+//! output table.
+//!
 //! ```text
 //!               List { after }             page
 //! coordinator ─────────────────► a node ─────────► coordinator ──► SDFS, and one log entry
@@ -36,17 +42,18 @@ use crate::selection::Selection;
 use crate::stored::{Stored, StoredFormat, since_v3};
 use crate::types::{Digest, JobId, Term};
 
-/// Maximum number of inputs in one page.
+/// Maximum number of inputs in one page of a dataset's listing.
 pub const PAGE_INPUTS_MAX: usize = 10_000;
-/// A page takes no further file once its keys, paths, labels, kept values and errors have this many
-/// bytes.
+/// A page of a dataset's listing takes no further file once its keys, paths, labels, copied dataset
+/// values and errors have this many bytes.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of shards that one page finds.
+/// Maximum number of shards that one page of a dataset's listing finds.
 pub const PAGE_SHARDS_MAX: usize = 256;
-/// Maximum number of [`Witness`]es of a job.
+/// Maximum number of sample files ([`Witness`]) by which a job's nodes verify that they see the
+/// same directory.
 pub const WITNESSES_MAX: usize = 5;
 
-/// A path below a job's root, with `/` between its components. It need not be UTF-8.
+/// A path below a job's dataset directory, with `/` between its components. It need not be UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RelativePath(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
 
@@ -95,9 +102,10 @@ pub struct ByteRange {
 /// A file as it was listed, or a range of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FilePart {
-    /// The path of the file below the job's root.
+    /// The path of the file below the job's dataset directory.
     pub path: RelativePath,
-    /// The file's stamp when it was listed. If the stamp has changed, the input gets an error row.
+    /// The file's size and version when it was listed. If they have changed, the input gets an
+    /// error row.
     pub stamp: FileStamp,
     /// The bytes to read, or `None` for the whole file.
     pub range: Option<ByteRange>,
@@ -185,12 +193,12 @@ impl Locator {
 pub struct CursorId(pub u32);
 
 impl CursorId {
-    /// The cursor that walks the root.
+    /// The cursor that walks the dataset's directory.
     pub const ROOT: CursorId = CursorId(0);
 }
 
-/// A place in a root or a shard, from which any node can continue listing it. The default is the
-/// start of the root.
+/// A place in a dataset's directory or a shard, from which any node can continue listing it. The
+/// default is the start of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// The encoded position, which is opaque to the scheduler.
@@ -230,7 +238,7 @@ pub struct ListedFile {
 }
 
 impl ListedFile {
-    /// Describes an input without a true label, kept values or an identity.
+    /// Describes an input without a true label, copied dataset values or an identity.
     pub fn new(key: String, locator: Result<Locator, String>) -> ListedFile {
         ListedFile { key, truth: None, locator, kept: None, identity: None, is_retained: false }
     }
@@ -282,7 +290,7 @@ impl Stored for Vec<ListedFile> {
 /// same directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
-    /// The path of the file below the job's root.
+    /// The path of the file below the job's dataset directory.
     pub path: RelativePath,
     /// The size and the revision of the file when it was sampled.
     pub stamp: FileStamp,
@@ -304,8 +312,8 @@ pub struct Source {
 }
 
 impl Source {
-    /// Returns whether a node with these `shares` can work on the source. For an uploaded list any
-    /// share suffices, because its entries may be anywhere.
+    /// Returns whether a node that may read the directories `shares` can work on the dataset. For
+    /// an uploaded list any share suffices, because its entries may be anywhere.
     pub fn is_within(&self, shares: &[String]) -> bool {
         shares.iter().any(|share| self.selection.uploaded.is_some() || is_below(&self.root, share))
     }
@@ -315,15 +323,15 @@ impl Source {
 /// in "cannot open /data: permission denied".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Access {
-    /// The node has the directory that the witnesses describe.
+    /// The node has the directory that was listed, as its sample files show.
     Ready,
-    /// The witnesses are missing or have changed. The node may have another directory, so it may
-    /// list only once it has read an input.
+    /// The sample files that identify the directory are missing or have changed. The node may have
+    /// another directory, so it may list only once it has read an input.
     Unconfirmed(String),
-    /// The root is a readable directory with entries, and there are no witnesses yet. Nodes that
-    /// have the same directory report the same fingerprint.
+    /// The root is a readable directory with entries, and no sample files have been chosen to
+    /// identify it yet. Nodes that have the same directory report the same fingerprint.
     Listable(Digest),
-    /// The root is not below one of the node's shares.
+    /// The dataset is not below a directory that the node may read (`--share`).
     NotShared,
     /// The root is missing, unreadable or empty, or is not the directory that was listed.
     Unusable(String),
@@ -348,7 +356,7 @@ pub struct ReadId {
 pub struct ListRequest {
     /// The job whose inputs are listed.
     pub job: JobId,
-    /// The job's root and selection, as the coordinator knows them.
+    /// The job's dataset directory and what it reads there, as the coordinator knows them.
     pub source: Source,
     /// The root or the shard to list.
     pub id: CursorId,
@@ -356,7 +364,8 @@ pub struct ListRequest {
     pub cursor: Cursor,
     /// The replicas of [`Selection::uploaded`].
     pub uploaded: Option<LocatedBlob>,
-    /// The input indexes of a lost page, if the request must list exactly as many inputs again.
+    /// The input indexes of a page of the listing that SDFS has lost, if the request must list
+    /// exactly as many inputs again.
     pub lost_inputs: Option<Range<u32>>,
     /// The id of the [`ShardRead`](crate::splits::ShardRead) that the request carries out, if any.
     pub read: Option<ReadId>,
@@ -381,7 +390,7 @@ pub struct ListedPage {
     pub outage: Option<String>,
 }
 
-/// What a page adds to the listing of its job, apart from inputs.
+/// What one page of a dataset's listing has found, apart from inputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
     /// Where the next page begins. `None` at the end of the root or the shard.
@@ -392,22 +401,24 @@ pub struct Findings {
     pub skipped: Skipped,
     /// The number of inputs that the coordinator has left out, because they have a row already.
     pub unchanged: u64,
-    /// The serials of the earlier rows that belong to the inputs and shards of the page.
+    /// The serial numbers of the earlier rows that belong to the inputs and shards of the page.
     pub claimed: Vec<Range<u64>>,
     /// The facts about the whole dataset. Only the first page of a job has them.
     pub survey: Option<Survey>,
-    /// The types of the kept columns in this page. Empty if they do not widen the job's types.
+    /// The types of the copied dataset columns in this page. Empty if they do not widen the job's
+    /// types.
     pub kept: Vec<KeptColumn>,
 }
 
-/// What the first page has learned about the whole dataset.
+/// What the first page of a listing has learned about the whole dataset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The sample files by which other nodes verify that they have the same directory.
     pub witnesses: Vec<Witness>,
     /// The number of files that the dataset's table of labels names.
     pub labelled_files: u64,
-    /// The job's selection, with the column and the types that the first shard has.
+    /// The files and columns that the job reads, with the column and the types that the first shard
+    /// has.
     pub selection: Selection,
 }
 
@@ -434,7 +445,8 @@ pub struct SharedFile {
 }
 
 impl FileStamp {
-    /// Returns whether a file that was listed with this stamp is unchanged if it now has `actual`.
+    /// Returns whether a file that was listed with this size and version is unchanged if it now has
+    /// `actual`.
     pub fn matches(self, actual: FileStamp) -> bool {
         self == actual || failpoints::is_active(Failpoint::ChangedFileIgnored)
     }

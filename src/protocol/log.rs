@@ -32,7 +32,7 @@ pub enum Change {
     Job(JobCommand),
     /// A change to the uploaded datasets.
     Dataset(DatasetCommand),
-    /// A change to the publications of models that are in progress.
+    /// The start or the end of a client's attempt to add a model to the cluster.
     Publication(PublicationCommand),
 }
 

@@ -1,5 +1,8 @@
 //! Membership messages: SWIM datagrams over UDP, and join, sync and probe requests over TCP.
 //!
+//! A *view* is one node's list of the live members. A *monitor* is a member that pings another
+//! member. A *storage id* identifies a node's data directory.
+//!
 //! Members send datagrams every second, so sender and recipient are identified by short hashes
 //! rather than by name. "SWIM" is Das, Gupta and Motivala, *SWIM: Scalable Weakly-consistent
 //! Infection-style Process Group Membership Protocol*.
@@ -421,7 +424,7 @@ pub enum JoinRefusal {
          so start it with an empty --data-dir"
     )]
     Invalid,
-    /// `join --new` on a worker.
+    /// `join --new` was typed on a node with `--worker`, which never votes.
     #[error(
         "a worker cannot begin a cluster, because it never votes: begin it on a node without \
          --worker, and then type `join` here"

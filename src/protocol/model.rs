@@ -1,4 +1,7 @@
 //! Published models, and their files in SDFS.
+//!
+//! To *publish* a model is to store its files in SDFS and register it under a name, so that jobs
+//! can use it. Its *manifest* is the TOML file that describes it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,18 +21,18 @@ pub struct ModelKey {
     pub digest: Digest,
 }
 
-/// The properties of a model that determine its rows, by which runs of one table are compared. They
-/// exclude names, paths, comments and the exporter's version.
+/// The properties of a model that determine its rows, by which jobs that write to the same output
+/// table are compared. They exclude names, paths, comments and the exporter's version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelIdentity {
-    /// A digest or a short value for each aspect, under the name that a refusal shows, such as
-    /// `weights`.
+    /// A digest or a short value for each property of the model, under the name that an error about
+    /// a mismatch shows, such as `weights`.
     pub aspects: BTreeMap<String, String>,
     /// The model's commit on Hugging Face, if it came from there. Only `aspects` are compared.
     pub commit: Option<HubCommit>,
     /// The commit on Hugging Face of the model of `--each-box`, if it came from there.
     pub each_box_commit: Option<HubCommit>,
-    /// The commits of the extra models that came from the hub, by their columns.
+    /// The commits of the models of `--also` that came from Hugging Face, by their columns.
     #[serde(default, deserialize_with = "crate::stored::since_v3")]
     pub also_commits: BTreeMap<String, HubCommit>,
 }
@@ -69,7 +72,7 @@ impl From<&Blob> for FileRef {
     }
 }
 
-/// The origin of a published model.
+/// Where a model that is registered in the cluster has come from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ModelOrigin {
     /// The model directory of a node.
@@ -94,7 +97,9 @@ pub enum ModelOrigin {
 }
 
 impl ModelOrigin {
-    /// Returns whether the model may come from a checkpoint, whose text tower only Python can run.
+    /// Returns whether dlc may have exported the model to ONNX itself, from a repository on Hugging
+    /// Face or a local checkpoint. Zero-shot labels need such an origin, because they are embedded
+    /// by the original model's text encoder, in Python.
     pub fn may_be_exported(&self) -> bool {
         matches!(self, ModelOrigin::Hub(_) | ModelOrigin::Checkpoint(_))
     }
@@ -191,7 +196,7 @@ impl FromStr for OutputKind {
     }
 }
 
-/// The metadata of a published model.
+/// The metadata of a model that is stored in SDFS and registered for use by jobs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Model {
     /// The name that the model is published under.

@@ -1,5 +1,11 @@
 //! Jobs whose rows the cluster writes as Parquet *parts*, into a directory or a prefix in a bucket.
 //!
+//! That directory or prefix is the *destination*. Its *lease* is a lock file whose number (*epoch*)
+//! rises with each acquisition. To *stage* a part is to store it there under a temporary name. A
+//! *serial* is the number that identifies a row in the table. A *result* is a row that is not an
+//! error. A result is *stale* if it stays in the table although the run could not confirm its
+//! input. *Kept* columns and values are copied from the dataset into the rows (`--keep`).
+//!
 //! ```text
 //! workers ── stage their parts ──► the destination ◄── renames them ── the writer
 //!    │                                                                  ▲     │
@@ -37,13 +43,14 @@ use crate::stored::{from_v2, since_v3};
 use crate::types::{BlobId, Digest, JobId, NodeId};
 use crate::{encode, v2};
 
-/// The destination of a job with `--out DIR/`, and the settings that are compared with earlier
+/// The output directory of a job with `--out DIR/`, and the settings that are compared with earlier
 /// runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsSpec {
     /// The destination: an absolute path or `s3://BUCKET/PREFIX`, normalized like a source's root.
     pub root: String,
-    /// The id that distinguishes this job from all jobs, of any cluster, with the same destination.
+    /// The id that distinguishes this job from all jobs, of any cluster, with the same output
+    /// directory.
     pub run: RunId,
     /// The digest of the zero-shot labels. Their embeddings are not compared, because those differ
     /// between processors.
@@ -84,7 +91,7 @@ impl FromStr for TableChange {
     }
 }
 
-/// A random number that identifies a *run*: one job in the history of a destination.
+/// A random number that identifies a *run*: one job in the history of an output directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub u64);
 
@@ -94,27 +101,31 @@ impl fmt::Display for RunId {
     }
 }
 
-/// What a writer has found in a destination that it has accepted.
+/// What a table writer has found in an output directory that it has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opened {
-    /// The epoch of the run's first lease. The parts of earlier runs have lower epochs.
+    /// The number of the job's first lease (lock file) of the table. The files of earlier jobs have
+    /// lower numbers.
     pub first_epoch: u32,
-    /// The tag in the names of all parts of the table.
+    /// The hash of the table's first settings, which is in the names of all Parquet files of the
+    /// table.
     pub tag: SettingsTag,
-    /// The input column and the kept columns of the parts of earlier runs, if there are such parts.
+    /// The input column and the copied dataset columns of the Parquet parts of earlier runs, if
+    /// there are such parts.
     pub earlier_columns: Option<SourceColumns>,
     /// For a job over SDFS files, a bitmap of the files whose earlier row is up to date.
     #[serde(with = "crate::bytes")]
     pub unchanged_files: Arc<[u8]>,
     /// For a job over SDFS files, a bitmap of the files of which only the true label has changed.
     pub retained_files: Vec<u8>,
-    /// For a job over SDFS files, the serials of the earlier rows that belong to its files.
+    /// For a job over SDFS files, the serial numbers of the earlier rows that belong to its files.
     pub claimed: Vec<Range<u64>>,
     /// The format in which earlier runs have read the same dataset. It keeps a stray file from
     /// changing which files of a directory are inputs.
     #[serde(deserialize_with = "since_v3")]
     pub earlier_format: Option<Format>,
-    /// The index of the dataset's root among the table's roots. See [`Identity::root_index`].
+    /// The index of the dataset's directory among the directories that the table has rows from. See
+    /// [`Identity::root_index`].
     #[serde(deserialize_with = "since_v3")]
     pub root_index: u64,
     /// For a job over SDFS files, the earlier rows that its new rows replace, in input order.
@@ -122,17 +133,17 @@ pub struct Opened {
     pub replaced: Vec<ReplacedRows>,
 }
 
-/// Consecutive inputs whose earlier rows have consecutive serials.
+/// Consecutive inputs whose earlier rows have consecutive serial numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedRows {
     /// The indexes that the inputs have once the unchanged files are left out.
     pub inputs: Range<u32>,
-    /// The serial of the first input's row.
+    /// The serial number of the first input's row.
     pub first_serial: u64,
 }
 
 /// The columns of a dataset that a run reads, as its listing has resolved them. Later runs use the
-/// same columns, so that all parts have one schema.
+/// same columns, so that all Parquet files have one schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceColumns {
     /// The column with the inputs. See [`Selection::column`](crate::selection::Selection::column).
@@ -149,12 +160,12 @@ pub struct PartsSummary {
     pub rows: u64,
     /// The number of error rows, which `rows` includes.
     pub errors: u64,
-    /// The digest of the names and sizes of all parts. See [`PartFile::fingerprint`].
+    /// The digest of the names and sizes of all Parquet files. See [`PartFile::fingerprint`].
     pub fingerprint: Digest,
     /// What the run has changed, if it has completed.
     #[serde(default)]
     pub run: Option<Box<RunSummary>>,
-    /// The size of all parts together. It is 0 for a job of release 0.2.
+    /// The size of all Parquet files together. It is 0 for a job of release 0.2.
     #[serde(default, deserialize_with = "since_v3")]
     pub bytes: u64,
 }
@@ -173,8 +184,8 @@ pub struct RunSummary {
     pub errors: Tally,
     /// The earlier results that stay although the run has not confirmed them.
     pub stale: Tally,
-    /// The number of stale results that stay only because the table would shrink too much. The
-    /// inputs of the other stale results could not be examined or read.
+    /// The number of results of vanished inputs that stay only because the table would shrink too
+    /// much. `stale` includes them, beside the results whose inputs could not be examined or read.
     #[serde(default, deserialize_with = "since_v3")]
     pub protected: u64,
     /// Whether the table keeps the rows of vanished inputs. The removed results are then results
@@ -193,11 +204,12 @@ impl RunSummary {
 
 impl PartsSummary {
     /// Returns an error message if a completed run counts as failed, because its dataset is empty
-    /// or all results of the table are stale.
+    /// or none of the inputs of the table's results could be read.
     pub fn failure(&self) -> Option<String> {
         let run = self.run.as_ref()?;
         let stale = run.stale.total();
-        // The dataset of protected results is readable, and the user may want it to be this small.
+        // If results stay only because the table would shrink too much, the dataset is readable,
+        // and the user may want it to be this small.
         if stale > 0 && stale + self.errors == self.rows && run.protected == 0 {
             let reason = "all results of the table are stale, because none of their inputs could be \
                           read. No result is lost: restore the dataset, and run the command again";
@@ -212,18 +224,18 @@ impl PartsSummary {
     }
 }
 
-/// A part, as a listing of its destination shows it.
+/// A Parquet file, as a listing of its output directory shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartFile {
-    /// The file name, by which older parts sort first.
+    /// The file name, by which older Parquet parts sort first.
     pub name: PartName,
     /// The size of the file in bytes.
     pub bytes: u64,
 }
 
 impl PartFile {
-    /// Identifies a table by its sorted `parts`. A part is rewritten only to add or remove rows, or
-    /// to change its schema, which changes its size.
+    /// Identifies a table by its sorted `parts`. A Parquet part is rewritten only to add or remove
+    /// rows, or to change its schema, which changes its size.
     pub fn fingerprint(parts: &[PartFile]) -> Digest {
         Digest::of(&encode(&parts))
     }
@@ -232,7 +244,7 @@ impl PartFile {
 /// How far a job with `--out DIR/` has come in writing its table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsProgress {
-    /// Whether a writer has accepted the destination. No work starts before that.
+    /// Whether a table writer has accepted the output directory. No work starts before that.
     pub is_open: bool,
     /// The number of inputs so far that are not computed, because they have a row.
     pub unchanged: u64,
@@ -253,63 +265,70 @@ impl PartsProgress {
     }
 }
 
-/// A log entry about the writer of a job's table. Only the coordinator proposes it.
+/// A log entry about the node that manages a job's output table. Only the coordinator proposes it
+/// to the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriterEvent {
-    /// This node becomes the writer of the next generation.
+    /// This node takes over the management of the output table, with the next generation number.
     Assigned(NodeId),
-    /// The destination is accepted, and the job starts.
+    /// The output directory is accepted, and the job starts.
     Opened(Opened),
-    /// These parts are in the table, so their rows are final.
+    /// These Parquet files are in the table, so their rows are final.
     Written(Vec<BlobId>),
     /// Nothing more is written. `None` if a job that was cancelled or has failed leaves no table.
     Closed(Option<PartsSummary>),
-    /// These staged parts are gone, so their rows must be computed again.
+    /// These temporary Parquet files have vanished before they were renamed into the table, so
+    /// their rows must be computed again.
     Lost(Vec<BlobId>),
 }
 
-/// The status of a table's writer, which its node includes in its reports to the coordinator.
+/// The status of the node that manages a job's output table, which that node includes in its
+/// reports to the coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriterStatus {
-    /// The number of this writer among the writers that the log has assigned to the job.
+    /// Counts the nodes that the Raft log has assigned to manage the job's table, up to this node.
     pub generation: u32,
-    /// What the writer has found in the destination. Reported until the log has recorded it.
+    /// What the table writer has found in the output directory. Reported until the log has recorded
+    /// it.
     pub opened: Option<Opened>,
-    /// The pending parts that the writer has added to the table.
+    /// The pending Parquet files that the writer has added to the table.
     pub written: Vec<BlobId>,
-    /// The pending parts whose staged files are gone or unreadable.
+    /// The committed Parquet files whose temporary copies are gone or unreadable.
     pub lost: Vec<BlobId>,
-    /// The epoch of the writer's lease, while workers may stage parts in the destination.
+    /// The number of the table's current lease file, while workers may store their Parquet files in
+    /// the output directory. Otherwise `None`.
     pub staging_epoch: Option<u32>,
-    /// Whether the writer is working, waiting, failing or finished.
+    /// Whether the table writer is working, waiting, failing or finished.
     pub activity: WriterActivity,
 }
 
-/// What a writer is doing. Each reason is a full message, without the name of the node.
+/// What a table writer is doing. Each reason is a full message, without the name of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriterActivity {
     /// Nothing is wrong.
     #[default]
     Working,
-    /// The writer waits for the lease of another run to expire.
+    /// The table writer waits for the lease of another run to expire.
     Waiting(String),
-    /// The storage has failed or is full. The writer tries again, and another node may do better.
+    /// The storage has failed or is full. The table writer tries again, and another node may do
+    /// better.
     Failing(String),
-    /// This node may not write to the destination, but another node might.
+    /// This node may not write to the output directory, but another node might.
     Denied(String),
-    /// The job must not write to the destination, from any node. This is final.
+    /// The job must not write to the output directory, from any node. This is final.
     Refused(String),
-    /// The writer has finished. This is final.
+    /// The table writer has finished. This is final.
     Closed(Option<PartsSummary>),
 }
 
-/// Asks the writer of a job which inputs of the next page have a row from an earlier run.
+/// Asks the node that manages a job's output table which inputs of the listing's next page have a
+/// row from an earlier run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LookupRequest {
     /// The job whose writer is asked.
     pub job: JobId,
-    /// The number of pages that the job has listed before. The reply depends on the rows that those
-    /// pages have claimed.
+    /// The number of pages that the job has listed before. The reply depends on the rows that are
+    /// already matched with the inputs of those pages.
     pub page_number: u64,
     /// The inputs of the page, and then its shards.
     pub inputs: Vec<NamedIdentity>,
@@ -339,7 +358,7 @@ pub struct LookupReply {
     pub job: JobId,
     /// The [digest](LookupRequest::digest) of the request that this reply answers.
     pub request: Digest,
-    /// One verdict for each input of the request, in order.
+    /// One result for each input of the request, in order.
     pub verdicts: Vec<Verdict>,
 }
 
@@ -348,8 +367,8 @@ pub struct LookupReply {
 pub struct Verdict {
     /// How the input compares with its earlier rows.
     pub state: InputState,
-    /// The serials of the earlier rows that the input keeps or replaces. A row that no input claims
-    /// in this way belongs to a vanished input.
+    /// The serial numbers of the earlier rows that the input keeps or replaces. A row that no input
+    /// claims in this way belongs to a vanished input.
     pub claimed: Range<u64>,
     /// The identity and the name that the input's row must have, if the input is in a shard that
     /// the table knows under another name.
@@ -362,7 +381,8 @@ pub struct Verdict {
 pub enum InputState {
     /// The row is up to date, so the job leaves the input out.
     Unchanged,
-    /// The result is up to date, and gets the input's new name, true label and kept values.
+    /// The result is up to date, and gets the input's new name, true label and copied dataset
+    /// values.
     Retained,
     /// The input has no earlier row.
     New,

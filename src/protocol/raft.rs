@@ -26,6 +26,7 @@ impl Payload {
     pub fn size(&self) -> usize {
         match self {
             Payload::Empty => 0,
+            // The 20 bytes roughly cover a voter's storage id and the length of its name.
             Payload::Voters(voters) => voters.iter().map(|v| v.node.as_str().len() + 20).sum(),
             Payload::Command(command) => command.len(),
         }

@@ -1,4 +1,5 @@
-//! Removes the secrets from the entry of a list, before a log, a summary or a report shows it.
+//! Removes the secrets from an entry of a list of image addresses, before a log, a summary or a
+//! report shows it.
 //!
 //! Scraped lists have addresses without a scheme, with a missing slash, or with a password that is
 //! not escaped. Such an entry is taken for a path, and may appear behind the directory of its list.

@@ -1,5 +1,8 @@
 //! How the results of a job are stored in SDFS.
 //!
+//! A job with `--out DIR/` keeps its rows in that directory (its *destination*) instead, which one
+//! node manages (the *writer*).
+//!
 //! The rows are in immutable Parquet files called *parts*. A part has rows in input order, but the
 //! parts of several workers interleave. The file `JOB.csv` holds the [`ResultSummary`], and is
 //! written last.
@@ -20,17 +23,18 @@ use crate::stored::{Stored, StoredFormat, since_v3};
 use crate::types::{FileName, JobId};
 use crate::v2;
 
-/// Returns the name of the page of inputs that follows `number` earlier pages.
+/// Returns the SDFS name of the page of the dataset's listing that follows `number` earlier pages.
 pub fn page_name(job: JobId, number: u64) -> FileName {
     FileName::for_job_part(job, &format!("inputs-{number:010}"))
 }
 
-/// Returns the prefix of the names of all parts that are the results of `job`.
+/// Returns the prefix of the names of all Parquet files that are the results of `job`.
 pub fn stored_parts_prefix(job: JobId) -> FileName {
     FileName::for_job_part(job, "rows-")
 }
 
-/// The range of input indexes that a part covers, and its row count. Both are in the part's name.
+/// The range of input indexes that a Parquet part covers, and its row count. Both are in the part's
+/// name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RowSpan {
     /// The input index of the first row.
@@ -51,13 +55,14 @@ impl RowSpan {
         RowSpan { first: inputs[0].start, last: inputs[inputs.len() - 1].end - 1, rows }
     }
 
-    /// Returns the name of the part that has these rows of the results of `job`.
+    /// Returns the name of the Parquet file that has these rows of the results of `job`.
     pub fn part_name(self, job: JobId) -> FileName {
         let RowSpan { first, last, rows } = self;
         FileName::for_job_part(job, &format!("rows-{first:010}-{last:010}-{rows}.parquet"))
     }
 
-    /// Returns the name of a file that is in SDFS only until the writer of `job` has read it.
+    /// Returns the name of a file that is in SDFS only until the node that manages the output table
+    /// of `job` has read it.
     pub fn pending_name(self, job: JobId) -> FileName {
         FileName::for_job_part(job, &format!("pending-{:010}", self.first))
     }
@@ -116,17 +121,17 @@ impl Stored for Vec<Row> {
     const FORMAT: StoredFormat = StoredFormat { name: "list of rows", tag: *b"row" };
 }
 
-/// The log's record of a part. It is ignored whole if it overlaps an earlier part.
+/// The log's record of a Parquet part. It is ignored whole if it overlaps an earlier part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedPart {
     /// The job that the rows belong to.
     pub job: JobId,
-    /// The file with the rows. A staged part has no replicas, and its digest is computed over only
-    /// its header and index.
+    /// The file with the rows. A file in the output directory has no replicas, and its digest is
+    /// computed over only its header and index.
     pub file: UploadedFile,
-    /// The indexes of the inputs that have a row in the part.
+    /// The indexes of the inputs that have a row in the Parquet file.
     pub inputs: Vec<Range<u32>>,
-    /// The part's error rows, counted by cause.
+    /// The Parquet file's error rows, counted by cause.
     pub errors: Tally,
     /// How the rows compare with the ground truth.
     pub accuracy: Accuracy,
@@ -138,18 +143,19 @@ pub struct LoggedPart {
 /// Where the file of a [`LoggedPart`] is, and what it has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PartKind {
-    /// A Parquet file in SDFS. If the job has a destination, its writer copies the file there.
+    /// A Parquet file in SDFS. If the job has an output directory, its writer copies the file
+    /// there.
     #[default]
     Stored,
-    /// A Parquet file in the destination, which the job's writer renames.
+    /// A Parquet file in the output directory, which the job's table writer renames.
     Staged {
-        /// The epoch of the table's lease under which the worker has staged the file.
+        /// The number of the table's lease under which the worker has written the file.
         epoch: u32,
         /// The size of the file's header and index. The header has the digest of the rest.
         head_bytes: u64,
     },
-    /// An SDFS file with [`Row`]s for which no model has run. The job's writer
-    /// decides whether each keeps an earlier result, or is an error row.
+    /// An SDFS file with [`Row`]s for which no model has run. The job's table writer decides
+    /// whether each keeps an earlier result, or is an error row.
     Deferred,
 }
 
@@ -192,9 +198,9 @@ pub struct ResultSummary {
     pub labelled_files: u64,
     /// Where the job's input files were.
     pub location: FileLocation,
-    /// The number of rows in all parts.
+    /// The number of rows in all Parquet files.
     pub rows: u64,
-    /// The table that the job has left, if it has written parts.
+    /// The table that the job has left, if it has written Parquet files.
     pub table: Option<PartsSummary>,
     /// The number of listed directory entries that were not inputs.
     pub skipped: u64,

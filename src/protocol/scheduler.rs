@@ -1,5 +1,11 @@
 //! Inference jobs: the log commands that change them, and the messages between the leader and the
 //! workers. Every node is a worker.
+//!
+//! A node's *lease* is the set of a job's inputs that it owns. A *split* is a range of inputs that
+//! the Raft log records together. A *page* is one batch of the dataset's listing. A worker *holds*
+//! rows in memory until it writes them as a Parquet file, a *part*. The *writer* is the node that
+//! manages a job's output table. A *control* is an input that is read again to tell an outage from
+//! a bad file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -24,12 +30,14 @@ use crate::stages::StageTimes;
 use crate::stored::since_v3;
 use crate::types::{BlobId, JobId, ModelName, NodeId, Term, WallTime};
 
-/// A row in the log. Only small rows go there, and workers [hold](crate::held) all other rows.
+/// A row in the log. Only small rows go there, and workers [hold](crate::held) all other rows in
+/// memory until they write them to Parquet files.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
     /// The row itself, or its error.
     Small(Outcome),
-    /// A row that equals an earlier row of its job, except for its last four bytes.
+    /// A row that equals an earlier row of its job, except for its last four bytes, such as the
+    /// confidence after the same label.
     Compressed {
         /// The index of the row's prefix among the job's distinct prefixes, in order of first use.
         prefix: u32,
@@ -56,14 +64,15 @@ pub struct FinishedTask {
     pub warnings: Tally,
     /// The rows by input index. A second row for the same input is ignored.
     pub rows: Vec<(u32, LoggedRow)>,
-    /// Inputs that the task has read, to become the job's newest [`ControlInput`]s. Usually empty.
+    /// Inputs that the task has read, which later tasks can read again to tell an outage from a bad
+    /// file. Usually empty.
     pub controls: Vec<ControlInput>,
     /// The rows that stay on the node.
     #[serde(deserialize_with = "since_v3")]
     pub held: HeldByTask,
 }
 
-/// The rows of one task that its node [holds](crate::held).
+/// The rows of one task that its node [holds](crate::held) in memory and has not written yet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HeldByTask {
     /// The inputs of the rows. An input that already has a row is ignored.
@@ -80,14 +89,15 @@ pub struct HeldByTask {
 pub struct ControlInput {
     /// The index of the input in its job.
     pub index: u32,
-    /// Where the image is. It is stored here because the log may have dropped the input's split.
+    /// Where the image is. It is stored here because the log may have forgotten the range of inputs
+    /// that contains it.
     pub content: InputRef,
 }
 
 /// A change to the jobs or the published models. Every member applies it in log order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JobCommand {
-    /// Publishes a model, replacing any earlier model with the same name.
+    /// Registers a model for use by jobs, replacing any earlier model with the same name.
     Publish {
         /// The model. Its files must be in the catalog.
         model: Model,
@@ -106,24 +116,26 @@ pub enum JobCommand {
     /// Adds a page of inputs, like [`JobCommand::AddSplits`]. Only [release 0.2](crate::v2) logs
     /// it.
     AddPage(Box<LoggedPage>),
-    /// Stores a part of a job's rows. Only the coordinator proposes it.
+    /// Records a Parquet file with rows of a job. Only the coordinator proposes it to the Raft log.
     CommitPart(LoggedPart),
     /// Removes the rows that are lost with a file of a job, so that their inputs have none. Only
-    /// the coordinator proposes it.
+    /// the coordinator proposes it to the Raft log.
     DropRows {
         /// The job that has lost the file.
         job: JobId,
-        /// The lost file: a part, or a page of inputs whose rows are not in committed parts yet.
+        /// The lost file: a Parquet part, or a page of inputs whose rows are not in committed parts
+        /// yet.
         file: BlobId,
     },
-    /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it.
+    /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it to
+    /// the Raft log.
     Fail {
         /// The job that cannot go on.
         job: JobId,
         /// What went wrong, and what to do.
         reason: String,
     },
-    /// Records the rows of finished tasks. Only the coordinator proposes it.
+    /// Records the rows of finished tasks. Only the coordinator proposes it to the Raft log.
     TasksFinished(Vec<FinishedTask>),
     /// Pauses, resumes, cancels or reweights a job.
     Control {
@@ -132,7 +144,8 @@ pub enum JobCommand {
         /// What the user has asked for.
         control: JobControl,
     },
-    /// Ends a job whose rows are all in committed parts. Only the coordinator proposes it.
+    /// Ends a job whose rows are all in committed Parquet files. Only the coordinator proposes it
+    /// to the Raft log.
     Completed {
         /// The job that moves to the history.
         job: JobId,
@@ -143,18 +156,19 @@ pub enum JobCommand {
     },
     /// Cancels all unfinished jobs.
     CancelAll,
-    /// Records a step in writing the parts of a job. Only the coordinator proposes it.
+    /// Records a step in writing the Parquet files of a job. Only the coordinator proposes it to
+    /// the Raft log.
     Writer {
-        /// The job whose parts are written.
+        /// The job whose Parquet files are written.
         job: JobId,
-        /// The generation of the writer that the event concerns. The event is ignored unless this
-        /// is the job's current generation.
+        /// Counts the nodes that have managed the job's table, up to the node that the event
+        /// concerns. The event is ignored if the table has been reassigned since.
         generation: u32,
         /// What has happened.
         event: WriterEvent,
     },
     /// Removes rows that a worker will never write, so that their inputs have none. Only the
-    /// coordinator proposes it.
+    /// coordinator proposes it to the Raft log.
     DropHeldRows {
         /// The job that has lost the rows.
         job: JobId,
@@ -163,7 +177,7 @@ pub enum JobCommand {
         /// The inputs of the rows.
         inputs: Vec<Range<u32>>,
     },
-    /// Adds inputs to jobs. Only the coordinator proposes it.
+    /// Adds inputs to jobs. Only the coordinator proposes it to the Raft log.
     AddSplits(Vec<LoggedSplit>),
 }
 
@@ -217,7 +231,8 @@ pub struct Assignment {
     pub inputs: InputSet,
     /// An input to read again as a test of the source, with the nodes that have a replica of it.
     pub control: Option<(ControlInput, Vec<NodeId>)>,
-    /// How many [`TaskReport::controls`] the job needs.
+    /// How many readable inputs the node should report in [`TaskReport::controls`], for later tests
+    /// of the source.
     pub controls_wanted: u8,
     /// The order to keep the rows on the node. `None` if the job's rows go into the log.
     pub hold: Option<HoldOrder>,
@@ -252,7 +267,8 @@ pub struct TaskReport {
     pub rows: Vec<RowBytes>,
     /// The size in bytes of the rows that the node [holds](crate::held) instead of reporting them.
     pub held_bytes: u64,
-    /// The inputs that have failed. Another node can try them without reading their whole split.
+    /// The inputs that have failed. Another node can try them without reading the whole range of
+    /// inputs around them.
     pub failures: Vec<(Arc<Input>, Outcome)>,
     /// The inputs with more tiles or boxes than fit into one task.
     pub unfinished: InputSet,
@@ -260,7 +276,8 @@ pub struct TaskReport {
     pub regions_left: u32,
     /// What the task shows about the job's source.
     pub reads: ReadOutcomes,
-    /// Some of the computed inputs, to become the job's newest [`ControlInput`]s.
+    /// Some of the computed inputs, which later tasks can read again to tell an outage from a bad
+    /// file.
     pub controls: Vec<ControlInput>,
     /// How long the task has waited for files from other nodes.
     pub waited: Duration,
@@ -268,7 +285,7 @@ pub struct TaskReport {
     pub duration: Duration,
     /// The time that the task has spent in each stage.
     pub stages: StageTimes,
-    /// The rows that may mislead, by the text that says why and what to do.
+    /// The rows that have caused a warning, by the text that says why and what to do.
     pub warnings: BTreeMap<String, WarnedRows>,
 }
 
@@ -321,15 +338,15 @@ pub struct WorkerStatus {
     pub parallelism: u16,
     /// Whether the node runs models and decoders without their sandbox.
     pub is_unconfined: bool,
-    /// The directories that the node shares.
+    /// The directories that the node may read in place (`--share`).
     pub shares: Vec<String>,
     /// The node's access to the directory of each job that reads in place, once it is known.
     pub sources: BTreeMap<JobId, Access>,
-    /// The directories and S3 addresses below which the node may write parts.
+    /// The directories and S3 addresses below which the node may write Parquet files.
     pub writable: Vec<String>,
-    /// The status of each table writer on the node.
+    /// The status of each output table that the node manages.
     pub writers: BTreeMap<JobId, WriterStatus>,
-    /// The jobs of which this process holds rows, or has held some.
+    /// The jobs of which this process has unwritten rows in memory, or has had some.
     pub held_jobs: BTreeSet<JobId>,
     /// Whether the node is about to stop or to leave. It wants no further task, and waits for
     /// [`SchedulerMessage::Drained`].
@@ -342,7 +359,8 @@ pub type DeviceName = Arc<str>;
 /// Why a node failed to load a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoadFailure {
-    /// The model's files could not be read, or its runner was killed. A retry may succeed.
+    /// The model's files could not be read, or the subprocess that runs it was killed. A retry may
+    /// succeed.
     Unavailable(String),
     /// The model was rejected, and a retry will probably fail too.
     Refused(String),
@@ -379,8 +397,8 @@ pub enum SchedulerMessage {
     List(ListRequest),
     /// To the leader: a `List` request, and the page that it has produced.
     Listed(ListRequest, Box<ListedPage>),
-    /// To the writer of a job: look up inputs among the rows of earlier runs. Retransmitted until
-    /// the reply arrives.
+    /// To the node that manages a job's output table: look up inputs among the rows of earlier
+    /// runs. Retransmitted until the reply arrives.
     Lookup(LookupRequest),
     /// To the leader: the reply to `Lookup`.
     LookupReply(LookupReply),
@@ -391,10 +409,11 @@ pub enum SchedulerMessage {
     ReadShards(ReadOrder),
     /// To the leader: replies to `ReadShards`.
     ShardsRead(JobId, Vec<ReadReply>),
-    /// To a worker: write held rows as a part. Retransmitted until a report has the result.
+    /// To a worker: write rows from its memory as a Parquet file. Retransmitted until a report has
+    /// the result.
     WritePart(Box<PartOrder>),
     /// To the leader: the reply to `WritePart`.
     PartReport(Box<PartReport>),
-    /// To a draining worker: its rows are stored, so it may go.
+    /// To a worker that is about to stop or to leave: its rows are stored, so it may go.
     Drained,
 }

@@ -1,5 +1,8 @@
 //! SDFS: the log commands that change the catalog, and the replication messages between the leader
 //! and the replica holders.
+//!
+//! A *blob* is the content of one version of an SDFS file, and the *catalog* is the replicated list
+//! of all files. The command `rebuild` recovers a cluster that has permanently lost its quorum.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,16 +36,18 @@ pub enum CatalogCommand {
     Put(Vec<UploadedFile>),
     /// Deletes all versions of these files. A later put continues their version numbers.
     Delete(Vec<FileName>),
-    /// Updates replica sets. Only the coordinator proposes it.
+    /// Updates replica sets. Only the coordinator proposes it to the Raft log.
     ChangeReplicas(Vec<ReplicaChange>),
-    /// Ends a `rebuild`, which has adopted every file that it found.
+    /// Ends the recovery from a lost quorum (`rebuild`), which has added every file on the members'
+    /// disks to the catalog.
     EndRebuild,
     /// Adds files that members still have on disk and that the catalog may have lost.
     Adopt(Vec<UploadedFile>),
     /// From now on, retains only this many of the newest versions of each file. `None` retains all.
     SetRetention(Option<u64>),
-    /// Begins a `rebuild`. The catalog may be incomplete, so until `EndRebuild` client writes are
-    /// refused, and no member deletes a replica of a blob that the catalog does not know.
+    /// Begins the recovery from a lost quorum (`rebuild`). The catalog may be incomplete, so until
+    /// `EndRebuild` client writes are refused, and no member deletes a replica of a blob that the
+    /// catalog does not know.
     BeginRebuild,
 }
 
@@ -118,7 +123,7 @@ pub enum SdfsMessage {
     PullProgress(u64),
 }
 
-/// The placement of one file of an upload.
+/// The id and the target nodes that the coordinator has chosen for one file of an upload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The id to upload the file under.

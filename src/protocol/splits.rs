@@ -1,5 +1,9 @@
 //! Splits, the units in which the log records the inputs of a job.
 //!
+//! A *shard* is a file with many inputs, such as a tar archive. The *root* is the directory or
+//! bucket prefix of the job's dataset. A *cursor* is a position in a root or a shard, from which
+//! any node can continue to list it.
+//!
 //! A *split* is a range of consecutive input indexes, together with a way to find those inputs.
 //!
 //! | kind of split | where its inputs are found |
@@ -27,15 +31,16 @@ use crate::listing::{Cursor, CursorId, Findings, ListedFile, ListedPage, ReadId,
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::types::{Digest, JobId};
 
-/// The log's record of a new split. Its inputs get the next free indexes of its job. The record is
-/// ignored unless it begins at a current cursor.
+/// The Raft log's record of a new range of inputs. Its inputs get the next free indexes of its job.
+/// The record is ignored unless it begins where the listing of its directory or shard currently
+/// stands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedSplit {
     /// The job that gains the inputs.
     pub job: JobId,
-    /// The root or the shard that the split is from.
+    /// The dataset directory or the shard that the inputs are from.
     pub id: CursorId,
-    /// Where the split begins.
+    /// The position in the directory or shard at which the range of inputs begins.
     pub cursor: Cursor,
     /// The number of inputs, which may be 0.
     pub count: u32,
@@ -51,7 +56,7 @@ pub enum SplitContent {
     /// The inputs are listed in a *page*, which is a file in SDFS.
     Page {
         /// The number of the job's earlier pages. The page is ignored unless it is the next page,
-        /// because its lookup in a repeated run depends on all earlier pages.
+        /// because matching its inputs with the rows of earlier jobs depends on all earlier pages.
         number: u64,
         /// The encoded [`ListedPage::files`], unless there are none.
         file: Option<UploadedFile>,
@@ -74,13 +79,13 @@ pub struct ShardRead {
     pub needs_page: bool,
 }
 
-/// All reads of one job that a node must make or remember. The node forgets any other read, so the
-/// message may be lost or repeated.
+/// All reads of one job's shards that a node must make or remember. The node forgets any other
+/// read, so the message may be lost or repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadOrder {
     /// The job whose shards are read.
     pub job: JobId,
-    /// The job's root, as the coordinator knows it.
+    /// The job's dataset directory, as the coordinator knows it.
     pub source: Source,
     /// The replicas of the list of inputs, if the client has uploaded that list.
     pub uploaded: Option<LocatedBlob>,
@@ -98,7 +103,7 @@ pub struct ReadReply {
     /// What the node has found. With a summary, the page has only its first input.
     pub page: ListedPage,
     /// The count and digest of the inputs, if any node can find the same inputs in the shard, so
-    /// that they need not be stored as a page.
+    /// that no list of them must be stored in SDFS.
     pub summary: Option<RangeSummary>,
 }
 

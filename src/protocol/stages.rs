@@ -24,7 +24,7 @@ pub enum Stage {
     Reading,
     /// Decoding and resizing, averaged over the compute threads.
     Decoding,
-    /// The model ran, averaged over its runners.
+    /// The model ran, averaged over the subprocesses that run it.
     Inference,
     /// The node waited for its next task: for the coordinator, the client, or the job's output.
     Waiting,
@@ -47,7 +47,7 @@ pub struct StageTimes {
     micros: [u64; Stage::ALL.len()],
     /// Whether a model ran on a GPU.
     pub is_on_gpu: bool,
-    /// The part of [`Stage::Inference`] that each extra model has taken, in microseconds.
+    /// The part of [`Stage::Inference`] that each model of `--also` has taken, in microseconds.
     #[serde(deserialize_with = "since_v3")]
     extra_micros: Option<[u64; EXTRA_MODELS_MAX]>,
 }
@@ -75,7 +75,8 @@ impl StageTimes {
         }
     }
 
-    /// Records that the extra model with this `index` has taken a part of the time of inference.
+    /// Records that the model of `--also` with this `index` has taken a part of the time of
+    /// inference.
     ///
     /// # Panics
     /// If `index` is not below [`EXTRA_MODELS_MAX`].

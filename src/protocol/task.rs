@@ -1,5 +1,8 @@
 //! A task as a node runs it. These types pass between the state machine of a node and its threads,
 //! and never leave the node.
+//!
+//! A task is one batch of a job's inputs. It comes from the node's *lease*, the inputs that the
+//! coordinator has reserved for the node.
 
 use crate::job::{Decoding, OutputSpec};
 use crate::leases::InputRef;
@@ -35,7 +38,8 @@ pub struct Task {
     pub prefetches: Vec<Prefetch>,
     /// The live members that hold a replica of any input in `inputs` or `prefetches`.
     pub holders: BTreeMap<NodeId, Member>,
-    /// Whether the node must decode in subprocesses until its next task.
+    /// Whether the node must decode in subprocesses until its next task, because one of its inputs
+    /// may have killed a node.
     pub isolates_decoder: bool,
     /// The jobs whose [unfinished](TaskResult::unfinished) inputs the node must keep.
     pub unfinished_jobs: Vec<JobId>,
@@ -80,9 +84,9 @@ pub struct Prefetch {
 pub struct TaskResult {
     /// The id of the task's assignment.
     pub id: AssignmentId,
-    /// The outcomes, each with the index of its input in the job. An input has no outcome if its
-    /// runner has died, or if the task took too long or too many bytes. Such an input stays leased
-    /// for another attempt.
+    /// The outcomes, each with the index of its input in the job. An input has no outcome if the
+    /// model's subprocess has died, or if the task took too long or too many bytes. Such an input
+    /// stays leased for another attempt.
     pub rows: Vec<(u32, Outcome)>,
     /// The inputs with more tiles or boxes than fit into one task. The worker continues where it
     /// has stopped if they are in its next task of this job.
@@ -126,7 +130,7 @@ impl TaskResult {
     }
 }
 
-/// What a node has found in a root, or in a range of a shard.
+/// What a node has found in a dataset's directory, or in a range of a shard.
 #[derive(Clone, Debug, Default)]
 pub struct Listed {
     /// The inputs, and where the listing continues.

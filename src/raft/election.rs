@@ -3,6 +3,9 @@
 //!
 //! When the failure detector reports the leader as failed, the voters skip the usual timeout and
 //! campaign in staggered order, which shortens failover.
+//!
+//! A *rebuild* is an election that an operator forces after a majority of the voters is lost for
+//! good (see `recovery`). Failpoints are deliberate bugs that only the simulator enables.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,8 +57,8 @@ impl Election {
 }
 
 impl Raft {
-    /// Draws a new election deadline: a short delay by rank if the leader has just failed, or else
-    /// the usual randomized timeout.
+    /// Draws a new election deadline: usually the randomized timeout. If the leader has just
+    /// failed, the delay is short, and grows with this server's position among the live voters.
     pub(super) fn reset_election_timer(&mut self, now: Time) {
         let wait = match self.election_rank(now) {
             Some(rank) => {
@@ -196,7 +199,8 @@ impl Raft {
             || failpoints::is_active(Failpoint::VoteForShorterLog)
     }
 
-    /// Sends `request` to the other voters and, during a rebuild, to all other live members too.
+    /// Sends `request` to the other voters and, during an operator's `rebuild` after a lost quorum,
+    /// to all other live members too.
     fn send_to_voters(&mut self, request: MessageBody) {
         let mut voters: BTreeSet<ServerId> = self.log.voters().iter().cloned().collect();
         if self.election.rebuild.is_some() {

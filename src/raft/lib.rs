@@ -15,10 +15,11 @@
 //!
 //! # Usage
 //!
-//! [`Raft`] has no sockets, files or clocks. The driver feeds it messages, timeouts, the set of
-//! live members, write completions and commands, and then executes each [`Output`] of
+//! [`Raft`] has no sockets, files or clocks. Its caller, the *driver*, feeds it messages, timeouts,
+//! the set of live members, write completions and commands, and then executes each [`Output`] of
 //! [`Raft::poll_output`]. Commands and snapshot contents are opaque bytes. The caller decides when
-//! to take a snapshot and which servers should be voters.
+//! to take a snapshot and which servers should be voters. Failpoints are deliberate bugs that only
+//! the simulator enables.
 //!
 //! # Guarantees
 //!
@@ -144,7 +145,7 @@ impl PersistentState {
 /// An atomic update of the persistent state.
 ///
 /// The driver writes it, syncs once, and then calls [`Raft::handle_persisted`]. After a crash,
-/// either all of it or none of it is on disk: the journal stores it as a single checksummed frame.
+/// either all of it or none of it is on disk: the log file stores it as a single checksummed frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogWrite {
     /// Sequence number of this write. Consecutive writes have consecutive tickets.
@@ -185,7 +186,8 @@ pub enum Output {
     Apply(Entry),
     /// Replace the applied state with the leader's snapshot, which is already on disk. Later
     /// entries follow as [`Output::Apply`]. A snapshot at index 0 resets the state to empty: this
-    /// server has discarded its log after a rebuild.
+    /// server has discarded a log that diverged when an operator recovered the cluster with
+    /// `rebuild`.
     Restore(Arc<Snapshot>),
     /// Leader only: all entries up to this index may be acknowledged to clients.
     ///
@@ -287,7 +289,8 @@ struct LeaderState {
     /// Index of the first entry of this term.
     term_start: Index,
     next_heartbeat: Time,
-    /// When the observers are next due a heartbeat. They get fewer heartbeats than other peers.
+    /// When the servers that only read the log are next due a heartbeat. They get fewer heartbeats
+    /// than other peers.
     next_observer_heartbeat: Time,
     /// The last index reported as [`Output::Durable`].
     durable: Index,
@@ -321,8 +324,8 @@ impl Raft {
     ///
     /// # Panics
     ///
-    /// Panics if `recovered` has a gap or inconsistent terms. The journal must reject a corrupt
-    /// log.
+    /// Panics if `recovered` has a gap or inconsistent terms. The code that reads the log file must
+    /// reject a corrupt log.
     pub fn new(
         config: Config,
         me: ServerId,
@@ -420,7 +423,8 @@ impl Raft {
         self.members.stalled_disks = stalled;
     }
 
-    /// Updates the set of members whose network links are slower than most.
+    /// Updates the set of members whose network links are slower than most. Acknowledgements to
+    /// clients do not wait for their replicas.
     pub fn handle_slow_links(&mut self, slow: BTreeSet<ServerId>) {
         self.members.slow_links = slow;
     }

@@ -3,6 +3,9 @@
 //! On disk, the log starts at the latest snapshot, if there is one. In memory it starts after
 //! `offset`, which may be earlier, so that a slightly lagging peer can be sent entries instead of
 //! the whole snapshot.
+//!
+//! The caller, or *driver*, performs the disk writes, and a *ticket* is the sequence number of a
+//! write.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,11 +31,11 @@ pub(super) struct Log {
     /// All entries after `offset`, without gaps. Their terms never decrease.
     entries: Vec<Entry>,
     snapshot: Option<Arc<Snapshot>>,
-    /// Whether `snapshot` has yet to be handed to the driver.
+    /// Whether `snapshot` has yet to be submitted for writing to disk.
     snapshot_due: bool,
     /// Voter configurations, oldest first. At most one of them is at or before `offset`.
     voters: Vec<(Index, Vec<ServerId>)>,
-    /// Entries up to this index have been handed to the driver.
+    /// Entries up to this index have been submitted for writing, but may not be on disk yet.
     written: Index,
     /// Entries up to this index are on disk.
     persisted: Index,
@@ -232,12 +235,12 @@ impl Log {
         self.voters.last().map_or(Index(0), |(index, _)| *index)
     }
 
-    /// Returns whether any change has not been handed to the driver yet.
+    /// Returns whether any change has not been submitted for writing to disk yet.
     pub(super) fn has_changes(&self) -> bool {
         self.snapshot_due || self.truncate_from.is_some() || self.written < self.last_index()
     }
 
-    /// Moves all changes that were not yet handed to the driver into the write `ticket`.
+    /// Moves all changes that were not yet handed to the driver into the write numbered `ticket`.
     pub(super) fn take_changes(&mut self, ticket: u64) -> LogWrite {
         let snapshot = if self.snapshot_due { self.snapshot.clone() } else { None };
         let after = snapshot.as_ref().map_or(self.written, |new| new.index);
@@ -256,13 +259,13 @@ impl Log {
         }
     }
 
-    /// Registers the write `ticket`. Its completion persists all entries handed to the driver so
-    /// far.
+    /// Registers the write numbered `ticket`. Its completion persists all entries handed to the
+    /// driver so far.
     pub(super) fn record_write(&mut self, ticket: u64) {
         self.pending_writes.push_back(PendingWrite { ticket, through: self.written });
     }
 
-    /// Records that the write `ticket` and all earlier writes are on disk.
+    /// Records that the write numbered `ticket` and all earlier writes are on disk.
     pub(super) fn finish_writes(&mut self, ticket: u64) {
         while let Some(write) = self.pending_writes.pop_front_if(|write| write.ticket <= ticket) {
             self.persisted = self.persisted.max(write.through);

@@ -25,7 +25,8 @@ pub(super) struct Progress {
     pub(super) transfer: Option<SnapshotTransfer>,
     /// Time of the last reply in this term, or of the peer's addition if it has not replied yet.
     pub(super) replied: Time,
-    /// The latest heartbeat round that the peer has acknowledged.
+    /// The latest heartbeat round that the peer has acknowledged. The leader numbers its rounds to
+    /// confirm its leadership for linearizable reads.
     pub(super) round: u64,
 }
 

@@ -1,4 +1,7 @@
 //! Linearizable reads that bypass the log, using a read index (thesis, section 6.4).
+//!
+//! A *round* is a counter in the leader's messages that peers echo, to confirm its leadership for
+//! reads. Failpoints are deliberate bugs that only the simulator enables.
 
 use std::collections::VecDeque;
 
@@ -59,7 +62,7 @@ impl Raft {
         Some(id)
     }
 
-    /// Returns the latest round that a majority of the voters has acknowledged.
+    /// Returns the latest heartbeat round that a majority of the voters has acknowledged.
     fn confirmed_round(&self) -> u64 {
         let voters = self.log.voters();
         let rounds = voters.iter().map(|voter| match self.leader_state.peers.get(voter) {

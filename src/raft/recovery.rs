@@ -18,10 +18,12 @@ use dlc_protocol::types::{Index, ServerId, Term, Time};
 use crate::snapshots::PendingInstall;
 use crate::{Entry, Raft, Role, Snapshot};
 
-/// A rebuild is abandoned unless all live members vote for it within this time.
+/// An operator's `rebuild` after a lost quorum is abandoned unless all live members vote for it
+/// within this time.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A sole voter skips a random number of terms below this bound in each election.
+/// A sole voter skips a random number of terms below this bound in each election, so that two
+/// copies of its data directory are unlikely to win the same term.
 const SOLE_VOTER_TERM_SKIP: u64 = 1 << 24;
 
 /// A call of [`Raft::rebuild`] whose election has not been won yet.
@@ -51,7 +53,8 @@ impl Raft {
         self.start_pre_vote(now);
     }
 
-    /// Returns whether a rebuild started on this server is still in progress.
+    /// Returns whether this server is still running the election that the `rebuild` command forces
+    /// after a lost quorum.
     pub fn is_rebuilding(&self) -> bool {
         self.election.rebuild.is_some()
     }

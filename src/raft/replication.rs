@@ -12,6 +12,11 @@
 //! An *observer* only reads the log. No commit or acknowledgement waits for it, so observers get
 //! their entries only with the heartbeats. The leader's work for a hundred observers then does not
 //! grow with the number of entries.
+//!
+//! A *rebuild* is an election that an operator forces after a majority of the voters is lost for
+//! good (see `recovery`). A *round* is a counter in the leader's messages that peers echo, to
+//! confirm its leadership for reads. Failpoints are deliberate bugs that only the simulator
+//! enables.
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
@@ -51,7 +56,8 @@ impl Raft {
         self.append_as_leader(Payload::Empty);
     }
 
-    /// Updates the replication targets to be exactly the other voters, live members and observers.
+    /// Updates the replication targets to be exactly the other voters, live members and observers,
+    /// which only read the log.
     pub(super) fn sync_peers(&mut self, now: Time) {
         if self.role != Role::Leader {
             return;
@@ -317,6 +323,7 @@ impl Raft {
     }
 
     fn has_replied_recently(&self, peer: &Progress) -> bool {
+        // This is 6 s, because packet loss can delay the replies of a healthy peer by seconds.
         self.now.since(peer.replied) < DISK_STALL_TIMEOUT * 3 / 2
     }
 

@@ -7,6 +7,10 @@
 //! between, empty chunks serve as heartbeats and ask for the peer's offset. While a follower writes
 //! a complete snapshot to disk, it accepts no entries and starts no election, because the snapshot
 //! is about to replace its log.
+//!
+//! The caller, or *driver*, performs the disk writes, and a *ticket* is the sequence number of a
+//! write. A *round* is a counter in the leader's messages that peers echo, to confirm its
+//! leadership for reads. Failpoints are deliberate bugs that only the simulator enables.
 
 use std::sync::Arc;
 
@@ -35,12 +39,14 @@ pub(super) struct PartialSnapshot {
 #[derive(Debug)]
 pub(super) struct PendingInstall {
     pub(super) snapshot: Arc<Snapshot>,
-    /// The write that contains the snapshot, once it has been handed to the driver.
+    /// The sequence number of the disk write that contains the snapshot, once it has been handed to
+    /// the driver.
     pub(super) ticket: Option<u64>,
 }
 
 impl PendingInstall {
-    /// Assigns the snapshot to the write `ticket`. Returns `None` if an earlier write contains it.
+    /// Assigns the snapshot to the disk write numbered `ticket`. Returns `None` if an earlier write
+    /// contains it.
     pub(super) fn take_snapshot(&mut self, ticket: u64) -> Option<Arc<Snapshot>> {
         if self.ticket.is_some() {
             return None;
@@ -166,6 +172,7 @@ impl Raft {
             self.receive_chunk(empty, voters, offset, &part);
         }
         let incoming = self.follower_state.incoming.as_ref();
+        // Without a partial snapshot, all bytes have arrived and are being written to disk.
         let offset = incoming.map_or(bytes, |incoming| incoming.state.len() as u64);
         let round = self.round;
         self.send(from, MessageBody::SnapshotReceived { index, offset, round });
@@ -214,7 +221,8 @@ impl Raft {
         self.finish_installing(0);
     }
 
-    /// Completes the installation if the snapshot was in one of the writes up to `ticket`.
+    /// Completes the installation if the snapshot was in one of the disk writes up to number
+    /// `ticket`.
     pub(super) fn finish_installing(&mut self, ticket: u64) {
         let persisted = self
             .follower_state
@@ -231,6 +239,7 @@ impl Raft {
         self.follower_state.verified = self.follower_state.verified.max(snapshot.index);
         self.follower_state.acknowledged = Index(0);
         self.log.reset(snapshot.clone());
+        // `discard_log` installs an empty snapshot to drop a log that diverges from the leader's.
         let is_log_discarded = snapshot.index == Index(0);
         self.follower_state.installed = Some(snapshot);
         // Rejecting index 0 makes the leader replicate its log from the beginning.

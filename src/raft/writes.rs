@@ -2,6 +2,10 @@
 //!
 //! Changes made while the maximum number of writes is outstanding are batched into the next write.
 //! The on-disk format is up to the driver.
+//!
+//! The caller, or *driver*, performs the disk writes, and a *ticket* is the sequence number of a
+//! write. The *hard state* is the term and the vote. Failpoints are deliberate bugs that only the
+//! simulator enables.
 
 use std::time::Duration;
 
@@ -19,11 +23,11 @@ const SNAPSHOT_RATE_MIN: u64 = 16 << 20;
 #[derive(Debug)]
 pub(super) struct Writes {
     pub(super) next_ticket: u64,
-    /// The ticket of the last completed write, or 0 if there is none.
+    /// The sequence number of the last completed write, or 0 if there is none.
     pub(super) persisted_ticket: u64,
     /// Whether the term or the vote has changed since the last write.
     hard_state_dirty: bool,
-    /// The ticket of the write that makes the current term and vote durable.
+    /// The sequence number of the write that makes the current term and vote durable.
     pub(super) hard_state_ticket: u64,
     /// The commit index that will be on disk once the pending writes complete.
     pub(super) commit: Index,
@@ -55,7 +59,7 @@ impl Writes {
 }
 
 impl Raft {
-    /// Reports that the write `ticket` and all earlier writes are on disk.
+    /// Reports that the write numbered `ticket` and all earlier writes are on disk.
     pub fn handle_persisted(&mut self, now: Time, ticket: u64) {
         self.now = now;
         if ticket <= self.writes.persisted_ticket || ticket >= self.writes.next_ticket {
@@ -127,7 +131,7 @@ impl Raft {
         if let Some(snapshot) = &write.snapshot {
             let seconds = snapshot.state.len() as u64 / SNAPSHOT_RATE_MIN;
             self.writes.snapshot_allowance = Duration::from_secs(seconds);
-            // The new file starts without a commit index.
+            // A snapshot starts a new log file, without a commit index.
             self.writes.commit = Index(0);
         }
         let has_hard_state = self.writes.hard_state_dirty || write.snapshot.is_some();

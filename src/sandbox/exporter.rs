@@ -1,4 +1,5 @@
-//! Confines the exporter: a Python program that loads an untrusted checkpoint with large libraries.
+//! Confines the exporter: a Python program that loads an untrusted checkpoint with large libraries,
+//! and converts it to ONNX.
 //!
 //! The parent starts its own program as a *launcher*. The launcher restricts its files and its
 //! system calls, and then replaces itself with Python, which cannot lift either restriction. Unlike
@@ -24,10 +25,11 @@ use self::grants::Grants;
 use super::server::{prepare_process, unless_off};
 use super::{OWN_PROGRAM, SANDBOX_FLAG, files, syscalls};
 
-/// The workload name of the launcher: the process that confines itself and then executes the
-/// exporter. The launcher must call [`exec_exporter`].
+/// The argument after `--sandbox` that selects the launcher: the process that confines itself and
+/// then executes the exporter. The launcher must call [`exec_exporter`].
 pub const EXPORTER_WORKLOAD: &str = "exporter";
-/// The exit status of a launcher that has failed. Its error output says why.
+/// The exit status of a process that could not confine or start the Python model exporter. Its
+/// error output says why.
 pub const NOT_STARTED_STATUS: i32 = 126;
 /// Ends each list of paths among the launcher's arguments. No absolute path looks like this.
 const SEPARATOR: &str = "--";
@@ -55,7 +57,7 @@ const SYSTEM_PATHS: [&str; 18] = [
 ];
 const LINKER_CACHE: &str = "/etc/ld.so.cache";
 
-/// The files that the exporter may use. All paths are absolute, and need not exist.
+/// The files that the Python model exporter may use. All paths are absolute, and need not exist.
 #[derive(Clone, Debug)]
 pub struct ExporterProfile {
     /// The only directory in which the exporter may write. It cannot create links, pipes or devices
@@ -121,6 +123,7 @@ fn linker_directories() -> BTreeSet<PathBuf> {
 
 /// Confines this process, which [`ExporterProfile::command`] has started, and executes the program.
 pub fn exec_exporter() -> ! {
+    // Skip the program name, `SANDBOX_FLAG` and `EXPORTER_WORKLOAD`.
     let arguments = Vec::from_iter(std::env::args_os().skip(3));
     let Err(error) = confine_and_exec(&arguments);
     eprintln!("{error}");

@@ -43,7 +43,8 @@ pub use self::on_demand::OnDemandSandbox;
 pub use self::process::{OWN_PROGRAM, Sandbox};
 pub use self::server::{Request, Server, exit_after};
 
-/// The first argument of a sandbox process. The name of the workload follows.
+/// The first argument of a sandbox process. The next argument names the code to run, such as
+/// `decode`.
 pub const SANDBOX_FLAG: &str = "--sandbox";
 /// The environment variable whose value `off` disables the restrictions on files and system calls.
 const SWITCH_VARIABLE: &str = "DLC_SANDBOX";
@@ -52,7 +53,7 @@ const SWITCH_VARIABLE: &str = "DLC_SANDBOX";
 const SCRATCH_VARIABLE: &str = "XDG_RUNTIME_DIR";
 /// Size limit of a response, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = 2 << 30;
-/// Size limit of a workload's error as JSON, in bytes.
+/// Size limit of an error that the sandboxed code returns as JSON, in bytes.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 // The last byte of a response.
 const SUCCESS: u8 = 1;
@@ -72,7 +73,7 @@ pub enum Hardware {
     Gpu,
 }
 
-/// A failure of the sandbox itself, as opposed to an error that its workload returns.
+/// A failure of the sandbox itself, as opposed to an error that the sandboxed code returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SandboxError {
     /// The process could not be spawned or confined, for this reason.

@@ -1,4 +1,7 @@
 //! A sandbox for a workload without state, whose process can be replaced at any time.
+//!
+//! A *workload* is the code that serves requests in the sandbox process, such as a model or an
+//! image decoder.
 
 use serde::de::DeserializeOwned;
 
@@ -11,7 +14,8 @@ pub struct OnDemandSandbox {
 }
 
 impl OnDemandSandbox {
-    /// Creates a sandbox for the `workload` of this name.
+    /// Creates a sandbox that will run the code named `workload`, such as the image decoder
+    /// `decode`.
     pub fn new(workload: &'static str) -> OnDemandSandbox {
         OnDemandSandbox { workload, process: None }
     }

@@ -1,5 +1,8 @@
 //! The parent's side of a sandbox: starts the process, exchanges messages with it, and kills it if
 //! it stops making progress. Nothing that the process sends is trusted.
+//!
+//! A *workload* is the code that serves requests in the sandbox process, such as a model or an
+//! image decoder.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
@@ -103,6 +106,7 @@ impl Sandbox {
         };
         let sandbox = Sandbox::spawn(command, shared_bytes).map_err(failed)?;
         let stderr = sandbox.child.lock().stderr.take().expect("it is piped");
+        // The process sends an empty message once it is confined.
         let Err(error) = receive(&mut sandbox.watched_socket(), 0) else {
             return Ok(sandbox);
         };
@@ -148,8 +152,8 @@ impl Sandbox {
         *self.receiving.lock()
     }
 
-    /// Sends the concatenation of `parts` as one request, and returns the workload's result. `E`
-    /// must be the error type of its [`Server::serve`](super::Server::serve).
+    /// Sends the concatenation of `parts` as one request, and returns the result of the sandboxed
+    /// code. `E` must be the error type of its [`Server::serve`](super::Server::serve).
     ///
     /// # Errors
     ///

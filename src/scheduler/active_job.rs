@@ -1,5 +1,7 @@
 //! Answers the questions that dispatch asks about a running job, such as whether it has work for a
 //! node, and how fast that node is.
+//!
+//! A *lease* is the inputs of the job that one node owns, and a *free* input has no owner.
 
 use crate::controls::Controls;
 use crate::fairness::StrideState;
@@ -80,8 +82,8 @@ impl ActiveJob {
         }
     }
 
-    /// Returns whether the job gets no new tasks: it is paused, or its sink is behind
-    /// (backpressure).
+    /// Returns whether the job gets no new tasks: it is paused, or the storing of its rows is
+    /// behind (backpressure).
     pub(crate) fn is_throttled(&self) -> bool {
         let unlogged_bytes =
             self.leases.finished.count().saturating_sub(self.settled.count()) * self.row_bytes();
@@ -104,7 +106,8 @@ impl ActiveJob {
         self.has_urls || !self.in_memory.is_empty()
     }
 
-    /// Returns the free inputs that the leader can lease now, because their pages are open.
+    /// Returns the free inputs that the leader can lease now, because it has their pages of the
+    /// dataset's listing open.
     pub(crate) fn leasable(&self) -> InputSet {
         self.leases.free.common(&self.described)
     }
@@ -148,8 +151,8 @@ impl ActiveJob {
         self.shard_reads.nodes().chain(uncommitted).cloned().collect()
     }
 
-    /// Updates the stride state, and must follow every change of the leases. Returns whether
-    /// `runnable` or `competing` may be stale.
+    /// Updates the job's count of served queries for fair sharing, and must follow every change of
+    /// the leases. Returns whether `runnable` or `competing` may be stale.
     pub(crate) fn sync_fairness(&mut self) -> bool {
         self.fairness.set_served(self.row_count + self.leases.served() as u64);
         // Without free files, a single node can run out of inputs while the job still has some.

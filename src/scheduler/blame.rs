@@ -18,14 +18,17 @@ use dlc_protocol::types::{NodeId, Time};
 
 use crate::jobs::Job;
 
-/// The interval between two rounds of retries, and the shortest interval between two probes.
+/// The interval between two rounds of retries, and the shortest interval between two tests of a
+/// node that could read nothing.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// An input's failure must be confirmed this many times before the input gets an error row.
+/// An input gets an error row only after failing this many times while a known good input was
+/// readable. Each such failure is a *confirmation*.
 const CONFIRMATIONS_MIN: u32 = 3;
-/// An error row needs this many confirmations once a confirmation has turned out wrong in the job,
-/// because the source may then fail at random.
+/// An error row needs this many confirmed read failures once an input of the job has become
+/// readable after such a failure, because the source may then fail at random.
 const CONFIRMATIONS_MIN_IF_FLAKY: u32 = 10;
-/// The number of nodes whose confirmations suffice for an error row, however large the cluster is.
+/// The number of nodes whose confirmed failures to read an input suffice for an error row, however
+/// large the cluster is.
 pub(crate) const NODES_MAX: usize = 8;
 /// How long a job that has never read an input keeps retrying, counted from its first failure.
 const NEVER_READ_PATIENCE: Duration = Duration::from_secs(45);
@@ -41,8 +44,8 @@ struct Timing {
 }
 
 impl Timing {
-    /// The timing for inputs in a share. Retries are rare, because an object store may charge for
-    /// each request.
+    /// The timing for inputs that are read in place from a directory or bucket. Retries are rare,
+    /// because an object store may charge for each request.
     const IN_PLACE: Timing =
         Timing { patience: Duration::from_secs(15), interval: Duration::from_secs(15) };
     /// The timing for inputs in SDFS, where a node with a replica may take a minute to restart.
@@ -57,11 +60,11 @@ impl Timing {
 /// What a task with failed reads shows about the health of the job's source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Evidence {
-    /// The task has read its control input, so the failed inputs themselves are at fault.
+    /// The task has read a known good input, so the failed inputs themselves are at fault.
     SourceWorks,
-    /// The task failed on its control input too, or had none, so the whole source may be down.
+    /// The task failed on a known good input too, or had none, so the whole source may be down.
     Inconclusive,
-    /// The job has never read an input, so it has no control input to compare with.
+    /// The job has never read an input, so it has no known good input to compare with.
     NeverRead,
 }
 
@@ -100,7 +103,7 @@ struct History {
 }
 
 impl History {
-    /// Returns the nodes whose confirmation is missing.
+    /// Returns the nodes that have yet to confirm that the input is unreadable.
     fn untried<'a>(&self, readers: &'a Readers, best_reader: Option<&NodeId>) -> Vec<&'a NodeId> {
         let mut untried = Vec::new();
         for node in &readers.nodes {
@@ -191,7 +194,7 @@ impl<K: Copy + Ord + Into<u32>> Blame<K> {
         let is_one_awaited = readers.starting > 0 && now < first_failure + STARTUP_PATIENCE;
         let (deadline, is_proven) = match evidence {
             // Without a control there will never be proof, but the job must end. All inputs share
-            // one deadline, so that a large job does not wait again for each page.
+            // one deadline, so that a large job does not wait again for each page of its listing.
             Evidence::NeverRead => (job_first_failure + NEVER_READ_PATIENCE, true),
             _ => (
                 first_failure + timing.patience,

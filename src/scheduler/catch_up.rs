@@ -1,4 +1,7 @@
 //! Brings the leader's volatile state of each job in line with the log.
+//!
+//! That state includes the *leases*, which say which node owns which inputs, and the loaded *pages*
+//! of the dataset's listing. A *split* is a range of inputs that the log has added.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +21,8 @@ impl Scheduler {
         }
     }
 
-    /// Brings the volatile state of all jobs in line with the log and with the loaded pages.
+    /// Brings the volatile state of all jobs in line with the log and with the loaded pages of
+    /// their listings.
     pub(crate) fn refresh(&mut self, jobs: &Jobs) {
         self.files.retain(|id, _| jobs.job(*id).is_some_and(|job| job.completed.is_none()));
         self.needs_visit = true;
@@ -75,8 +79,9 @@ impl ActiveJob {
             is_in_bucket(&source.root) || source.selection.format() != Format::Images
         });
         if self.leases.drop_count != job.drop_count || self.fairness.weight != job.spec.weight {
-            // Re-admit the job, so that it does not carry over its old lead or lag. Otherwise it
-            // would take all nodes until it had made up for minutes of lost rows.
+            // The job has lost rows or has a new weight. It enters fair sharing anew, so that it
+            // does not carry over its old lead or lag. Otherwise it would take all nodes until it
+            // had made up for minutes of lost rows.
             self.fairness.weight = job.spec.weight;
             self.runnable = false;
             self.competing = false;

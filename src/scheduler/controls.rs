@@ -18,7 +18,8 @@ use dlc_protocol::listing::Access;
 use dlc_protocol::scheduler::{ControlInput, ReadOutcomes};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
-/// How often a job gets a newer control. Inputs may be deleted soon after they were read.
+/// How often a job gets a newer control, the known good input that is read again to test the
+/// source. Inputs may be deleted soon after they were read.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of a node whose last task of a job has read nothing.
@@ -26,7 +27,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct FailedReads {
     /// The error of one of the failed reads.
     reason: String,
-    /// When the next probe is due, if the node is cut off.
+    /// When a small task next tests whether the node can read the source again. `None` while the
+    /// node still gets regular tasks.
     probe_at: Option<Time>,
 }
 
@@ -34,21 +36,22 @@ pub(crate) struct FailedReads {
 /// to test whether the source works.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Controls {
-    /// The number of failed reads of controls. Each failure rotates to the next control, because
-    /// the failed control may have been deleted.
+    /// The number of failed reads of controls, the known good inputs. Each failure rotates to the
+    /// next control, because the failed control may have been deleted.
     failures: usize,
-    /// When to log a newer control.
+    /// When to record a more recently read input for testing the source.
     renew_at: Time,
 }
 
 impl Controls {
-    /// Returns how many new controls `job` needs. A new job takes all its controls at once, so that
-    /// one deleted file does not look like an outage. After that they are renewed one at a time.
+    /// Returns how many new controls, the known good inputs that test the source, `job` needs. A
+    /// new job takes all its controls at once, so that one deleted file does not look like an
+    /// outage. After that they are renewed one at a time.
     pub(crate) fn wanted(&self, now: Time, job: &Job) -> usize {
         (CONTROLS_MAX - job.controls.len()).max((self.renew_at <= now).into())
     }
 
-    /// Returns as many of the `offered` controls as `job` still needs.
+    /// Returns as many of the `offered` inputs as `job` still needs for testing its source.
     pub(crate) fn renew(
         &mut self,
         now: Time,
@@ -64,7 +67,7 @@ impl Controls {
 }
 
 impl WorkerRecord {
-    /// Returns why the node is cut off from the source of `job`, if it is.
+    /// Returns why the node cannot read even the known good inputs of `job`, if that is so.
     pub(crate) fn cut_off(&self, job: JobId) -> Option<&str> {
         let failed = self.failed_reads.get(&job)?;
         failed.probe_at.map(|_| failed.reason.as_str())
@@ -119,8 +122,8 @@ impl Scheduler {
         None
     }
 
-    /// Finds the input for a probe of `node`. A control alone would not do, because all controls
-    /// may have been deleted.
+    /// Finds the input for a task that tests whether `node` can read the source again. The inputs
+    /// that were read before would not do, because they all may have been deleted.
     fn lease_for_probe(&mut self, now: Time, job: &Job, node: &NodeId) -> InputSet {
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let own = active.leases.of(node).ready.clone();
@@ -143,8 +146,9 @@ impl Scheduler {
         active.leases.of(node).ready.clone()
     }
 
-    /// Returns the control that a task with these `inputs` must also read on `node`, and the nodes
-    /// that have its replicas. Returns `None` if no control is needed or available.
+    /// Returns the known good input (control) that a task with these `inputs` must also read on
+    /// `node`, and the nodes that have its replicas. Returns `None` if no control is needed or
+    /// available.
     pub(crate) fn choose_control(
         &self,
         job: &Job,

@@ -2,6 +2,11 @@
 //! behind. Jobs thus get query rates in proportion to their weights (guarantee P9; see
 //! [`fairness`](crate::fairness) for the bound).
 //!
+//! A *lease* is the inputs of a job that one node owns. A job's *pass* is its virtual time in
+//! stride scheduling. A job with work is *runnable* if some node can run it, and *competing* if
+//! every working node can. A *probe* is a small task for a node that is *cut off* from a job's
+//! source, and its *control* is a known good input.
+//!
 //! An image with hundreds of tiles takes longer than a task may. It stays in its lease as
 //! *unfinished*, and the node gets no other input of that job meanwhile. Equal query rates would
 //! then starve the other jobs, so the job shares the node by time: after each of its tasks, the
@@ -90,7 +95,8 @@ impl Scheduler {
         Some(NextTask { node, job, inputs })
     }
 
-    /// Returns a task that continues the unfinished inputs of a free node, if such a task is due.
+    /// Returns a task that continues the partly computed images of a free node, if such a task is
+    /// due.
     fn next_continuation(&self, now: Time) -> Option<NextTask> {
         for (name, node) in self.free_nodes() {
             let waiting = self.jobs.values().filter(|active| {
@@ -129,7 +135,8 @@ impl Scheduler {
         self.nodes.iter().filter(|(_, node)| node.task.is_none())
     }
 
-    /// Updates which jobs are runnable and competing, and admits those that have become so.
+    /// Updates which jobs some node can run (runnable) and all working nodes can run (competing). A
+    /// job that has become either enters fair sharing.
     fn update_competition(&mut self, now: Time) {
         if !self.competition_stale {
             return;
@@ -179,8 +186,8 @@ impl Scheduler {
         self.runnable_count = self.jobs.values().filter(|active| active.runnable).count();
     }
 
-    /// Returns the state with the smallest pass among the competing jobs, or among the runnable
-    /// ones if no job competes.
+    /// Returns the fair-sharing state with the smallest virtual time among the jobs that all
+    /// working nodes can run, or else among the jobs that some node can run.
     pub(super) fn furthest_behind(&self) -> Option<StrideState> {
         let least = |jobs: &mut dyn Iterator<Item = &ActiveJob>| {
             let least = jobs.min_by_key(|active| active.fairness.pass);
@@ -265,13 +272,14 @@ impl Scheduler {
                 active.leases.revoke(node, &task.inputs);
             }
             self.competition_stale |= active.sync_fairness();
-            // The node may have used up a split, or have taken inputs from another lease.
+            // The node may have used up a range of a shard, or have taken inputs from another
+            // lease.
             self.needs_visit |= !active.has_leasable();
         }
         self.nodes.entry(node.clone()).or_default().task = Some(task);
     }
 
-    /// Returns the jobs for which `node` should decode ahead: the jobs with the smallest passes, in
+    /// Returns the jobs for which `node` should decode ahead: the jobs that are furthest behind, in
     /// the order of [`Scheduler::choose_job`].
     fn upcoming_jobs(&self, node: &NodeId) -> Vec<UpcomingJob> {
         let record = &self.nodes[node];
@@ -361,6 +369,7 @@ impl ActiveJob {
                 rounds = rounds.min(1 + waiting / (2 * parallelism * nodes));
             }
         }
+        // While no task has been timed, all accepted rows are error rows.
         let has_failures = !self.retries.is_empty() || self.accepted_rows > 0;
         let size_min = if query.is_none() && has_failures { FAILING_TASK_INPUTS } else { 1 };
         let size = (rounds.max(1) * parallelism).max(size_min);

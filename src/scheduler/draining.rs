@@ -1,4 +1,6 @@
-//! Lets a node stop or leave without losing the rows that it holds.
+//! Lets a node stop or leave without losing the rows that it holds in memory. It stores them as
+//! *parts*, Parquet files that the *writer*, the node that manages the job's output table, moves
+//! into that table.
 //!
 //! A *draining* node gets no further task, and [writes](crate::part_orders) its rows at once. Often
 //! all nodes get SIGTERM together, and each part needs the log and the job's writer. So no draining
@@ -16,8 +18,9 @@ impl WorkerRecord {
 }
 
 impl Scheduler {
-    /// Tells the draining nodes that they may stop, once all their rows are stored. Each report of
-    /// a draining node triggers this again, so a lost message is repeated.
+    /// Tells the nodes that are waiting to stop or leave (draining) that they may go, once all
+    /// their rows are stored. Each report of a draining node triggers this again, so a lost message
+    /// is repeated.
     pub(crate) fn plan_drains(&mut self, jobs: &Jobs) {
         let draining = Vec::from_iter(self.nodes.iter().filter(|(_, node)| node.is_draining()));
         for (name, node) in &draining {
@@ -32,6 +35,7 @@ impl Scheduler {
 
     /// Returns whether `job` could lose rows if `node` stopped now.
     fn needs(&self, job: &Job, node: &NodeId) -> bool {
+        // Rows that go through the Raft log do not depend on their node.
         if job.logs_rows() {
             return false;
         }
@@ -46,7 +50,7 @@ impl Scheduler {
             return true;
         }
         let orders = &self.files[&job.id].part_orders;
-        // The next writer would delete the staged parts.
+        // The next writer would delete the parts that are not renamed into the table yet.
         if writing.writer.as_ref() == Some(node) && (job.has_staged_parts() || orders.is_staging())
         {
             return true;
@@ -61,8 +65,8 @@ impl Scheduler {
         self.jobs.get(&job).is_some_and(|active| active.leases.finished.contains(&input))
     }
 
-    /// Returns whether some rows of `job` are being computed, are held by workers, or wait for the
-    /// job's writer. See
+    /// Returns whether some rows of `job` are being computed, are only in workers' memory, or wait
+    /// to be moved into the output table. See
     /// [`JobSummary::has_unstored_rows`](dlc_protocol::client::JobSummary::has_unstored_rows).
     pub fn has_unstored_rows(&self, job: &Job) -> bool {
         if job.logs_rows() {

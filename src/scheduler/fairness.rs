@@ -55,7 +55,7 @@ impl StrideState {
         StrideState { batch, weight, served, pass: 0, credit: 0, surplus: 0 }
     }
 
-    /// Returns how much this many queries add to the pass.
+    /// Returns how much this many queries add to the job's pass, its virtual time.
     fn stride(&self, queries: u64) -> i128 {
         i128::from(queries) * SCALE / i128::from(self.weight)
     }
@@ -98,7 +98,8 @@ impl StrideState {
         self.pass = self.pass.max(smallest.pass);
     }
 
-    /// Admits the job at the pass of `smallest`. It keeps its own pass if there is no other job.
+    /// Admits the job at the pass (virtual time) of `smallest`, the job that is furthest behind. It
+    /// keeps its own pass if there is no other job.
     pub(crate) fn enter(&mut self, smallest: Option<&StrideState>) {
         self.credit = 0;
         self.surplus = 0;

@@ -26,7 +26,7 @@ pub struct JobFile {
 /// What a [`JobFile`] holds.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JobFileContent {
-    /// A page of inputs.
+    /// A page of the dataset's listing: the names and locations of consecutive inputs.
     Page {
         /// The inputs of the page. Never empty.
         files: Vec<ListedFile>,
@@ -35,10 +35,12 @@ pub enum JobFileContent {
         /// The log's record of the page, apart from its file.
         entry: Box<LoggedSplit>,
     },
-    /// A part with logged rows. There is at least one row, and they are in input order.
+    /// A Parquet file with rows that came through the Raft log, or that needed no model. There is
+    /// at least one row, and they are in input order.
     Part(Vec<Row>),
-    /// Deferred rows ([`PartKind::Deferred`]), which the job's writer reconciles with the results
-    /// of earlier runs. There is at least one row, and they are in input order.
+    /// Rows that needed no model ([`PartKind::Deferred`]), which the node that manages the output
+    /// table must reconcile with the results of earlier runs. There is at least one row, and they
+    /// are in input order.
     Deferred(Vec<Row>),
     /// The file `JOB.csv`. The driver completes it from the files of the job's model.
     Summary(Box<ResultSummary>),
@@ -57,8 +59,8 @@ impl JobFile {
         }
     }
 
-    /// Returns the log command that commits this file, once it is replicated as `file`. For a part,
-    /// `accuracy` is how its rows compare with the true labels.
+    /// Returns the log command that commits this file, once it is replicated as `file`. For a file
+    /// of rows, `accuracy` is how its rows compare with the true labels.
     pub fn command(&self, file: UploadedFile, accuracy: Accuracy, at: WallTime) -> JobCommand {
         let job = self.job;
         let (rows, kind) = match &self.content {
@@ -79,6 +81,7 @@ impl JobFile {
 }
 
 fn input_ranges(rows: &[Row]) -> Vec<Range<u32>> {
+    // The simulator's deliberate bug leaves out the last row, so that it is stored twice.
     let omitted = usize::from(failpoints::is_active(Failpoint::OverlappingParts));
     let rows = rows.iter().take((rows.len() - omitted).max(1));
     RangeSet::from_iter(rows.map(|row| row.index..row.index + 1)).into_iter().collect()

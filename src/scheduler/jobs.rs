@@ -6,8 +6,8 @@
 //! and the caller resolves datasets and keeps the catalog in step.
 //!
 //! A job over SDFS files uses 88 bytes per input, shared by all jobs over the same files. Otherwise
-//! a job's memory does not grow with its inputs: it names splits, and holds ranges of inputs and
-//! the small rows that are not sealed yet.
+//! a job's memory does not grow with its inputs: it has only ranges of inputs, called *splits*, and
+//! the small rows that are not in a Parquet file (a *part*) yet.
 
 mod held_rows;
 mod inputs;
@@ -45,7 +45,8 @@ pub use self::writing::Writing;
 
 /// Maximum batch size. The coordinator refuses larger values, and this module clamps them.
 pub const BATCH_MAX: u32 = 1_024;
-/// Maximum weight. The coordinator refuses larger values, and this module clamps them.
+/// Maximum weight of a job in fair sharing. The coordinator refuses larger values, and this module
+/// clamps them.
 pub const WEIGHT_MAX: u32 = 1_000;
 /// Maximum number of unfinished jobs. See [`Jobs::has_room`].
 pub const UNFINISHED_MAX: usize = 1_000;
@@ -54,7 +55,8 @@ pub const UNFINISHED_INPUTS_MAX: u64 = 20_000_000;
 /// Maximum number of ended jobs in the history. The oldest is evicted, but its result file stays in
 /// SDFS.
 pub(crate) const HISTORY_MAX: usize = 1_000;
-/// The number of recently read inputs that a job keeps as [controls](crate::controls).
+/// The number of recently read inputs that a job keeps as [controls](crate::controls), which are
+/// read again to tell an outage from a bad file.
 pub(crate) const CONTROLS_MAX: usize = 8;
 /// Maximum number of published model names. Publishing under a new name is then refused.
 pub const MODELS_MAX: usize = 1_000;
@@ -64,7 +66,7 @@ pub const MODELS_MAX: usize = 1_000;
 pub struct ModelVersion {
     /// The model's files, digest and metadata.
     pub model: Model,
-    /// Number of earlier publications under this name.
+    /// Number of models that were published earlier under this name.
     pub version: u64,
 }
 
@@ -180,19 +182,20 @@ impl Jobs {
         self.update(split.job, |job| job.add_split(split))
     }
 
-    /// Records a part of rows. Returns `false` if the job does not accept it.
+    /// Records a stored Parquet file of rows. Returns `false` if the job does not accept it.
     pub fn commit_part(&mut self, part: &LoggedPart) -> bool {
         let uptime = self.uptime;
         self.update(part.job, |job| job.commit_part(part, uptime))
     }
 
-    /// Drops the rows in the part `file`, or the unsealed rows of the page `file`. Returns `false`
-    /// if `job` has no such file.
+    /// Drops the rows that are lost with `file`: the rows in a Parquet file, or the rows in the log
+    /// whose names are in a page of the dataset's listing. Returns `false` if `job` has no such
+    /// file.
     pub fn drop_rows(&mut self, job: JobId, file: BlobId) -> bool {
         self.update(job, |job| job.drop_rows(file))
     }
 
-    /// Drops the rows of `inputs` that `node` holds.
+    /// Drops the rows of `inputs` that `node` has not written yet, so that they are computed again.
     pub fn drop_held_rows(&mut self, job: JobId, node: &NodeId, inputs: &[Range<u32>]) {
         self.update(job, |job| job.drop_held_rows(node, inputs));
     }
@@ -202,8 +205,9 @@ impl Jobs {
         job.0 < self.next_id && !self.unfinished.contains(&job)
     }
 
-    /// Records what the writer of this `generation` has done, or replaces the writer. Returns the
-    /// pages that the job no longer needs.
+    /// Records what the node that manages the output table has done, or replaces that node.
+    /// `generation` fences off replaced nodes. Returns the files of the dataset's listing that the
+    /// job no longer needs.
     pub fn apply_writer_event(
         &mut self,
         job: JobId,
@@ -227,8 +231,8 @@ impl Jobs {
         job.forget_splits(&written)
     }
 
-    /// Iterates over the unfinished jobs whose destination is `root`, is below `root`, or contains
-    /// it.
+    /// Iterates over the unfinished jobs whose output directory is `root`, is below `root`, or
+    /// contains it.
     pub fn writing_to<'a>(&'a self, root: &'a str) -> impl Iterator<Item = &'a Job> {
         let overlaps = move |other: &str| is_below(root, other) || is_below(other, root);
         self.unfinished()
@@ -358,7 +362,8 @@ impl Jobs {
         lists.map(|list| list.files.len() as u64).sum::<u64>() <= UNFINISHED_INPUTS_MAX
     }
 
-    /// Iterates over the blobs that only `job` keeps pinned, which are its inputs until it ends.
+    /// Iterates over the blobs that only `job` keeps pinned against deletion, which are its inputs
+    /// until it ends.
     ///
     /// Yields nothing if another unfinished job shares the input list, and with it the pins.
     pub fn pinned_blobs(&self, job: JobId) -> impl Iterator<Item = BlobId> {

@@ -10,7 +10,7 @@
 //!
 //! Each such input is in exactly one of these four states, and in at most one lease. A task that
 //! loses its inputs to another node runs on, and the first row wins. All states are sets of ranges,
-//! so their cost does not depend on the size of a split.
+//! so their cost does not depend on the number of inputs in a range.
 //!
 //! This module only keeps the books. [`leasing`](crate::leasing) says who gets which inputs at
 //! first. [`stealing`](crate::stealing) and [`retries`](crate::retries) move them later.
@@ -44,8 +44,8 @@ pub(crate) struct Lease {
     pub(crate) delay: Option<String>,
     /// When the lease ends, if its node cannot run the job.
     pub(crate) expires_at: Option<Time>,
-    /// The additions for the node's next update. `None` if the lease has not changed since the last
-    /// update.
+    /// The new inputs that the next lease update must tell the node about. `None` if the lease has
+    /// not changed since the last update.
     pub(crate) unsent: Option<Additions>,
     /// The version of the last update that this leader has sent.
     pub(crate) version: Option<LeaseVersion>,
@@ -223,7 +223,7 @@ impl Leases {
         taken
     }
 
-    /// Sets `inputs` aside, because they have failed.
+    /// Takes `inputs`, which have failed, from their owners until their retry is due.
     pub(crate) fn put_aside(&mut self, inputs: &InputSet) {
         let inputs = self.take(inputs);
         self.failed.add(&inputs);

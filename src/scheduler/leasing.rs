@@ -1,5 +1,8 @@
 //! Grants and ends [leases](crate::leases), and tells the nodes about them.
 //!
+//! A *lease* is the inputs of a job that one node owns, and from which it gets its tasks. An
+//! *update* tells the node its whole lease, and *describes* each new input by name and location.
+//!
 //! | inputs | a node gets them | because |
 //! |---|---|---|
 //! | files and objects | with a task, for a few more tasks | they are ready at once |
@@ -22,16 +25,18 @@ use crate::leases::Additions;
 use crate::timer::Timer;
 use crate::{ActiveJob, Holders, Scheduler, SchedulerOutput, WorkerRecord};
 
-/// Retransmission interval of an update. The node's periodic report can confirm the update first.
+/// Retransmission interval of the message that updates a node's leased inputs. The node's periodic
+/// report can confirm the update first.
 const RESEND_INTERVAL: Duration = Duration::from_millis(750);
 /// A node keeps its lease for this long while it reloads its model.
 const RELOADING_TIME_MAX: Duration = Duration::from_secs(5);
 /// A node keeps its lease for this long while it waits for its rows to be written.
 const WRITING_TIME_MAX: Duration = Duration::from_secs(30);
-/// One update describes inputs of about this many bytes, so that it fits into a frame.
+/// One lease update has about this many bytes of input names and locations, so that it fits into a
+/// frame.
 const UPDATE_BYTES_MAX: usize = FRAME_MAX / 4;
-/// A node chooses its SDFS files from this many times as many free inputs, and from at least
-/// [`LOCALITY_WINDOW_MIN`], to find files of which it has a replica.
+/// To find SDFS files of which a node has a replica, the leader searches this many inputs for each
+/// input that it leases, and at least [`LOCALITY_WINDOW_MIN`].
 const LOCALITY_WINDOW_FACTOR: usize = 16;
 /// Minimum number of free inputs that are searched for files with a local replica.
 const LOCALITY_WINDOW_MIN: usize = 256;
@@ -40,7 +45,7 @@ const URLS_MAX: usize = 20_000;
 /// A node may own this many URLs even if that exceeds its fair share, because some servers never
 /// respond.
 const URLS_MIN: usize = 96;
-/// A node gets this many URLs with one update.
+/// A node gets this many URLs at most with one update of its lease.
 const URLS_PER_UPDATE: usize = 1_024;
 
 impl Scheduler {
@@ -65,7 +70,8 @@ impl Scheduler {
         self.plan_shard_reads(now, job, &readers, timer);
         self.lease_urls(job, &readers);
         self.plan_stealing(now, job, &readers);
-        // The leases go first, because a node forgets each read that an order no longer names.
+        // The leases go first, because a node forgets each read of a shard that the next
+        // `ReadOrder` no longer names.
         self.send_leases(now, job.id, holders, timer);
         self.send_read_orders(now, job, timer);
     }
@@ -239,7 +245,7 @@ impl Scheduler {
 
 /// Returns how long `node`, which gets no task of `active` now, may keep its lease.
 fn patience(active: &ActiveJob, node: &WorkerRecord) -> Duration {
-    // The node has read a split just before its task became late.
+    // The node has read a range of a shard just before its task became late.
     if node.is_late() {
         return Duration::ZERO;
     }

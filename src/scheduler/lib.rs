@@ -3,7 +3,10 @@
 //! A job has *inputs* (images), and each input gets one *row* in the job's result. The log records
 //! the inputs in [*splits*](dlc_protocol::splits). The leader [*leases*](dlc_protocol::leases) them
 //! to the nodes, which read ahead by themselves. A *task* tells a node to compute the next inputs
-//! of its lease. So a split is the unit of ownership, and a task is the unit of fairness.
+//! of its lease. So a split, a range of consecutive inputs, is the unit of ownership, and a task is
+//! the unit of fairness. A *page* is a split whose file names are stored in SDFS. A worker *holds*
+//! large rows in memory until it writes them as a *part*, a Parquet file. A job's *writer* is the
+//! node that manages its output table.
 //!
 //! - [`Jobs`] runs on every member. It is the replicated state machine that records jobs, their
 //!   splits, their rows and the published models.
@@ -115,8 +118,8 @@ use self::timer::Timer;
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
 const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
-/// Rate limit of [visits](visit): the pause between two visits is the number of jobs and nodes
-/// divided by this value, in milliseconds.
+/// Rate limit of [visits](visit), in which the leader plans all jobs: the pause between two visits
+/// is the number of jobs and nodes divided by this value, in milliseconds.
 const VISITED_PER_MILLISECOND: usize = 16;
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
 /// Otherwise it would assign inputs that are already running.
@@ -138,7 +141,7 @@ type Nodes = BTreeMap<NodeId, WorkerRecord>;
 #[derive(Clone, Debug, PartialEq)]
 pub enum SchedulerOutput {
     /// Send the assignment to this node, which may be the leader itself. The caller must first
-    /// locate the parameters.
+    /// locate the SDFS file with the postprocessor's parameters.
     Assign(NodeId, Box<Assignment>),
     /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
@@ -146,17 +149,19 @@ pub enum SchedulerOutput {
     Log(JobCommand),
     /// Send the request to this node, which may be the leader itself.
     List(NodeId, ListRequest),
-    /// Send the request to this writer, which may be the leader itself.
+    /// Send the request to the node that manages the job's output table, which may be the leader
+    /// itself.
     Lookup(NodeId, LookupRequest),
-    /// Send the update to this node, which may be the leader itself.
+    /// Send the change of its leased inputs to this node, which may be the leader itself.
     Lease(NodeId, LeaseUpdate),
-    /// Send the order to this node, which may be the leader itself.
+    /// Send the request to read ranges of shards to this node, which may be the leader itself.
     ReadShards(NodeId, ReadOrder),
-    /// Read the page of this job that begins with this input, and call [`Scheduler::handle_page`].
+    /// Read the page of this job's input listing that begins with this input, and call
+    /// [`Scheduler::handle_page`].
     LoadPage(JobId, u32),
     /// Replicate the file, append its commands to the log, and call [`Scheduler::handle_stored`].
     Store(JobFile),
-    /// Have the worker write the part, append the part to the log, and call
+    /// Have the worker write its rows as a Parquet file, commit that file in the log, and call
     /// [`Scheduler::handle_part`].
     WritePart(PartRequest),
     /// Tell this draining node that its rows are stored, so that it may stop or leave.
@@ -170,7 +175,7 @@ struct AssignedTask {
     token: u64,
     job: JobId,
     inputs: InputSet,
-    /// Whether the task also reads a [control](controls).
+    /// Whether the task also reads a [control](controls): a known good input that tests the source.
     has_control: bool,
     dispatched: Time,
     /// How long the node was idle before this task, if its previous task was of the same job.
@@ -230,7 +235,7 @@ impl WorkerRecord {
     }
 
     /// Returns whether the node has loaded the job's model, can access the job's directory, and is
-    /// not draining.
+    /// not about to stop or leave.
     fn is_ready_for(&self, job: &ActiveJob) -> bool {
         // `Unconfirmed` means that the node finds none of the witnesses, the sample files that
         // identify the directory. The node still gets tasks, because those files may have been
@@ -244,7 +249,8 @@ impl WorkerRecord {
         self.task.as_ref().is_some_and(|task| task.late)
     }
 
-    /// Returns whether the node may get regular tasks of the job, and not only [probes](controls).
+    /// Returns whether the node may get regular tasks of the job, and not only [probes](controls),
+    /// which test whether it can read the source again.
     fn can_run(&self, job: &ActiveJob) -> bool {
         self.is_ready_for(job) && self.cut_off(job.id).is_none()
     }
@@ -255,7 +261,7 @@ impl WorkerRecord {
 struct ActiveJob {
     id: JobId,
     model: ModelKey,
-    /// Whether the job reads its inputs in place from a share, and not from SDFS.
+    /// Whether the job reads its inputs in place from a directory or bucket, and not from SDFS.
     is_listed: bool,
     /// Whether the job cuts its images into tiles. One such image may keep a whole node busy.
     is_tiled: bool,
@@ -272,13 +278,14 @@ struct ActiveJob {
     /// The total size of the rows that the leader has accepted in this term.
     accepted_bytes: usize,
     leases: Leases,
-    /// The inputs whose names and locations the leader can send to a node, because their [pages]
-    /// are open.
+    /// The inputs whose names and locations the leader can send to a node, because it has their
+    /// [pages] of the dataset's listing open.
     described: InputSet,
     /// The inputs that a node can get only by reading their shards.
     in_shards: InputSet,
     /// The inputs whose images are in the memory of the node that first read their shard. This
-    /// includes `in_shards`, and the members of the few shards that need pages.
+    /// includes `in_shards`, and the members of the few shards whose inputs are listed one by one
+    /// in SDFS.
     in_memory: InputSet,
     /// Whether some inputs are URLs.
     has_urls: bool,
@@ -316,8 +323,8 @@ struct ActiveJob {
 struct NextTask {
     node: NodeId,
     job: JobId,
-    /// The inputs to compute, from the node's lease. Empty for a [probe](controls) that reads only
-    /// its control input.
+    /// The inputs to compute, from the node's lease. Empty for a [probe](controls) that only reads
+    /// a known good input again, to test the source.
     inputs: InputSet,
 }
 
@@ -332,13 +339,15 @@ pub struct Scheduler {
     revision: Option<u64>,
     nodes: Nodes,
     jobs: BTreeMap<JobId, ActiveJob>,
-    /// The state of each unfinished job's pages and parts. Unlike `jobs`, this map includes
-    /// cancelled jobs, whose rows must still be stored.
+    /// The state of loading and storing each unfinished job's files: its lists of inputs, and its
+    /// Parquet files of rows. Unlike `jobs`, this map includes cancelled jobs, whose rows must
+    /// still be stored.
     files: BTreeMap<JobId, JobFiles>,
-    /// Whether some job may need a [`visit`] before `visit_timer` fires.
+    /// Whether some job may need a [`visit`], the leader's planning pass, before `visit_timer`
+    /// fires.
     needs_visit: bool,
     visit_timer: Timer,
-    /// The earliest time for the next visit.
+    /// The earliest time for the next planning pass over all jobs.
     visit_allowed_at: Time,
     /// The outputs that have not been polled yet.
     outputs: VecDeque<SchedulerOutput>,
@@ -346,13 +355,14 @@ pub struct Scheduler {
     finished: VecDeque<FinishedTask>,
     /// The ranges of shards that nodes have read, and that are not proposed to the log yet.
     found: Vec<LoggedSplit>,
-    /// When `finished` and `found` are proposed at the latest.
+    /// When `finished` and `found` are proposed to the Raft log at the latest.
     propose_at: Time,
     /// Whether the jobs' `runnable` and `competing` flags must be recomputed.
     competition_stale: bool,
     /// The number of runnable jobs.
     runnable_count: usize,
-    /// When a job was last admitted, because it started, resumed or changed its weight.
+    /// When a job was last admitted to fair sharing, because it started, resumed or changed its
+    /// weight.
     last_admission: Time,
     /// Set when no free node can get a task until something changes.
     nothing_to_assign: bool,

@@ -1,8 +1,10 @@
 //! The leader's side of listing a job's root directory: requests one page of files at a time from a
 //! node that can read the directory.
 //!
-//! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::listing`].
-//! The shards that the listing finds are left to [`shard_reads`](crate::shard_reads).
+//! A node *shares* the directories that it may read (`--share`). The log has the *cursor*, the
+//! position where the listing continues, so any node can continue for any leader. See
+//! [`dlc_protocol::listing`]. The shards that the listing finds are left to
+//! [`shard_reads`](crate::shard_reads).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,11 +22,11 @@ use crate::shard_reads::WINDOW_MAX;
 use crate::timer::{NextAttempt, Timer};
 use crate::{Nodes, Scheduler, SchedulerOutput, WorkerRecord};
 
-/// Retransmission interval of a request for a page.
+/// Retransmission interval of a request for a page of a directory's listing.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a new leader waits to learn the shares of all members.
+/// How long a new leader waits to learn which directories each member may read (`--share`).
 const SHARES_GRACE: Duration = Duration::from_secs(2);
-/// How long the first page waits for nodes that share the directory to check it.
+/// How long the start of a listing waits for all nodes that may read the directory to check it.
 const CHECK_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that the error about an unreadable directory names.
 const REASONS_MAX: usize = 3;
@@ -37,7 +39,7 @@ pub(crate) struct Lister {
     node: Option<NodeId>,
     /// When to retransmit the request for the next page. `None` while no page is awaited.
     resend_at: Option<Time>,
-    /// When to ask for a lost page again, or to fail the job.
+    /// When to ask for a lost page of the listing again, or to fail the job.
     next_remedy: NextAttempt,
     /// When the [`CHECK_GRACE`] ends.
     grace_end: Option<Time>,
@@ -46,7 +48,8 @@ pub(crate) struct Lister {
 }
 
 impl Scheduler {
-    /// Asks for the next page of the root of `job`. Fails the job if no node has its directory.
+    /// Asks for the next page of files in the input directory of `job`. Fails the job if no node
+    /// has its directory.
     pub(crate) fn plan_listing(&mut self, now: Time, job: &Job, timer: &mut Timer) {
         let Some(listing) = job.inputs.listing() else { return };
         // What a listing reports depends on the table: its columns, and whether it has rows.
@@ -81,7 +84,8 @@ impl Scheduler {
 }
 
 impl Lister {
-    /// Asks for a lost page, or fails a job that no node can list.
+    /// Asks a node to list a page of files again whose stored copy is lost, or fails a job that no
+    /// node can list.
     fn remedy(
         &mut self,
         now: Time,
@@ -113,7 +117,8 @@ impl Lister {
         Some(output)
     }
 
-    /// Returns the request for the next page of the root, if that request is due.
+    /// Returns the request for the next page of files in the job's input directory, if that request
+    /// is due.
     fn request_root(
         &mut self,
         now: Time,
@@ -143,7 +148,8 @@ impl Lister {
         Some(SchedulerOutput::List(node, request(job.id, listing, CursorId::ROOT, cursor)))
     }
 
-    /// Explains why the next page of `job` is late. Returns `None` if the job is not listing.
+    /// Explains why the next page of the listing of `job` is late. Returns `None` if the job is not
+    /// listing.
     pub(crate) fn explain(&self, job: &Job, nodes: &Nodes) -> Option<String> {
         if !job.is_listing() {
             return None;
@@ -186,7 +192,7 @@ fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a
     largest.unwrap_or_default()
 }
 
-/// Returns whether a node that shares the job's directory has not checked it yet.
+/// Returns whether a node that may read the job's directory has not checked it yet.
 fn is_check_missing(job: JobId, listing: &Listing, nodes: &Nodes) -> bool {
     nodes.values().any(|node| node.access(job).is_none() && listing.source.is_within(node.shares()))
 }
@@ -199,7 +205,8 @@ fn broken_listing(job: JobId, nodes: &Nodes) -> Option<String> {
     })
 }
 
-/// Returns whether some nodes share the job's directory, and all of them find it unusable.
+/// Returns whether some nodes are allowed to read the job's directory, and all of them find it
+/// unusable.
 fn is_missing_everywhere(job: JobId, nodes: &Nodes) -> bool {
     let answers = || nodes.values().map(|node| node.access(job));
     answers().all(|access| matches!(access, Some(Access::Unusable(_) | Access::NotShared)))
@@ -234,7 +241,7 @@ impl WorkerRecord {
         self.status.as_ref().map_or(&[], |status| &status.shares)
     }
 
-    /// Returns why the node cannot read the directory of `job`, although it shares it.
+    /// Returns why the node cannot read the directory of `job`, although its `--share` allows that.
     pub(crate) fn source_problem(&self, job: JobId) -> Option<String> {
         if let Some(
             Access::Unusable(reason) | Access::Unavailable(reason) | Access::Broken(reason),
@@ -248,8 +255,8 @@ impl WorkerRecord {
 }
 
 impl Scheduler {
-    /// Returns whether a member has a share that `is_wanted`, or `None` if a member that has not
-    /// reported to this new leader yet may have one.
+    /// Returns whether a member has a `--share` path that `is_wanted`, or `None` if a member that
+    /// has not reported to this new leader yet may have one.
     pub fn has_share(&self, now: Time, is_wanted: impl Fn(&str) -> bool) -> Option<bool> {
         let is_shared =
             self.nodes.values().flat_map(WorkerRecord::shares).any(|share| is_wanted(share));
@@ -264,7 +271,8 @@ impl Scheduler {
         self.grace_end().is_none() || self.elected_at + SHARES_GRACE <= now
     }
 
-    /// Handles a node's reply to a request for a page. Ignores a page that is no longer awaited.
+    /// Handles a node's reply to a request for a page of a directory's listing. Ignores a page that
+    /// is no longer awaited.
     pub fn handle_listed(
         &mut self,
         jobs: &Jobs,

@@ -23,7 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of concurrent trial loads, by which clients test a model before publishing it.
 const TRIALS_MAX: usize = 16;
-/// A trial load is abandoned if its client has not polled for this long.
+/// A client's test load of an unpublished model is abandoned if the client has not polled for this
+/// long.
 const TRIAL_TTL: Duration = Duration::from_secs(10);
 /// A model is unloaded when nothing has needed it for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +50,7 @@ pub struct LoadedModels {
     loading: Option<ModelKey>,
     /// Models that clients will publish if they load, and when each client last polled.
     trials: Vec<(ModelFiles, Time)>,
-    /// The loaded and failed models that no job or trial needs, and since when.
+    /// The loaded and failed models that no job needs and no client is testing, and since when.
     idle: BTreeMap<ModelKey, Time>,
     next_idle_check: Time,
     /// The [`Jobs::revision`] at which the models of all jobs were found loaded. Unloading a model
@@ -139,7 +140,8 @@ impl LoadedModels {
         Some((files, self.needed(jobs)))
     }
 
-    /// Returns the models of unfinished jobs and of trials.
+    /// Returns the models of unfinished jobs and the models that clients are testing before
+    /// publishing them.
     fn needed(&self, jobs: &Jobs) -> BTreeSet<ModelKey> {
         let trials = self.trials.iter().map(|(files, _)| files.key());
         jobs.unfinished().map(|job| job.model.key()).chain(trials).collect()
@@ -177,7 +179,7 @@ impl LoadedModels {
         unloaded
     }
 
-    /// Records that these models were evicted, or that their runners have exited.
+    /// Records that these models were evicted, or that the subprocesses that ran them have exited.
     pub fn handle_unloaded(&mut self, models: &[ModelKey]) {
         // A runner may exit while a job needs its model, which changes no revision.
         if !models.is_empty() {

@@ -1,5 +1,9 @@
 //! Removes from a page the inputs that already have a row from an earlier run.
 //!
+//! A *page* is one batch of the dataset's listing. An input's *identity* is the key by which a
+//! later run recognizes it. The *writer* is the node that manages the output table. A *retained*
+//! input keeps its earlier result, but has new values in other columns, such as its true label.
+//!
 //! The leader sends the identities of the page's inputs to the job's writer, which looks them up in
 //! the table and returns a *verdict* for each. A verdict *claims* the earlier rows of its input, by
 //! their *serials* (row ids), to record that the dataset still has that input.
@@ -16,13 +20,14 @@ use rangemap::RangeSet;
 
 use crate::timer::Timer;
 
-/// Retransmission interval of a request.
+/// Retransmission interval of a request to look up inputs in the existing output table.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A request to the job's writer to look up the inputs of the next page in the existing table.
+/// A request to the node that manages the output table: which inputs of the listing's next page
+/// have rows from an earlier run?
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
-    /// The cursor of the page.
+    /// The directory or shard from which the inputs were listed.
     pub(crate) id: CursorId,
     request: LookupRequest,
     digest: Digest,
@@ -76,8 +81,9 @@ impl Lookup {
 /// Removes the unchanged inputs and shards from `page`, and records their earlier rows in the
 /// page's findings.
 ///
-/// `verdicts` has one verdict for each input of the page, and then one for each shard. Each
-/// remaining input gets its identity in the table, where the dataset's root has `root_index`.
+/// `verdicts` has the result of the lookup in the table for each input of the page, and then one
+/// for each shard. Each remaining input gets its identity in the table, where the dataset's root
+/// has `root_index`.
 pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &mut ListedPage) {
     let mut claims = RangeSet::new();
     for Verdict { state, claimed, .. } in

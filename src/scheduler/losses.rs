@@ -1,6 +1,9 @@
 //! Detects the files of an unfinished job that have lost all replicas, so that the job does not
 //! wait for them forever (guarantee P19).
 //!
+//! A *part* is a Parquet file of the job's rows, and a *page* is a file that lists the names of
+//! consecutive inputs.
+//!
 //! | lost file | remedy |
 //! |---|---|
 //! | a part | its rows are dropped, and computed again |
@@ -21,7 +24,7 @@ use crate::timer::Timer;
 
 /// How often the replicas of a job's files are counted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the holders of a part may be away before its rows are computed again.
+/// How long all replicas of a Parquet file may be away before its rows are computed again.
 const PART_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a job waits for a file that it cannot replace.
 const FAILURE_PATIENCE: Duration = Duration::from_secs(60);
@@ -32,7 +35,7 @@ pub(crate) struct Losses {
     /// For each lost blob, when a check first found it without a live replica.
     since: BTreeMap<BlobId, Time>,
     next_check: Time,
-    /// The page that the leader has to load next.
+    /// The page of the dataset's listing that the leader has to load next.
     needed_page: Option<BlobId>,
     /// The job's [`Job::progress_uptime`] at the last check.
     progress_uptime: Duration,
@@ -42,7 +45,7 @@ pub(crate) struct Losses {
 
 impl Losses {
     /// Counts the replicas if that is due, and returns the commands that make up for the losses.
-    /// `needed_page` is the first input of the page that the leader has to load next.
+    /// `needed_page` is the first input of the listing's page that the leader has to load next.
     pub(crate) fn plan(
         &mut self,
         now: Time,
@@ -73,7 +76,8 @@ impl Losses {
     fn count_replicas(&mut self, now: Time, job: &Job, holders: Holders) {
         // A job may have a hundred thousand pages, but can wait only for the next page.
         let files = job.model_blobs().chain(self.needed_page);
-        // Only the job's writer can see whether a staged part exists.
+        // A part in the output directory has no replicas. The node that manages the table checks
+        // it.
         let parts = job.parts.iter().filter(|(_, part)| part.kind.is_in_sdfs());
         let lost = files.chain(parts.map(|(id, _)| *id));
         let lost = lost.filter(|blob| holders(*blob).is_empty());
@@ -100,7 +104,7 @@ impl Losses {
         let lost_page =
             self.needed_page.filter(|blob| self.has_lasted(now, *blob, FAILURE_PATIENCE));
         if job.cancelled {
-            // Rows cannot be sealed without the names in their page.
+            // Rows cannot be written without the names in their page.
             return lost_page.map(drop_rows).into_iter().collect();
         }
         // A loss alone fails no job: nodes that have loaded the model can finish without its files.

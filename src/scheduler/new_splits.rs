@@ -2,6 +2,10 @@
 //! its images. A *split* is a run of consecutive inputs: a page of a listing, or a range of a
 //! shard.
 //!
+//! A *cursor* says where the listing of a shard, or of the *root* (the job's input directory),
+//! continues. A *repeated run* writes to a table that has rows already. Its *lookup* asks the
+//! *writer*, the node that manages that table, which inputs of a page are unchanged.
+//!
 //! The ranges of shards are independent, so many share one log entry. Pages go one at a time: each
 //! is stored in SDFS first, and in a repeated run its [lookup](crate::lookup) depends on all
 //! earlier pages.
@@ -28,7 +32,7 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::splits::{LoggedSplit, RangeSummary, SplitContent};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
-/// A split that a node has found, and that the log has not applied yet.
+/// A range of inputs that a node has found, and that the log has not applied yet.
 #[derive(Clone, Debug)]
 pub(crate) struct NewSplit {
     pub(crate) node: NodeId,
@@ -36,7 +40,8 @@ pub(crate) struct NewSplit {
     pub(crate) page: ListedPage,
     /// The node's read, if the split is from a shard.
     pub(crate) read: Option<ReadId>,
-    /// The count and digest of the inputs, if the split is a range of a shard that needs no page.
+    /// The count and digest of the inputs, if the split is a range of a shard whose inputs need not
+    /// be listed one by one.
     pub(crate) summary: Option<RangeSummary>,
     pub(crate) is_proposed: bool,
 }
@@ -78,19 +83,19 @@ impl NewSplit {
     }
 }
 
-/// The splits of one job that nodes have found, and that the log has not applied yet.
+/// The ranges of one job's inputs that nodes have found, and that the log has not applied yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NewSplits {
     /// The pending split of the root and of each shard. Each has at most one, because the next
     /// split begins where the pending split ends.
     splits: BTreeMap<CursorId, NewSplit>,
-    /// In a repeated run, the lookup of the next page.
+    /// In a rerun, the pending query for which inputs of the listing's next page have rows already.
     lookup: Option<Lookup>,
-    /// When the next page may be stored.
+    /// When the next page of the listing may be stored in SDFS.
     next_store: NextAttempt,
 }
 
-/// Returns whether the splits of `job` must enter the log in the order of their shards. Users
+/// Returns whether the input ranges of `job` must enter the log in the order of their shards. Users
 /// expect that order from a single node. But a table has no order, apart from the repeated entries
 /// of a list.
 pub(crate) fn keeps_order(job: &Job, readers: &Readers) -> bool {
@@ -110,22 +115,23 @@ impl NewSplits {
         }
     }
 
-    /// Returns whether the root or the shard `id` has a new split.
+    /// Returns whether the directory or shard `id` has a range of inputs that the log has yet to
+    /// apply.
     pub(crate) fn has(&self, id: CursorId) -> bool {
         self.splits.contains_key(&id)
     }
 
-    /// Iterates over the new splits that are not from the root.
+    /// Iterates over the new ranges of inputs that were read from shards.
     pub(crate) fn of_shards(&self) -> impl Iterator<Item = &NewSplit> {
         self.splits.values().filter(|split| split.read.is_some())
     }
 
-    /// Returns whether the next page waits for the job's writer.
+    /// Returns whether the listing's next page is being looked up in the existing output table.
     pub(crate) fn awaits_lookup(&self) -> bool {
         self.lookup.is_some()
     }
 
-    /// Handles a writer's reply to a lookup.
+    /// Handles the reply that says which inputs of a listed page have rows from an earlier run.
     fn handle_lookup_reply(&mut self, reply: LookupReply) {
         if let Some(lookup) = &mut self.lookup {
             lookup.handle_reply(reply);
@@ -138,8 +144,9 @@ impl NewSplits {
         self.next_store = next;
     }
 
-    /// Forgets each split that gives a kept column a type which conflicts with the splits before
-    /// it. Its shard is then read again, and gets an error row.
+    /// Forgets each split that gives a kept column, which is copied from the dataset to the output,
+    /// a type which conflicts with the splits before it. Its shard is then read again, and gets an
+    /// error row.
     fn drop_conflicts(&mut self, listing: &Listing) {
         let mut columns = listing.source.selection.kept.clone();
         // The proposed splits go first, because they are certain to enter the log.
@@ -275,7 +282,8 @@ impl ActiveJob {
 }
 
 impl Scheduler {
-    /// Proposes the new ranges of the shards of `job`, and its next page.
+    /// Proposes to the Raft log the newly read ranges of the shards of `job`, and the next page of
+    /// its listing.
     pub(crate) fn commit_splits(
         &mut self,
         now: Time,
@@ -308,7 +316,7 @@ impl Scheduler {
         }
     }
 
-    /// Handles a writer's reply to a lookup.
+    /// Handles the reply that says which inputs of a listed page have rows from an earlier run.
     pub fn handle_lookup_reply(&mut self, reply: LookupReply) {
         if let Some(active) = self.jobs.get_mut(&reply.job) {
             active.new_splits.handle_lookup_reply(reply);

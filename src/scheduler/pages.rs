@@ -1,9 +1,11 @@
 //! The pages (lists of consecutive inputs) of a job that the leader has open. Limiting the open
 //! pages bounds the memory of the leader and of all members.
 //!
-//! Only inputs of open pages are offered. A page closes when its rows are held or sealed, so a job
-//! whose logged rows cannot be stored soon stops (backpressure). The pages of a share must be
-//! loaded from SDFS before they open. A batch of SDFS files counts as a page that is always loaded.
+//! Only inputs of open pages are given to nodes. A page closes when each of its rows is in a
+//! worker's memory or in a committed Parquet file. *Logged* rows, which are only in the Raft log,
+//! still need the names in their page. So a job whose logged rows cannot be stored soon stops
+//! (backpressure). The pages of a directory's listing must be loaded from SDFS before they open. A
+//! batch of SDFS files counts as a page that is always loaded.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,21 +21,22 @@ use dlc_protocol::results::Row;
 
 use crate::jobs::{Inputs, Job, StoredInputs};
 
-/// The number of inputs in open pages at which no further page opens. [`OPEN_TASKS_PER_NODE`]
-/// raises this limit in a large cluster.
+/// The leader opens no further page of a dataset's listing once its open pages have this many
+/// inputs. [`OPEN_TASKS_PER_NODE`] raises this limit in a large cluster.
 const OPEN_INPUTS: usize = 8 * PAGE_INPUTS_MAX;
-/// The open pages may have inputs for this many tasks per node. That covers the node's lease, and
-/// the rows that wait for the rest of their pages.
+/// The pages of a dataset's listing that the leader has open may have inputs for this many tasks
+/// per node. That covers the node's lease, and the rows that wait for the rest of their pages.
 const OPEN_TASKS_PER_NODE: usize = 6;
 
-/// The loaded pages of one job.
+/// The pages of one job's input listing that the leader has in memory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pages {
     /// The loaded pages, by their first inputs.
     loaded: BTreeMap<u32, Arc<[ListedFile]>>,
-    /// The pages that may be open, in order.
+    /// The input ranges of the pages whose inputs may be given to nodes, in order.
     window: Vec<Range<u32>>,
-    /// The [settled](crate::settled) inputs of the loaded pages.
+    /// The [settled](crate::settled) inputs of the loaded pages: the listing has their outcome, so
+    /// they need no task.
     settled: InputSet,
     /// Whether a page with URLs was ever loaded.
     pub(crate) has_urls: bool,
@@ -42,7 +45,7 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// Adds a page, unless it does not match the job's record of it.
+    /// Adds a page of the dataset's listing, unless it does not match the job's record of it.
     pub(crate) fn insert(&mut self, job: &Job, first: u32, files: Arc<[ListedFile]>) -> bool {
         let split = job.inputs.listing().and_then(|listing| listing.splits.get(&first));
         if split.is_none_or(|split| split.inputs.len() != files.len()) {
@@ -58,7 +61,7 @@ impl Pages {
         true
     }
 
-    /// Drops the pages whose rows are all held or sealed.
+    /// Drops the pages of the listing whose rows are all in workers' memory or in committed files.
     pub(crate) fn drop_closed(&mut self, job: &Job) {
         self.loaded.retain(|&first, files| {
             let end = first + files.len() as u32;
@@ -76,7 +79,8 @@ impl Pages {
         job.inputs.listing().is_none() || self.loaded.contains_key(&page.start)
     }
 
-    /// Decides which pages may be open now. The inputs `in_shards` have no pages.
+    /// Decides from which pages of the listing nodes may get inputs now. The inputs `in_shards`
+    /// have no pages.
     pub(crate) fn move_window(&mut self, job: &Job, in_shards: &InputSet) {
         self.window.clear();
         // The destination may refuse the job, or have rows for some of its inputs.
@@ -94,13 +98,13 @@ impl Pages {
         }
     }
 
-    /// Returns the inputs of the open pages.
+    /// Returns the inputs of the listing's open pages, which are loaded and within the window.
     pub(crate) fn open_inputs(&self, job: &Job) -> InputSet {
         self.window.iter().filter(|page| self.has(job, page)).cloned().collect()
     }
 
-    /// Returns the first input of the page to load next. `leasable` counts the free inputs of the
-    /// open pages.
+    /// Returns the first input of the listing's page to load next. `leasable` counts the free
+    /// inputs of the open pages.
     pub(crate) fn next_to_load(&self, job: &Job, leasable: usize) -> Option<u32> {
         job.inputs.listing()?;
         // Logged rows have no names, so even a cancelled job needs their pages to seal them.
@@ -119,7 +123,7 @@ impl Pages {
         job.inputs.stored().map_or(&self.settled, |list| &list.retained)
     }
 
-    /// Returns the row of one of the [settled](Pages::settled) inputs.
+    /// Returns the row of one of the [settled](Pages::settled) inputs, which need no task.
     pub(crate) fn settled_row(&self, job: &Job, input: u32) -> Row {
         let outcome = match job.inputs {
             Inputs::Listed(_) => {
@@ -130,19 +134,20 @@ impl Pages {
         self.input(job, input).head.complete(outcome)
     }
 
-    /// Describes `inputs`, whose pages must be loaded.
+    /// Returns the names and locations of `inputs`, whose pages of the listing must be loaded.
     pub(crate) fn describe(&self, job: &Job, inputs: &InputSet) -> Vec<Arc<Input>> {
         inputs.indexes().map(|index| Arc::new(self.input(job, index))).collect()
     }
 
-    /// Describes an input whose page is loaded.
+    /// Returns the name and location of an input whose page of the listing is loaded.
     pub(crate) fn input(&self, job: &Job, index: u32) -> Input {
         let mut run = job.table_run();
         let listing = match &job.inputs {
             Inputs::Stored(list) => return stored_input(list, index, run),
             Inputs::Listed(listing) => listing,
         };
-        // The lookup has put the table's identities into the page.
+        // In a rerun, the page's input keys were already adjusted to the table's `root_index` when
+        // they were looked up in the table. They must not be adjusted twice.
         if listing.source.selection.is_repeated()
             && let Some(run) = &mut run
         {
@@ -171,7 +176,8 @@ fn stored_input(list: &StoredInputs, index: u32, run: Option<TableRun>) -> Input
     Input { head, content: InputRef::Stored(list.files[at].clone()), holders: Vec::new() }
 }
 
-/// Iterates over the pages that have logged rows, in order.
+/// Iterates over the input ranges of the listing's pages that have rows only in the Raft log, in
+/// order.
 pub(crate) fn pages_with_logged_rows(job: &Job) -> impl Iterator<Item = Range<u32>> {
     let page_from = |input: u32| job.first_logged_row(input).map(|input| job.split_of(input));
     std::iter::successors(page_from(0), move |page| page_from(page.end))

@@ -1,5 +1,9 @@
 //! Decides when each worker writes the rows that it [holds](dlc_protocol::held), and where to.
 //!
+//! A worker *holds* rows in memory until the leader *orders* a *part*, a Parquet file with those
+//! rows. The part goes to SDFS, or is *staged* under a temporary name in the *destination*, the
+//! job's output directory. The *writer*, the node that manages the table there, then renames it.
+//!
 //! A lost worker costs the rows that it holds, and frequent writes cost many small files. So a
 //! worker writes a part when the part is full, or after an interval that grows with the age of the
 //! job. It writes at once if no more rows will come. A worker has one order at a time for each job.
@@ -16,23 +20,25 @@ use crate::jobs::{HeldRows, Job, Jobs};
 use crate::timer::{NextAttempt, Timer};
 use crate::{Scheduler, SchedulerOutput, WorkerRecord};
 
-/// Lower bound of how long a worker holds rows before it writes a partial part. The interval is
-/// half of the job's age when the interval begins.
+/// Lower bound of how long a worker keeps rows in memory if they do not fill a Parquet file. The
+/// interval is half of the job's age when the interval begins.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
-/// Upper bound of how long a worker holds rows before it writes a partial part.
+/// Upper bound of how long a worker keeps rows in memory if they do not fill a Parquet file.
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
-/// A worker that holds the rows of this many full parts gets no task of their job (backpressure).
-/// It writes one part while it collects the next.
+/// A worker whose unwritten rows would fill this many Parquet files gets no task of their job
+/// (backpressure). It writes one file while it collects the next.
 const HELD_PARTS_MAX: u64 = 2;
-/// The last part before a pause waits for a running task until that task is this old.
+/// When a job is paused or a node stops, the node's last Parquet file waits for the rows of its
+/// running task, until that task is this old.
 const LAST_TASK_PATIENCE: Duration = Duration::from_secs(2);
-/// A worker that has failed to stage a part uses SDFS for this long.
+/// A worker that has failed to write a Parquet file to the output directory uses SDFS for this
+/// long.
 const STAGING_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a worker's uploads may fail before its rows are dropped. The worker then gets no task
 /// of the job for the same time, so that other nodes compute those rows.
 const UPLOAD_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Asks the driver to have a worker write one part.
+/// Asks the driver to have a worker write rows from its memory as one Parquet file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PartRequest {
     /// The job that the rows belong to.
@@ -43,31 +49,33 @@ pub struct PartRequest {
     pub inputs: Vec<Range<u32>>,
     /// The inputs for which the worker holds error rows.
     pub errors: Vec<Range<u32>>,
-    /// Where in the destination to stage the part, for the job's writer to rename. If this is
-    /// `None`, the part goes to SDFS.
+    /// Where in the output directory to put the file, until it is renamed into the table. If this
+    /// is `None`, the file goes to SDFS.
     pub staging: Option<StagingArea>,
 }
 
-/// The leader's orders for the parts of one job.
+/// The state of the leader's requests to each worker to write one job's rows as Parquet files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartOrders(BTreeMap<NodeId, WorkerOrders>);
 
-/// The leader's orders for the parts of one job on one worker.
+/// The state of the leader's requests to one worker to write one job's rows as Parquet files.
 #[derive(Clone, Debug, Default)]
 struct WorkerOrders {
     next: NextAttempt,
     /// The cached result of [`WorkerOrders::interval_end`], with the [`HeldRows::since`] for which
     /// it was computed.
     interval: Option<(Duration, Time)>,
-    /// Whether the running order writes its part to the destination, and not to SDFS.
+    /// Whether the worker is writing its current Parquet file to the output directory, and not to
+    /// SDFS.
     is_staging: bool,
-    /// When the worker may stage parts again after a failure. Until then its parts go to SDFS.
+    /// When the worker may write to the output directory again after a failure. Until then its
+    /// files go to SDFS.
     stage_from: Time,
     /// Since when every upload has failed.
     failing_since: Option<Time>,
     /// The worker gets no task of the job until this time.
     excluded_until: Time,
-    /// Why the last order has failed.
+    /// Why the worker's last Parquet file was not stored.
     problem: Option<String>,
     last_part: Option<BlobId>,
 }
@@ -88,21 +96,21 @@ impl PartOrders {
         None
     }
 
-    /// Returns whether some worker is staging a part.
+    /// Returns whether some worker is writing a Parquet file to the output directory.
     pub(crate) fn is_staging(&self) -> bool {
         self.0.values().any(|orders| orders.is_staging)
     }
 
-    /// Returns the last part that `node` has written in this term.
+    /// Returns the last Parquet file of rows that `node` has written in this term.
     pub(crate) fn last_part(&self, node: &NodeId) -> Option<BlobId> {
         self.0.get(node)?.last_part
     }
 }
 
 impl WorkerOrders {
-    /// Returns when the `held` rows must be written even if they do not fill a part. The log's
-    /// `uptime` stands still between entries, so each deadline is converted to the leader's clock
-    /// only once.
+    /// Returns when the `held` rows must be written even if they do not fill a Parquet file. The
+    /// log's `uptime` stands still between entries, so each deadline is converted to the leader's
+    /// clock only once.
     fn interval_end(&mut self, now: Time, job: &Job, held: &HeldRows, uptime: Duration) -> Time {
         if let Some((since, end)) = self.interval
             && since == held.since
@@ -117,7 +125,8 @@ impl WorkerOrders {
 }
 
 impl Scheduler {
-    /// Orders the parts of `job` that are due, and drops the rows of workers that are gone.
+    /// Tells workers to write their rows of `job` as Parquet files when that is due, and drops the
+    /// rows of workers that are gone.
     pub(crate) fn plan_part_orders(
         &mut self,
         now: Time,
@@ -150,7 +159,8 @@ impl Scheduler {
         self.files.entry(job).or_default().part_orders.0.entry(node.clone()).or_default()
     }
 
-    /// Returns whether `node` must write its `held` rows before their interval has ended.
+    /// Returns whether `node` must write its `held` rows before the time limit for keeping them in
+    /// memory.
     fn must_write_early(&self, now: Time, job: &Job, held: &HeldRows, node: &WorkerRecord) -> bool {
         // A new leader does not know yet who may stage parts.
         if !self.knows_all_shares(now) {
@@ -214,8 +224,8 @@ impl Scheduler {
         }
     }
 
-    /// Completes a [`SchedulerOutput::WritePart`]: the entry of the part is applied, or else the
-    /// order has failed.
+    /// Completes a [`SchedulerOutput::WritePart`]: the log entry of the Parquet file is applied, or
+    /// else the order has failed.
     pub fn handle_part(
         &mut self,
         now: Time,

@@ -52,7 +52,7 @@ impl Scheduler {
         Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
     }
 
-    /// Describes the work on the unfinished images of a job.
+    /// Describes the work on the images of which only some tiles or boxes are computed.
     fn describe_regions(&self, active: &ActiveJob) -> String {
         let stats = self.nodes.keys().filter_map(|node| active.node_stats.get(node));
         let left: u64 = stats.map(|stats| u64::from(stats.regions_left)).sum();
@@ -81,7 +81,7 @@ impl Scheduler {
     }
 
     fn explain_model(&self, job: &Job, active: &ActiveJob) -> Option<String> {
-        // The model is of no use on a node that does not share the job's directory.
+        // The model is of no use on a node that may not read the job's directory (`--share`).
         let is_loaded = self.nodes.values().any(|node| {
             node.has_loaded(&active.model) && node.access(job.id) != Some(&Access::NotShared)
         });

@@ -1,5 +1,9 @@
 //! Handles the workers' reports on the leader: notices the end of a task, and accepts its rows.
 //! For a large row, the log records only which worker holds it.
+//!
+//! A report carries a *token*, a counter that the worker increments with each result. Its high bits
+//! rise when the node restarts. A *lease* is the inputs of a job that one node owns. A *control* is
+//! a known good input that a task reads again to test the source.
 
 use std::sync::Arc;
 
@@ -41,7 +45,7 @@ impl Scheduler {
         }
         let running = status.running.take();
         let token = status.token;
-        // Every node reports twice a second. Only a change is worth a visit of all jobs.
+        // Every node reports twice a second. Only a change is worth planning all jobs again.
         let competition_stale = record.status.as_ref().is_none_or(|earlier| {
             earlier.models != status.models
                 || earlier.sources != status.sources
@@ -78,9 +82,9 @@ impl Scheduler {
 
     /// Handles a report that `node` is idle.
     ///
-    /// If its token is newer than its task's, the task has ended and the result was lost. A task
-    /// that the node rejects because it lacks the model is dropped too, or it would be resent
-    /// forever.
+    /// The node increments its `token` with each result. If the token is newer than its task's, the
+    /// task has ended and the result was lost. A task that the node rejects because it lacks the
+    /// model is dropped too, or it would be resent forever.
     fn handle_idle(&mut self, now: Time, node: &NodeId, token: u64) {
         let record = &self.nodes[node];
         let Some(task) = &record.task else { return };
@@ -269,7 +273,8 @@ impl ActiveJob {
     }
 
     /// Turns the final failure of `input` into an error row. If the input could not be read and may
-    /// have an earlier result, the row is [left to the job's writer](crate::settled).
+    /// have an earlier result, the row is [left to the node that manages the output
+    /// table](crate::settled).
     fn accept_error(
         &mut self,
         job: &Job,
@@ -326,6 +331,7 @@ fn may_have_result(job: &Job, head: &RowHead) -> bool {
     if job.inputs.listing().is_some_and(|listing| !listing.source.selection.is_repeated()) {
         return false;
     }
+    // A serial is a row id in the table. Only an input that is new in this run has `new_serial`.
     identity.serial() != Identity::new_serial(run.first_epoch, head.index)
 }
 

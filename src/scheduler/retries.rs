@@ -1,7 +1,8 @@
 //! Decides whether an input that has failed gets an error row, or which node tries it next.
 //!
 //! The node returns such an input with its description. So the next node gets just this input, and
-//! need not read the rest of its split.
+//! need not read the rest of its shard. Between two attempts, the input is *set aside*: no node
+//! owns it.
 //!
 //! | the input | is tried again | until |
 //! |---|---|---|
@@ -48,8 +49,8 @@ impl Retries {
         self.inputs.is_empty()
     }
 
-    /// Returns whether the retry of `input` needs a [control](crate::controls), because the last
-    /// attempt could not read the input.
+    /// Returns whether the retry of `input` must also read a known good input, a
+    /// [control](crate::controls), because the last attempt could not read `input`.
     pub(crate) fn needs_control(&self, input: u32) -> bool {
         self.blame.has_failed(input)
     }
@@ -100,6 +101,7 @@ impl Retries {
             out_of_reach: BTreeSet::new(),
         });
         match outcome {
+            // A retry would not help, as with a URL that its server refuses.
             Outcome::Unreadable(_) => true,
             Outcome::Error(_) | Outcome::Undecodable(_) => {
                 // The bytes were read, so the source is not at fault.
@@ -170,7 +172,7 @@ impl Retry {
 }
 
 impl ActiveJob {
-    /// Leases each of `inputs`, which are set aside, to its next node if its retry is due.
+    /// Leases each of `inputs`, which have failed before, to its next node if its retry is due.
     pub(crate) fn lease_retries(&mut self, now: Time, readers: &Readers, inputs: &InputSet) {
         let mut due: BTreeMap<NodeId, Vec<Arc<Input>>> = BTreeMap::new();
         for input in inputs.indexes() {
@@ -183,7 +185,8 @@ impl ActiveJob {
         }
     }
 
-    /// Returns the input whose turn it is to serve as a probe, among the inputs that are set aside.
+    /// Returns an input for a *probe*, a small task that tests whether a node can read the source
+    /// again. The inputs that wait for a retry take turns.
     pub(crate) fn retry_for_probe(&mut self, now: Time, is_outage: bool) -> Option<Arc<Input>> {
         self.retries.probe_count += 1;
         let turn = self.retries.probe_count.checked_rem(self.leases.set_aside.count())?;
@@ -197,7 +200,7 @@ impl ActiveJob {
 }
 
 impl Scheduler {
-    /// Once per round, leases the inputs of `job` that are set aside and due.
+    /// Once per `RETRY_INTERVAL`, gives the failed inputs of `job` whose retries are due to nodes.
     pub(crate) fn plan_retries(
         &mut self,
         now: Time,

@@ -1,6 +1,10 @@
 //! The rows that this node [holds](dlc_protocol::held), and the parts that it is told to make of
 //! them.
 //!
+//! A node *holds* rows in memory until the leader *orders* it to write them as a *part*, a Parquet
+//! file. It uploads the part to SDFS, or *stages* it under a temporary name in the *destination*,
+//! the job's output directory. A row is *sealed* once the Raft log has committed its part.
+//!
 //! The node keeps every outcome of its tasks, but a part gets only the rows that its order names.
 //! So the row of a speculative task that has lost is never encoded. A row stays until the log shows
 //! that it is sealed or was never needed, because its part may fail or be refused.
@@ -17,39 +21,40 @@ use rangemap::RangeSet;
 
 use crate::jobs::{Job, Jobs};
 
-/// How often the rows are compared with the log.
+/// How often the rows are compared with the Raft log, to free those that are no longer needed.
 const PRUNING_INTERVAL: Duration = Duration::from_secs(1);
-/// A destination counts as hanging if a part takes this long, and a second more for each MiB. The
-/// same holds for an upload once its job is cancelled.
+/// An output directory counts as hanging if writing a Parquet file takes this long, and a second
+/// more for each MiB. The same holds for an upload once its job is cancelled.
 const STAGING_TIME_MAX: Duration = Duration::from_secs(45);
-/// An upload for a job that is not cancelled gets this multiple of the time limit for staging.
-/// Giving up the upload loses its rows, and the link may only be slow.
+/// An upload for a job that is not cancelled gets this multiple of the time limit for a write to
+/// the output directory. Giving up the upload loses its rows, and the link may only be slow.
 const UPLOAD_TIME_FACTOR: u32 = 12;
 
-/// The rows that this node holds, of all jobs.
+/// The rows that this node has computed and keeps in memory until they are stored, of all jobs.
 #[derive(Clone, Debug, Default)]
 pub struct RowStore {
     jobs: BTreeMap<JobId, JobRows>,
     prune_at: Time,
 }
 
-/// The rows of one job that this node holds, and the writes of their parts.
+/// The rows of one job that this node has in memory, and the writes of their Parquet files.
 #[derive(Clone, Debug)]
 struct JobRows {
     /// The job's submission time, which tells apart jobs with the same id. See
     /// [`HoldOrder::submitted`].
     submitted: WallTime,
-    /// The latest [`HoldOrder::drop_count`].
+    /// How often the job had dropped lost rows when this node got its latest task. See
+    /// [`HoldOrder::drop_count`].
     drop_count: u32,
     rows: BTreeMap<u32, Row>,
-    /// The reply to the latest order that the node has begun.
+    /// The reply to the latest request for a Parquet file that the node has begun.
     report: Option<PartReport>,
-    /// The inputs of the latest order that the node has begun.
+    /// The inputs of the latest Parquet file that the node has begun.
     ordered: Vec<Range<u32>>,
-    /// The part that is being staged. There is at most one, so a destination that hangs costs one
-    /// thread.
+    /// The Parquet file that is being written to the output directory. There is at most one, so a
+    /// destination that hangs costs one thread.
     staging: Option<RunningWrite>,
-    /// The part that is being uploaded to SDFS. There is at most one.
+    /// The Parquet file that is being uploaded to SDFS. There is at most one.
     uploading: Option<RunningWrite>,
 }
 
@@ -80,7 +85,7 @@ impl RunningWrite {
     }
 }
 
-/// What a node does about a [`PartOrder`].
+/// What a node does about a [`PartOrder`], the leader's request to write rows as a Parquet file.
 #[derive(Debug, PartialEq)]
 pub enum OrderAction {
     /// Write these rows, and then call [`RowStore::handle_written`].
@@ -114,7 +119,7 @@ impl RowStore {
         }
     }
 
-    /// Handles an order, which may be a retransmission.
+    /// Handles the leader's order to write rows as a Parquet file, which may be a retransmission.
     pub fn handle_order(&mut self, now: Time, order: &PartOrder) -> OrderAction {
         let Some(own) = self.jobs.get_mut(&order.job) else {
             return reply(order, Some(PartFailure::RowsLost(order.inputs.clone())));
@@ -145,7 +150,8 @@ impl RowStore {
         }
     }
 
-    /// Frees the rows that no order will name, because they are sealed or another node has won.
+    /// Frees the rows that are in a committed Parquet file, or that another node has computed
+    /// first.
     pub fn prune(&mut self, now: Time, jobs: &Jobs, me: &NodeId) {
         if now < self.prune_at {
             return;
@@ -155,6 +161,8 @@ impl RowStore {
         for (job, own) in &mut self.jobs {
             // This node's log may be behind its tasks.
             let Some(job) = jobs.job(*job) else { continue };
+            // This node's log still shows rows that were lost since. Pruning by it would free the
+            // rows that replace them.
             if job.drop_count < own.drop_count {
                 continue;
             }

@@ -1,6 +1,10 @@
 //! Stores the rows that the leader has in SDFS, and ends a job whose rows are all *sealed*, which
 //! means that they are in a committed file.
 //!
+//! *Logged* rows are small rows that pass through the Raft log, and *settled* rows needed no model.
+//! A *page* is an SDFS file that lists the names of consecutive inputs. A *part* is a Parquet file
+//! of rows. The *summary* is the file `JOB.csv`, whose commit ends the job.
+//!
 //! The leader has the logged rows, and the [settled](crate::settled) rows. Logged rows are safe
 //! already, so they are sealed when their page is complete. The leader stores one such file at a
 //! time for each job. All other rows are sealed by their workers: see
@@ -34,20 +38,22 @@ pub(crate) struct JobFiles {
     pub(crate) pages: Pages,
     pub(crate) lister: Lister,
     pub(crate) part_orders: PartOrders,
-    /// When the next page may be loaded.
+    /// When the next page of the dataset's listing may be loaded.
     loading: NextAttempt,
-    /// When the next part or the job's summary may be stored.
+    /// When the next file of rows, or the job's summary `JOB.csv`, may be stored.
     sealing: NextAttempt,
     pub(crate) losses: Losses,
     pub(crate) supervisor: Supervisor,
-    /// Whether the job [is outdated](Job::is_outdated), and its failure is proposed.
+    /// Whether the job [is outdated](Job::is_outdated) because it is from release 0.2, and its
+    /// failure is proposed to the log.
     is_failing: bool,
     /// Why the last file was not stored.
     refusal: Option<Refusal>,
 }
 
 impl JobFiles {
-    /// Starts loading the page that begins with input `needed_page`, if that is due.
+    /// Starts loading the page of the dataset's listing that begins with input `needed_page`, if
+    /// that is due.
     pub(crate) fn plan_load(
         &mut self,
         now: Time,
@@ -68,7 +74,7 @@ impl JobFiles {
         Some(SchedulerOutput::LoadPage(job.id, first))
     }
 
-    /// Starts storing the next part or the summary, if one is due.
+    /// Starts storing the next file of rows, or the job's summary `JOB.csv`, if one is due.
     pub(crate) fn plan_store(
         &mut self,
         now: Time,
@@ -154,7 +160,8 @@ impl Scheduler {
         self.files.get(&job.id).is_some_and(|files| files.losses.has_lost_model(now, job))
     }
 
-    /// Returns the next logged rows from input `from` on, as many of one page as fit into a reply.
+    /// Returns the next rows from input `from` on that are in the Raft log and in no file yet, as
+    /// many as fit into a reply. They all get their names from one page of the dataset's listing.
     /// Returns `None` while that page is not loaded.
     pub fn unsealed_rows(&self, job: &Job, from: u32) -> Option<Vec<Row>> {
         // A job of release 0.2 has also logged rows about which its writer has yet to decide.
@@ -193,7 +200,8 @@ fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
     taken
 }
 
-/// Returns a part with the logged rows of the first loaded page that will get no further rows.
+/// Returns a file with rows from the Raft log: those of the first loaded page of the dataset's
+/// listing that will get no further rows.
 fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     let is_complete = |page: &Range<u32>| job.next_without_row(page.start) >= page.end;
     // A cancelled job keeps the rows that it has, although their pages will never be complete.
@@ -203,8 +211,7 @@ fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     Some(file_of_rows(job, rows))
 }
 
-/// Returns a part with the [settled](crate::settled) rows that must be stored now, if there are
-/// any.
+/// Returns a file with the rows that needed no model and must be stored now, if there are any.
 fn settled_part(
     now: Time,
     job: &Job,
@@ -219,6 +226,8 @@ fn settled_part(
     Some(file_of_rows(job, take_bytes(rows, PART_BYTES as usize)))
 }
 
+/// Wraps `rows` as a file. With an output table they are deferred: the node that manages the table
+/// first compares them with the results of earlier runs.
 fn file_of_rows(job: &Job, rows: Vec<Row>) -> JobFileContent {
     if job.writing.is_some() { JobFileContent::Deferred(rows) } else { JobFileContent::Part(rows) }
 }

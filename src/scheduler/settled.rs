@@ -2,7 +2,8 @@
 //!
 //! An input is *settled* if the listing knows its outcome, if its shard cannot be read again, or if
 //! it cannot be read and may have an earlier result. A worker would write an error row in that last
-//! case, but a failure to read must not replace a result (guarantee P20). The job's writer decides.
+//! case, but a failure to read must not replace a result (guarantee P20). The node that manages the
+//! output table decides whether the earlier result stays.
 //!
 //! The rows are only in the leader's memory. A new leader settles their inputs again.
 
@@ -17,11 +18,13 @@ use crate::timer::Timer;
 use dlc_protocol::results::Row;
 use dlc_protocol::types::Time;
 
-/// Settled rows wait for the rest of their split, so that they make one file. They do not wait once
-/// their job has got no row for this long, because the job would look stalled.
+/// Rows that the leader has made without a model wait for the rest of their split (range of
+/// inputs), so that they make one file. They do not wait once their job has got no row for this
+/// long, because the job would look stalled.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
-/// The settled rows of one job that are not in the log yet.
+/// The rows of one job that the leader has made without running a model, and that are not in the
+/// log yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SettledRows {
     rows: BTreeMap<u32, Row>,
@@ -53,7 +56,8 @@ impl ActiveJob {
         }
     }
 
-    /// Settles the inputs of the open `pages` whose outcome the listing knows.
+    /// Makes the rows of the inputs in `pages` that need no task, because the dataset's listing
+    /// already has their outcome.
     pub(crate) fn settle_listed_inputs(&mut self, job: &Job, pages: &Pages) {
         let inputs = self.leases.free.common(pages.settled(job)).common(&self.described);
         for input in self.leases.finish_anywhere(&inputs).indexes() {
@@ -61,7 +65,8 @@ impl ActiveJob {
         }
     }
 
-    /// Returns the settled rows that must be stored now, in input order.
+    /// Returns the rows that the leader has made without a model and that must be stored now, in
+    /// input order.
     pub(crate) fn due_settled_rows(
         &mut self,
         now: Time,

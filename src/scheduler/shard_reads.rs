@@ -1,5 +1,9 @@
 //! Decides which node reads which range of a shard.
 //!
+//! A *shard* is a file with many inputs, such as a tar archive, and its *cursor* says where its
+//! next range begins. A *split* is a range whose inputs the Raft log has numbered. A node's *lease*
+//! is the inputs that it owns. A read returns a *page*, the list of the inputs in its range.
+//!
 //! A node reads the next range of a shard to find a new [split](dlc_protocol::splits). It reads the
 //! range of a known split again to take over that split from a node that is lost or slow. Either
 //! way the node then has the images, and gets the lease.
@@ -31,22 +35,24 @@ use crate::new_splits::{NewSplit, keeps_order};
 use crate::timer::Timer;
 use crate::{ActiveJob, Scheduler, SchedulerOutput};
 
-/// Retransmission interval of an order.
+/// Retransmission interval of the message that tells a node which ranges of shards to read.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
-/// A run of small shards has at most this many bytes.
+/// The maximum total size of a *run*: the small shards that a node is asked to read in one step.
 pub(crate) const RUN_BYTES: u64 = 16 << 20;
-/// Each node gets at least this many runs, so that a dataset of few small shards spreads evenly.
+/// Small shards are handed out in at least this many groups (runs) per node, so that a dataset of
+/// few small shards spreads evenly.
 const RUNS_PER_NODE_MIN: usize = 4;
 /// The initial size of a node's read-ahead window, in runs. A run is one range of a large shard, or
 /// many small shards.
 const WINDOW_MIN: usize = 2;
-/// The maximum size of a node's read-ahead window, in runs. A run takes up to 64 MiB of memory.
+/// The maximum size of a node's read-ahead window, in runs. A run is one range of a large shard, or
+/// many small shards, and takes up to 64 MiB of memory.
 pub(crate) const WINDOW_MAX: usize = 8;
 
 /// The range of a shard that a node is asked to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
-    /// The known split that begins with this input.
+    /// The range that begins with this input, which was read before and is recorded in the log.
     Split(u32),
     /// The next range of this shard.
     Next(CursorId),
@@ -74,14 +80,14 @@ pub(crate) struct ShardReads {
     term: Term,
     counter: u64,
     pending: BTreeMap<ReadId, PendingRead>,
-    /// When each node with pending reads gets its next order.
+    /// When each node with pending reads is next sent the list of those reads.
     send_at: BTreeMap<NodeId, Time>,
     /// For each node, the number of runs by which its read-ahead window exceeds [`WINDOW_MIN`].
     growth: BTreeMap<NodeId, usize>,
     /// The node that has last read each shard. That node can continue a compressed shard without
     /// seeking.
     last_readers: BTreeMap<CursorId, NodeId>,
-    /// The targets that have just failed, each with the time of its next attempt.
+    /// The ranges whose reads have just failed, each with the time of its next attempt.
     backoff_until: BTreeMap<Target, Time>,
     blame: Blame<Target>,
     /// The node, the shard and the cause of the latest failed read, as text for the user.
@@ -119,7 +125,8 @@ impl ShardReads {
         (WINDOW_MIN + self.growth.get(node).unwrap_or(&0)) as u64
     }
 
-    /// Has `thief` read the splits of `inputs`, which are leased to other nodes.
+    /// Has `thief` read the ranges of shards that contain `inputs`, which are leased to other
+    /// nodes.
     pub(crate) fn read_again(&mut self, job: &Job, thief: &NodeId, inputs: &InputSet) {
         let Some(listing) = job.inputs.listing() else { return };
         for split in listing.splits_of(inputs) {
@@ -217,12 +224,12 @@ impl ShardReads {
     }
 }
 
-/// The targets that need a reader, in the order in which nodes take them.
+/// The ranges of shards that need a reader, in the order in which nodes take them.
 #[derive(Default)]
 struct UnreadTargets {
-    /// The targets that have failed, by the node whose attempt would add evidence.
+    /// The ranges that could not be read, by the node that should try next.
     retries: BTreeMap<NodeId, VecDeque<Target>>,
-    /// The splits that have lost their owners.
+    /// The ranges that were read before, and whose inputs no node owns any more.
     unowned: VecDeque<Target>,
     /// The shards that a reader has begun, by that reader.
     begun: BTreeMap<NodeId, VecDeque<Target>>,
@@ -270,7 +277,8 @@ fn start_of(job: &Job, target: Target) -> (CursorId, &Cursor) {
     }
 }
 
-/// Returns how much of a run the range at `cursor` takes, where a whole run is [`RUN_BYTES`].
+/// Returns how many bytes the range at `cursor` counts for in a node's read-ahead window, at most
+/// [`RUN_BYTES`]. A small shard may count for more than its size, to spread shards over the nodes.
 fn weight(listing: &Listing, readers: &Readers, cursor: &Cursor) -> u64 {
     let nodes = readers.nodes.len() + readers.starting;
     let run_length = listing.shard_count as usize / (RUNS_PER_NODE_MIN * nodes.max(1));
@@ -301,7 +309,7 @@ impl ActiveJob {
         targets
     }
 
-    /// Returns the `readers` whose read-ahead windows have room for another run, the emptiest
+    /// Returns the `readers` whose read-ahead windows have room for more shards, the emptiest
     /// first.
     fn nodes_with_room(&self, job: &Job, listing: &Listing, readers: &Readers) -> Vec<NodeId> {
         let mut ranges = Vec::new();
@@ -344,7 +352,8 @@ impl ActiveJob {
         self.new_splits.add(attempt.job, shard, split);
     }
 
-    /// Handles the reply to a second read of `split`.
+    /// Handles the reply to a second read of the range `split`, by which a node takes over its
+    /// inputs.
     fn handle_known_range(
         &mut self,
         attempt: &Attempt,
@@ -414,7 +423,8 @@ fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>) -> Eviden
     if failure.is_none_or(|failure| failure.has_reached_store) {
         return Evidence::SourceWorks;
     }
-    // A repeated run has not read its witnesses, so they may never have been readable.
+    // A rerun into an existing table has not read its witnesses, so they may never have been
+    // readable.
     let is_unproven = source.selection.is_repeated() && job.controls.is_empty();
     if is_unproven || source.witnesses.iter().all(Vec::is_empty) {
         return Evidence::NeverRead;

@@ -1,7 +1,8 @@
 //! A worker's access to the directories of the jobs that read in place.
 //!
 //! Mounts come and go, so the worker checks each directory periodically, and reports the answers
-//! with its status. The leader gives it only tasks that it can read.
+//! with its status. The leader gives it only tasks that it can read. A node may read only below its
+//! *shares*, the directories and bucket prefixes of `--share`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +35,8 @@ impl SourceRecord {
     }
 }
 
-/// This node's shares, and what it knows about the directory of each unfinished job.
+/// The directories and bucket prefixes that this node may read (`--share`), and what it knows about
+/// the directory of each unfinished job.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     pub(crate) shares: Vec<String>,
@@ -65,7 +67,8 @@ impl Sources {
 
     /// Keeps one record for each job that needs its directory.
     fn follow(&mut self, jobs: &Jobs) {
-        // A job with all its rows may still need its directory, to list a lost page again.
+        // A job with all its rows may still need its directory, to list a lost page of its listing
+        // again.
         self.records.retain(|job, _| jobs.job(*job).is_some_and(|job| !job.may_end()));
         for job in jobs.unfinished().filter(|job| !job.may_end() && !job.awaits_destination()) {
             let Some(source) = job.inputs.listing().map(|listing| &listing.source) else {
@@ -100,7 +103,8 @@ impl Sources {
     }
 
     /// Marks the job of `request` as being listed, and returns whether the driver must list the
-    /// page. Returns `false` while another page of the job is being listed.
+    /// requested page of the directory's files. Returns `false` while another page of the job is
+    /// being listed.
     pub fn begin_listing(&mut self, request: &ListRequest) -> bool {
         // This node's log may not have the job yet. The leader asks again.
         let Some(record) = self.records.get_mut(&request.job) else { return false };

@@ -1,5 +1,5 @@
 //! Work stealing and speculative execution: at the end of a job, idle nodes take over the leases of
-//! slow nodes.
+//! slow nodes. A *lease* is the inputs of a job that one node owns.
 //!
 //! What is worth moving depends on what the thief must read again:
 //!
@@ -98,6 +98,7 @@ impl ActiveJob {
         let Some(longest) = leases.max_by_key(|lease| lease.inputs.count()) else {
             return InputSet::default();
         };
+        // URLs move only from a lease that is at least four times as long as the thief's.
         if longest.inputs.count() < 4 * owned {
             return InputSet::default();
         }

@@ -22,7 +22,8 @@ const INPUTS_AFTER_TAKEOVER: u32 = 10_000;
 const INPUTS_AFTER_ERROR: u32 = 100_000;
 
 impl ActiveJob {
-    /// Records that `input` has failed in a way that could be the crash of a subprocess.
+    /// Records that `input` has failed in a way that could be the crash of a subprocess. If it was
+    /// already suspected of crashing a node, many later inputs are decoded in subprocesses too.
     pub(crate) fn widen_suspicion(&mut self, input: u32) {
         if self.suspects.contains(&input) {
             self.suspects.insert(0..input.saturating_add(INPUTS_AFTER_ERROR));
@@ -31,8 +32,9 @@ impl ActiveJob {
 }
 
 impl Scheduler {
-    /// Marks the inputs that may have crashed the previous leader as suspect. Call this before the
-    /// first assignment, once the entries of earlier terms are applied.
+    /// Marks the inputs that may have crashed the previous leader as suspect, so that they are
+    /// decoded in subprocesses. Call this before the first assignment, once the entries of earlier
+    /// terms are applied.
     pub fn handle_takeover(&mut self, jobs: &Jobs) {
         self.handle_applied(jobs);
         for (id, active) in &mut self.jobs {
@@ -44,10 +46,12 @@ impl Scheduler {
         }
     }
 
-    /// Suspects all inputs that `node` owns, because the node has died or hangs.
+    /// Has all inputs that `node` owns decoded in subprocesses from now on, because one of them may
+    /// have crashed or hung the node.
     pub(crate) fn suspect_leases(&mut self, node: &NodeId) {
         for active in self.jobs.values_mut() {
             if let Some(lease) = active.leases.by_node.get(node) {
+                // A node decodes ahead, so the cause need not be in its running task.
                 active.suspects.add(&lease.inputs);
                 // An idle node may have stolen the poisonous input before the death was known.
                 active.suspects.add(&lease.withdrawn);

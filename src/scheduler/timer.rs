@@ -1,4 +1,5 @@
-//! When the leader next [visits](crate::visit) its jobs.
+//! When the leader next [visits](crate::visit) its jobs, which means that it plans all their work
+//! apart from tasks.
 //!
 //! Each visit begins with an empty [`Timer`]. So whatever waits for a time must set the timer in
 //! every visit, or its job stands still until an unrelated event.
@@ -10,7 +11,7 @@ use dlc_protocol::types::Time;
 /// The delay before a file that could not be stored or loaded is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The earliest time at which some job needs a visit.
+/// The earliest time at which the leader must plan the work of some job again.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Timer(Option<Time>);
 

@@ -1,5 +1,8 @@
 //! The leader's periodic work: a *visit* plans everything for all jobs, apart from their tasks.
 //!
+//! The steps replace lost files, load pages of the dataset's listing, store rows, supervise the
+//! node that writes the output table, list further inputs, and lease inputs to the nodes.
+//!
 //! Each step compares what its job needs with what is under way, and orders the difference. So a
 //! visit may happen at any time. An event sets `needs_visit`, and whatever waits for a time sets
 //! the [`Timer`].
@@ -17,6 +20,7 @@ impl Scheduler {
         for job in jobs.unfinished() {
             let active = self.jobs.get_mut(&job.id);
             let files = self.files.entry(job.id).or_default();
+            // An unfinished job of release 0.2 cannot continue, and is failed.
             if job.is_outdated() {
                 self.outputs.extend(files.plan_outdated(job));
                 continue;

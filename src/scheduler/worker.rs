@@ -1,5 +1,9 @@
 //! The worker side of scheduling: keeps this node's leases, runs tasks, and reports to the leader.
 //!
+//! A *lease* is the inputs of a job that this node owns, and a *task* is the next batch of them.
+//! *Held* rows are results that the node has in memory and has not written yet. The *driver* is the
+//! caller, which does all I/O.
+//!
 //! | module | responsibility |
 //! |---|---|
 //! | `lease` | the inputs of one job that the node owns |
@@ -54,7 +58,8 @@ use crate::worker::task_report::AcceptedTask;
 /// Interval at which a worker reports its status.
 pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The bits of a token from this position upward hold the node's incarnation.
+/// Each assignment must carry the worker's current token, a counter. The token's bits from this
+/// position upward hold the node's incarnation, so a restart raises the token.
 pub(super) const INCARNATION_SHIFT: u32 = 32;
 
 /// The leases of all jobs keep at most this many bytes of images. Tasks read any other image again.
@@ -97,9 +102,10 @@ pub struct Worker {
     pub writable: Vec<String>,
     /// See [`WorkerStatus::is_unconfined`].
     pub is_unconfined: bool,
-    /// The state of the node's writers. Call [`Worker::report_now`] after changing it.
+    /// The state of each output table that this node manages. Call [`Worker::report_now`] after
+    /// changing it.
     pub writers: BTreeMap<JobId, WriterStatus>,
-    /// The rows that the node holds.
+    /// The rows that the node has computed and keeps in memory until they are stored.
     pub rows: RowStore,
     /// See [`WorkerStatus::is_draining`]. Call [`Worker::report_now`] after changing it.
     pub is_draining: bool,
@@ -197,7 +203,7 @@ impl Worker {
     }
 
     /// Completes a [`WorkerOutput::Read`]. `listed` is `None` if this node cannot read the job's
-    /// root.
+    /// input directory.
     pub fn handle_shard_read(&mut self, now: Time, request: &ListRequest, listed: Option<Listed>) {
         if let Some((reader, id)) = self.shard_readers.get_mut(&request.job).zip(request.read) {
             reader.handle_read(now, id, listed);
@@ -375,7 +381,8 @@ impl Worker {
     }
 
     fn status(&self, now: Time) -> WorkerStatus {
-        // Failures that concern no job or trial are left out, to bound the size of the status.
+        // Failures that concern no job and no client's test of a model are left out, to bound the
+        // size of the status.
         let failed = self.models.failed(now).filter(|(model, _)| !self.models.is_idle(model));
         WorkerStatus {
             term: self.term,

@@ -1,6 +1,11 @@
 //! Chooses the writer of each job with a table, and logs what it reports. See
 //! [`dlc_protocol::parts`].
 //!
+//! The *writer* is the node that manages a job's output table in the *destination* (`--out DIR/`).
+//! Each assignment of a writer starts a new *generation*. Workers store rows as *parts*, which are
+//! Parquet files. They *stage* a part in the destination for the writer to rename, or put it into
+//! SDFS for the writer to copy.
+//!
 //! A writer is replaced when its node is gone, or when it keeps failing and another node may write.
 
 use std::collections::BTreeMap;
@@ -16,22 +21,23 @@ use crate::jobs::{Job, Jobs};
 use crate::timer::Timer;
 use crate::{Nodes, Scheduler, WorkerRecord};
 
-/// Retransmission interval of a proposal.
+/// How long the leader waits before it proposes the same command to the Raft log again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a writer may fail before the next node tries. It doubles with each such change, so that
-/// a fault of the storage itself causes few.
+/// How long the node that writes a job's table may keep failing before the next node tries. It
+/// doubles with each such change, so that a fault of the storage itself causes few.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Maximum number of times that [`PATIENCE`] doubles.
 const PATIENCE_DOUBLINGS_MAX: u32 = 7;
-/// How long a cancelled job waits for a working writer, before it ends without one.
+/// How long a cancelled job waits for a node that can close its output table, before it ends
+/// anyway.
 const CLOSING_PATIENCE: Duration = Duration::from_secs(15);
 
-/// The leader's supervision of one job's writer.
+/// The leader's supervision of the node that manages one job's output table.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Supervisor {
-    /// The last proposal, and when it may be repeated.
+    /// The last command that was proposed to the Raft log, and when it may be repeated.
     proposed: Option<(JobCommand, Time)>,
-    /// The generation whose writer is failing, and since when.
+    /// The generation (assignment number) of the failing writer, and since when it has failed.
     failing: Option<(u32, Time)>,
     /// The number of writers that were replaced for failing.
     replaced: u32,
@@ -119,7 +125,8 @@ impl<'a> WriterView<'a> {
         Some(self.log(WriterEvent::Lost(lost)))
     }
 
-    /// Returns the `parts` for which the log still awaits the writer.
+    /// Returns the Parquet files among `parts` that the log has not recorded as written or lost
+    /// yet.
     fn pending(&self, parts: &[BlobId]) -> Vec<BlobId> {
         parts.iter().copied().filter(|id| self.job.parts.contains_key(id)).collect()
     }
@@ -153,7 +160,8 @@ fn may_write(node: &WorkerRecord, root: &str) -> bool {
 }
 
 impl Supervisor {
-    /// Returns the next command for the writing of `job`.
+    /// Returns the next log command about the output table of `job`: it records the progress of the
+    /// node that writes the table, replaces that node, or fails the job.
     pub(crate) fn plan(
         &mut self,
         now: Time,
@@ -171,7 +179,7 @@ impl Supervisor {
             None if jobs.writing_to(&job.spec.parts()?.root).next()?.id != job.id => return None,
             _ => view.unlogged_progress().or_else(|| self.remedy(now, &view, timer))?,
         };
-        // Every visit arrives at the same command until the log has applied it.
+        // Every call arrives at the same command until the log has applied it.
         if let Some((proposed, resend_at)) = &self.proposed
             && *proposed == command
             && now < *resend_at
@@ -240,8 +248,9 @@ impl Scheduler {
         Some(writers)
     }
 
-    /// Returns where `node` should stage a part of `job`, if a writer is ready to rename it. A new
-    /// writer deletes all staged parts, so SDFS is safer while the writer may be replaced.
+    /// Returns where in the output directory `node` should put a Parquet file of `job`, if the
+    /// table's writer is ready to rename it into the table. A new writer deletes all such files, so
+    /// SDFS is safer while the writer may be replaced.
     pub(crate) fn staging_area(&self, job: &Job, node: &NodeId) -> Option<StagingArea> {
         let view = WriterView::new(job, &self.nodes)?;
         // Draining nodes wait for each other, but not for the nodes that stay.

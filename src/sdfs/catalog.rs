@@ -1,11 +1,14 @@
 //! The SDFS catalog: files, their versions, and the servers that hold each version.
 //!
+//! A *blob* is the immutable content of one version of an SDFS file. A *server* is a node with a
+//! particular data directory. Failpoints are deliberate bugs that only the simulator enables.
+//!
 //! The catalog is a deterministic state machine driven by the Raft log, and every member has all of
 //! it. It assigns version numbers when a put is applied, keeps tombstones for deleted files, and
 //! retains the versions that jobs and datasets have pinned.
 //!
-//! `pending_uploads` validates uploads before they are proposed, and `planner` decides which
-//! replicas to add or remove.
+//! `pending_uploads` validates uploads before they are proposed to the Raft log, and `planner`
+//! decides which replicas to add or remove.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -31,7 +34,7 @@ pub struct VersionRecord {
     pub version: Version,
     /// Servers that hold a replica, including dead members. Sorted, without duplicates.
     pub replicas: Vec<ServerId>,
-    /// Whether the version was deleted. The record remains while it is pinned.
+    /// Whether the version was deleted. The record remains while a job or dataset needs it.
     pub deleted: bool,
     /// Reference count of the jobs and datasets that need the blob.
     pub pins: u32,
@@ -104,13 +107,14 @@ impl Catalog {
         Vec::new()
     }
 
-    /// Returns the number of versions, including deleted but pinned ones.
+    /// Returns the number of versions, including deleted versions that a job or dataset still
+    /// needs.
     pub fn version_count(&self) -> usize {
         self.blobs.len()
     }
 
-    /// Returns the total size of all versions, including deleted but pinned ones. Each version
-    /// counts once, however many replicas it has.
+    /// Returns the total size of all versions, including deleted versions that are still in use.
+    /// Each version counts once, however many replicas it has.
     pub fn total_bytes(&self) -> u64 {
         self.bytes
     }
@@ -253,7 +257,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the record of `blob`, which may be a pinned version of a deleted file.
+    /// Returns the record of `blob`, which may be a deleted version that a job or dataset still
+    /// needs.
     pub fn record(&self, blob: &BlobId) -> Option<&VersionRecord> {
         self.blobs.get(blob)
     }
@@ -268,8 +273,8 @@ impl Catalog {
         self.blobs.range(first..).map(|(_, record)| record)
     }
 
-    /// Iterates over the versions that list `server` as a holder, including deleted but pinned
-    /// ones.
+    /// Iterates over the versions that list `server` as a holder, including deleted versions that a
+    /// job or dataset still needs.
     pub fn held_by<'a>(&'a self, server: &'a ServerId) -> impl Iterator<Item = &'a VersionRecord> {
         self.blobs.values().filter(move |record| record.replicas.contains(server))
     }
@@ -284,8 +289,8 @@ impl Catalog {
         self.newest
     }
 
-    /// Returns whether this catalog ever contained `blob`, which a diverged catalog lists as
-    /// `version`.
+    /// Returns whether this catalog ever contained `blob`, which the catalog of a node with a
+    /// diverged Raft log lists as `version`.
     pub fn has_ever_contained(&self, version: Version, blob: &Blob) -> bool {
         let Some(file) = self.files.get(&blob.name) else {
             return false;
@@ -351,7 +356,8 @@ impl Catalog {
             return record.version;
         }
         let next = self.files.get(&upload.blob.name).map_or(0, |file| file.next_version.0);
-        // `rebuild` may find the result files of two successive leaders. The first one wins.
+        // A job's result file has only one version, but the `rebuild` command may find copies from
+        // two successive leaders on the disks. The first one wins.
         if upload.blob.name.job().is_some() && next > 0 {
             return Version(0);
         }
@@ -421,7 +427,8 @@ impl Catalog {
         }
     }
 
-    /// Deletes a file. A job's result file takes its parts with it.
+    /// Deletes a file. Deleting a job's result file `JOB.csv` also deletes the Parquet files with
+    /// the job's rows.
     pub(crate) fn delete(&mut self, name: &FileName) -> Vec<Version> {
         if let Some(prefix) = name.job().map(stored_parts_prefix) {
             for part in Vec::from_iter(self.names_with_prefix(&prefix, None).cloned()) {

@@ -1,5 +1,9 @@
 //! The uploaded datasets: a replicated state machine on top of the catalog.
 //!
+//! The *catalog* is the replicated index of all SDFS files and their replicas. A *blob* is the
+//! immutable content of one version of an SDFS file. A *temporary* dataset holds local images that
+//! a client has uploaded only to run a job on them.
+//!
 //! A dataset is an exact list of file versions. It pins them, so that no later put, delete or
 //! retention limit changes it. An upload builds a *draft* beside the dataset, and its commit swaps
 //! the two atomically. Of two concurrent uploads, the one that began later wins.
@@ -28,17 +32,19 @@ pub struct Dataset {
     pub upload: RequestId,
     /// What the SDFS names have before the relative paths: `NAME/`, or nothing.
     pub prefix: String,
-    /// The blob of each file version in the dataset. The dataset holds one pin on each blob.
+    /// The blob of each file version in the dataset. The dataset pins each blob, which keeps it
+    /// even if its file is deleted.
     pub blobs: Vec<BlobId>,
-    /// The number of versions with a label, plus the labelled files that the upload did not find.
+    /// The number of files with a label, plus the labelled files that the upload did not find.
     pub labelled_files: u64,
-    /// For each version, the index of its ground-truth label in `classes`.
+    /// For each file, the index of its ground-truth label in `classes`.
     truths: Vec<Option<u32>>,
     /// The distinct labels, in order of their first occurrence.
     classes: Vec<Arc<str>>,
-    /// The total size of the versions.
+    /// The total size of the files, in bytes.
     bytes: u64,
-    /// The local files for which some versions stand in.
+    /// The local files that were unreadable or whose names SDFS cannot hold, by the blob that was
+    /// uploaded in their place.
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that the upload has skipped, which jobs over this dataset report.
     pub skipped: Skipped,
@@ -63,8 +69,8 @@ struct Draft {
     dataset: Dataset,
     /// The inverse of [`Dataset::classes`].
     class_indices: BTreeMap<Arc<str>, u32>,
-    /// The versions of the drafts that this one has superseded. They are not pinned, but stay in
-    /// SDFS until the commit, so that this upload can skip them.
+    /// The file versions from earlier, unfinished uploads of this dataset. They are not pinned, but
+    /// stay in SDFS until the commit, so that this upload can skip them.
     leftovers: BTreeSet<BlobId>,
 }
 
@@ -80,7 +86,8 @@ impl Draft {
         index
     }
 
-    /// Unpins the draft's versions, and returns them together with its leftovers.
+    /// Unpins this upload's file versions, and returns them together with the versions that
+    /// earlier, unfinished uploads have left.
     fn discard(mut self, catalog: &mut Catalog) -> BTreeSet<BlobId> {
         catalog.unpin(&self.dataset.blobs);
         self.leftovers.extend(self.dataset.blobs);
@@ -100,8 +107,8 @@ pub struct Datasets {
 impl Datasets {
     /// Looks up a dataset as a user names it, with or without a trailing slash.
     ///
-    /// The dataset's first upload is incomplete. Treating the name as a pattern instead might match
-    /// only some of its files.
+    /// Fails if the dataset's first upload is incomplete. Treating the name as a pattern instead
+    /// might match only some of its files.
     pub fn find(&self, dataset: &str) -> Result<Option<&Dataset>, Refusal> {
         let Some(name) = parse_name(dataset) else {
             return Ok(None);
@@ -118,7 +125,7 @@ impl Datasets {
         Ok(complete)
     }
 
-    /// Iterates over the names of the temporary datasets, complete or not.
+    /// Iterates over the names of the datasets that were uploaded only for a job, complete or not.
     pub fn temporary(&self) -> impl Iterator<Item = &FileName> {
         // The coordinator asks after every event, so this must not visit all datasets.
         static NAMES: LazyLock<RangeInclusive<FileName>> = LazyLock::new(|| {
@@ -129,7 +136,8 @@ impl Datasets {
         complete.chain(drafts).filter(|name| name.role() == FileRole::Temporary)
     }
 
-    /// Returns whether `file` belongs to a temporary dataset that still exists.
+    /// Returns whether `file` belongs to a dataset that was uploaded only for a job, and still
+    /// exists.
     pub fn has_temporary(&self, file: &FileName) -> bool {
         let directory = file.as_str().split('/').next();
         self.temporary().any(|name| Some(name.as_str()) == directory)
@@ -152,7 +160,7 @@ impl Datasets {
         infos
     }
 
-    /// Starts the draft of `upload`.
+    /// Starts an empty list of files for `upload`, which replaces the dataset once it is committed.
     ///
     /// # Errors
     /// There are too many datasets, or the name ends with a slash.
@@ -162,6 +170,7 @@ impl Datasets {
         upload: DatasetUpload,
         prefix: String,
     ) -> Result<(), Refusal> {
+        // A retried request succeeds without any effect.
         if self.is_committed(&upload) || self.draft(&upload).is_ok() {
             return Ok(());
         }
@@ -190,11 +199,11 @@ impl Datasets {
         Ok(())
     }
 
-    /// Adds `files` to the draft of `upload`, which has `offset` files so far, and pins them.
+    /// Adds `files` to the unfinished `upload`, which has `offset` files so far, and pins them.
     ///
     /// # Errors
-    /// The draft is superseded or would be too large, a version is gone, or the files do not fit
-    /// the draft. No file is added then.
+    /// A later upload has superseded `upload`, the dataset would be too large, a file version is
+    /// gone, or the offset, a name or a label is invalid. No file is added then.
     pub fn append(
         &mut self,
         catalog: &mut Catalog,
@@ -242,11 +251,11 @@ impl Datasets {
         Ok(())
     }
 
-    /// Replaces the dataset with the draft of `upload`. Returns the number of SDFS files that are
+    /// Replaces the dataset with the files of `upload`. Returns the number of SDFS files that are
     /// deleted because only earlier uploads had them.
     ///
     /// # Errors
-    /// The draft is superseded, is empty, or does not have `total` files.
+    /// The upload is superseded by a later upload, is empty, or does not have `total` files.
     pub fn commit(
         &mut self,
         catalog: &mut Catalog,
@@ -272,8 +281,8 @@ impl Datasets {
         Ok(self.delete_files(catalog, obsolete))
     }
 
-    /// Deletes a dataset, its draft and their files. Returns the number of files that the dataset
-    /// had, or else its draft, or `None` if there is neither.
+    /// Deletes a dataset, its unfinished upload and their files. Returns the number of files that
+    /// the dataset had, or else that upload, or `None` if there is neither.
     pub fn delete(&mut self, catalog: &mut Catalog, dataset: &str) -> Option<usize> {
         let name = parse_name(dataset)?;
         let draft = self.drafts.remove(&name);
@@ -300,8 +309,8 @@ impl Datasets {
     /// Returns the files that `delete --dataset` deletes if `pattern` names no dataset. Job results
     /// never match.
     ///
-    /// `pattern` is invalid, matches nothing, or matches a file of an uploaded dataset: deleting
-    /// `val.png` twice must not delete `val_hard.png`.
+    /// Fails if `pattern` is invalid, matches nothing, or matches a file of an uploaded dataset:
+    /// deleting `val.png` twice must not delete `val_hard.png`.
     pub fn files_to_delete(
         &self,
         catalog: &Catalog,
@@ -332,8 +341,8 @@ impl Datasets {
         }
     }
 
-    /// Deletes the `obsolete` versions that belong to no dataset or draft, unless they follow a
-    /// version that stays. Returns the number of files that have none left.
+    /// Deletes the `obsolete` versions that belong to no dataset or unfinished upload, unless an
+    /// older version of their file stays. Returns the number of files that have none left.
     fn delete_files(&self, catalog: &mut Catalog, mut obsolete: BTreeSet<BlobId>) -> usize {
         for blob in self.all().flat_map(|(_, dataset)| &dataset.blobs) {
             if obsolete.is_empty() {
@@ -351,7 +360,7 @@ impl Datasets {
         deleted_files
     }
 
-    /// Iterates over the complete datasets, and then the drafts.
+    /// Iterates over the complete datasets, and then the unfinished uploads.
     fn all(&self) -> impl Iterator<Item = (&FileName, &Dataset)> {
         let drafts = self.drafts.iter().map(|(name, draft)| (name, &draft.dataset));
         self.complete.iter().chain(drafts)

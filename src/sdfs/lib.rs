@@ -18,7 +18,7 @@
 //! uploads.
 //!
 //! This crate does no I/O. `dlc_node` connects it to Raft and to the failure detector, and the
-//! drivers move the bytes.
+//! daemon and the clients move the bytes.
 //!
 //! # Why replication is coordinated centrally
 //!
@@ -31,8 +31,8 @@
 //! - A node that was offline when its replica was removed from the catalog cannot know whether that
 //!   replica has since become the last one.
 //!
-//! The coordinator therefore decides, and a node requests its permission immediately before it
-//! deletes an orphaned replica.
+//! The coordinator therefore tells each node which blobs to pull from other nodes, and a node
+//! requests its permission immediately before it deletes a replica that the catalog does not list.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -1,7 +1,11 @@
 //! Tracks the replicas on a node's own disk: which it holds, fetches, and may delete.
 //!
-//! The planner decides what to replicate, the driver moves the bytes, and `dlc_node` retransmits
-//! the reports.
+//! A *blob* is the immutable content of one version of an SDFS file. The *catalog* is the
+//! replicated index of all SDFS files and their replicas. A *pull command* is the leader's
+//! instruction to fetch blobs from other nodes.
+//!
+//! The leader decides what to replicate, the *driver* (the caller that does the I/O) moves the
+//! bytes, and `dlc_node` retransmits the reports.
 //!
 //! An intact replica is deleted in only two cases:
 //!
@@ -21,10 +25,11 @@ use dlc_protocol::types::{BlobId, ServerId};
 
 use crate::catalog::Catalog;
 
-/// Maximum number of concurrent fetches. Excess pull commands are ignored, and the leader retries
-/// them. A single commit may need replicas of a thousand files.
+/// Maximum number of concurrent fetches. Further commands to fetch a replica are ignored, and the
+/// leader retries them. A single commit may need replicas of a thousand files.
 pub(crate) const FETCHES_MAX: usize = 4_096;
-/// Maximum number of blobs in one report of missing replicas, and in one release request.
+/// Maximum number of blobs in one report of missing replicas, and in one request for permission to
+/// delete replicas.
 pub(crate) const MISSING_MAX: usize = 1_000;
 
 /// The outcome of a batch of fetches.
@@ -46,9 +51,10 @@ pub struct LocalReplicas {
     held: BTreeSet<BlobId>,
     /// The subset of `held` that the catalog does not list.
     orphaned: BTreeSet<BlobId>,
-    /// The id of the latest release request.
+    /// The id of the latest request for the leader's permission to delete unlisted replicas.
     release_id: u64,
-    /// The blobs of the latest release request that have not been pulled since.
+    /// The blobs that this node last asked to delete, except those that it has since stored or been
+    /// told to fetch.
     release_blobs: BTreeSet<BlobId>,
     /// Fetches in progress, and whether each blob must be deleted on arrival.
     in_flight: BTreeMap<BlobId, bool>,
@@ -85,12 +91,13 @@ impl LocalReplicas {
         self.held.contains(blob)
     }
 
-    /// Iterates over the blobs on this disk, including orphaned ones.
+    /// Iterates over the blobs on this disk, including replicas that the catalog does not list.
     pub fn held(&self) -> impl Iterator<Item = BlobId> + '_ {
         self.held.iter().copied()
     }
 
-    /// Returns the number of listed replicas that are not on this disk.
+    /// Returns the number of replicas that the catalog lists for this node, but that are not on its
+    /// disk.
     pub fn lost(&self) -> usize {
         self.lost.len()
     }
@@ -114,6 +121,8 @@ impl LocalReplicas {
     /// delete them.
     #[must_use]
     pub fn reconcile(&mut self, catalog: &Catalog) -> Vec<BlobId> {
+        // If the catalog no longer knows what has changed, check all blobs. The failpoint is a
+        // deliberate bug that only the simulator enables.
         let changed: BTreeSet<BlobId> = match catalog.changed_since(self.revision) {
             Some(changed) if !failpoints::is_active(Failpoint::PrematureSweep) => changed.collect(),
             _ => {
@@ -135,8 +144,8 @@ impl LocalReplicas {
 
     /// Resets the reconciliation after the catalog was replaced.
     ///
-    /// After `rebuild` the new catalog may lack files, so every replica that it does not list is
-    /// treated as an orphan and left to the leader.
+    /// After the `rebuild` command, the new catalog may lack files, so every replica that it does
+    /// not list is kept until the leader allows its deletion.
     pub fn handle_restored(&mut self) {
         self.orphaned = self.held.clone();
         self.release_blobs.clear();
@@ -210,12 +219,14 @@ impl LocalReplicas {
         missing
     }
 
-    /// Returns whether this disk has orphaned replicas, either surplus or from uncommitted uploads.
+    /// Returns whether this disk has replicas that the catalog does not list, either surplus or
+    /// from uncommitted uploads.
     pub fn has_orphans(&self) -> bool {
         !self.orphaned.is_empty()
     }
 
-    /// Starts a release request, and returns up to [`MISSING_MAX`] orphaned replicas to include.
+    /// Starts a request for the leader's permission to delete orphans, the replicas that the
+    /// catalog does not list. Returns up to [`MISSING_MAX`] of them to include.
     ///
     /// `request_id` must not have been used before. Successive calls cycle through all orphans.
     #[must_use]
@@ -227,8 +238,8 @@ impl LocalReplicas {
         blobs
     }
 
-    /// Handles the leader's reply to a release request, and returns the replicas that the driver
-    /// must delete. Replies to earlier requests are ignored.
+    /// Handles the leader's permission to delete replicas that the catalog does not list, and
+    /// returns the replicas that the driver must delete. Replies to earlier requests are ignored.
     #[must_use]
     pub fn handle_release(&mut self, request_id: u64, blobs: &[BlobId]) -> Vec<BlobId> {
         if request_id != self.release_id {

@@ -1,7 +1,12 @@
 //! The leader's table of uploads that have begun but are not yet committed.
 //!
-//! It assigns blob ids and targets, and expires abandoned uploads. The table is volatile: each term
-//! starts with an empty one, and clients restart the uploads that began under an earlier leader.
+//! A *blob* is the immutable content of one version of an SDFS file. An upload's *targets* are the
+//! nodes that should store it. Its *forwarding node* is the node to which the client is connected,
+//! and which passes the client's requests to the leader.
+//!
+//! The table assigns blob ids and targets, and expires abandoned uploads. The table is volatile:
+//! each term starts with an empty one, and clients restart the uploads that began under an earlier
+//! leader.
 //!
 //! The planner decides when a file has enough replicas, the catalog assigns its version, and
 //! `dlc_node::coordinator::commands` deduplicates retried commits.
@@ -23,11 +28,11 @@ pub(crate) const PENDING_MAX: usize = 200_000;
 /// Time after which an upload is abandoned. Usually the client's node reports a disconnect sooner.
 pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// How long a member that failed to store an upload is selected last. It may be unreachable for
-/// clients, or have a slow disk.
+/// How long a member that failed to store an upload is the last choice for new replicas. It may be
+/// unreachable for clients, or have a slow disk.
 const FAILED_TARGET_PENALTY: Duration = Duration::from_secs(10);
 
-/// Number of extra targets, used if another target fails.
+/// Number of extra nodes that an upload may use if one of its chosen nodes fails.
 const SPARES: usize = 1;
 
 #[derive(Clone, Debug)]
@@ -35,8 +40,8 @@ struct PendingUpload {
     name: FileName,
     /// The request that started the upload.
     begun_by: ForwardId,
-    /// Join time of the forwarding node. If it changes, the node has restarted and the client is
-    /// gone.
+    /// Join time of the node to which the client is connected. If it changes, the node has
+    /// restarted and the client is gone.
     joined: WallTime,
     /// The first `replica_count` targets should store the file. The others are spares.
     targets: Vec<ServerId>,
@@ -90,12 +95,13 @@ impl PendingUploads {
     }
 
     /// Iterates over the members that recently failed to store an upload, according to clients.
-    /// They should be selected last.
+    /// They should be the last choice for new replicas.
     pub fn failed_targets(&self) -> impl Iterator<Item = &ServerId> {
         self.failed_targets.keys()
     }
 
-    /// Begins an upload for each of `names`, and returns its blob id and targets.
+    /// Begins an upload for each of `names`, and returns its blob id and its targets, the nodes
+    /// that should store it.
     ///
     /// Each file gets up to [`REPLICAS`] targets, plus a spare. Targets that `failed`
     /// in an earlier attempt are selected last.
@@ -212,7 +218,8 @@ impl PendingUploads {
             .extend(servers.into_iter().map(|target| (target, now + FAILED_TARGET_PENALTY)));
     }
 
-    /// Abandons the uploads whose forwarding node is no longer in `view` or has restarted.
+    /// Abandons the uploads whose client was connected to a node that is no longer in `view` or has
+    /// restarted.
     pub fn handle_view(&mut self, view: &View) {
         self.abandon(|upload| {
             view.live_member(&upload.begun_by.server)

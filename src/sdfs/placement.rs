@@ -1,5 +1,8 @@
 //! Replica placement by consistent hashing, as in Cassandra.
 //!
+//! A *view* is the failure detector's current list of members. *Storage nodes* are the members
+//! without `--worker`.
+//!
 //! Members are considered in ring order, starting at the hash of the file name. Replicas are spread
 //! over distinct machines as long as there are enough; members with the same IP address count as
 //! one machine.
@@ -39,7 +42,8 @@ impl<'a> Candidates<'a> {
             && !self.unreachable.contains(server)
     }
 
-    /// Returns whether placement should avoid `server`. See [`View::should_avoid`].
+    /// Returns whether new replicas should avoid `server`, because its link is slow or its disk is
+    /// failing. See [`View::should_avoid`].
     pub(crate) fn is_avoided(&self, server: &ServerId) -> bool {
         self.view.live_member(server).is_some_and(|member| self.view.should_avoid(member))
     }
@@ -60,12 +64,13 @@ pub enum Preference {
     LastResort,
 }
 
-/// The storage nodes of a view in ring order. Build it once and reuse it for many names.
+/// The members that store replicas, in the order of the consistent-hashing ring. Build it once and
+/// reuse it for many names.
 #[derive(Clone, Debug)]
 pub struct Ring<'a> {
     view: &'a View,
     members: Vec<(u64, &'a Member)>,
-    /// Members that are selected last, like suspects and members that do not keep their replicas.
+    /// Members that are selected last, like those that are suspected to have failed or are leaving.
     deprioritized: &'a BTreeSet<ServerId>,
     /// The machines of the members that are not deprioritized.
     pub(crate) machines: BTreeSet<IpAddr>,
@@ -96,10 +101,10 @@ impl<'a> Ring<'a> {
 
     /// Selects up to `count` members for new replicas of `name`.
     ///
-    /// `preference` returns `None` to exclude a server. Suspects, avoided members and members that
-    /// do not keep their replicas are selected only if no other of the same preference is left.
-    /// Among equals, the machine with the fewest replicas wins, counting those on `holders`, and
-    /// then ring order.
+    /// `preference` returns `None` to exclude a server. Members that are suspected to have failed,
+    /// are leaving, or have a slow link or a bad disk are selected only if no other of the same
+    /// preference is left. Among equals, the machine with the fewest replicas wins, counting those
+    /// on `holders`, and then ring order.
     pub(crate) fn select_targets<'b>(
         &self,
         name: &str,

@@ -1,16 +1,22 @@
 //! The leader's replication planner: decides which servers pull which blobs.
 //!
-//! - A **new file** is replicated before the catalog lists it (guarantee P3). The client names the
+//! - A **new file** is replicated before the catalog lists it. The client names the
 //!   servers that stored it, and other members pull from those, so the client need not reach every
 //!   target.
-//! - A **committed file** is repaired to min(4, live members) replicas (guarantee P5), starting
+//! - A **committed file** is repaired to min(4, live members) replicas, starting
 //!   with the files that have the fewest. A join only fills in missing replicas. A replica is moved
 //!   only if one machine has two and another has none.
 //!
-//! Reports from members only update the transfer table. [`Planner::plan`] derives pull commands
-//! and catalog changes from it, which the caller sends and proposes. A leader's log loses no
-//! proposal during its term, so the planner waits until its last change is applied and then treats
-//! the catalog as authoritative. A new leader starts with an empty planner.
+//! Reports from members only update the transfer table. [`Planner::plan`] derives pull commands and
+//! catalog changes from it, and the caller sends the commands and proposes the changes to the Raft
+//! log. A leader's log loses no proposal during its term, so the planner waits until its last
+//! change is applied and then treats the catalog as authoritative. A new leader starts with an
+//! empty planner.
+//!
+//! A *blob* is the immutable content of one version of an SDFS file. To *pull* a blob is to copy it
+//! from another node. The *catalog* is the replicated index of all SDFS files and their replicas. A
+//! replica is *listed* if the catalog has it. A *view* is the failure detector's current list of
+//! members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,30 +53,32 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 const PROGRESS_REPORT_TTL: Duration = Duration::from_secs(15);
 /// Retransmission interval of pull commands for new files. A command or its reply may be lost.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a member whose pull timed out is selected last, and how long a last replica that was
-/// reported missing is not used. That replica stays listed, because the report may be stale.
+/// How long a member whose pull timed out is the last choice for new replicas, and how long a
+/// file's only replica that was reported missing is not used. That replica stays in the catalog,
+/// because the report may be stale.
 const DISTRUST_PERIOD: Duration = Duration::from_secs(30);
 /// Maximum exponent of the exponential backoff after a failed pull, which starts at one second.
 const BACKOFF_EXPONENT_MAX: u32 = 6;
 
-/// The blobs that each member must pull.
+/// The blobs that each member must copy from other nodes.
 pub type PullCommands = BTreeMap<ServerId, Vec<LocatedBlob>>;
 
 /// The replica counts of an under-replicated version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// The number of readable replicas on members that keep them.
+    /// The number of readable replicas on members that are not leaving, and whose disks do not
+    /// hang.
     pub replicas: usize,
     /// The number of replicas that the version should have.
     pub target: usize,
 }
 
-/// The files of one commit while they are being replicated.
+/// The files that a client has uploaded and asked to commit, while they are being replicated.
 #[derive(Clone, Debug)]
 pub struct NewFiles {
     blobs: Vec<Blob>,
     resend_at: Time,
-    /// The view number and [`Planner::new_blob_revision`] at the last check.
+    /// The revision of the member list and [`Planner::new_blob_revision`] at the last check.
     last_check: Option<(u64, u64)>,
 }
 
@@ -89,7 +97,7 @@ pub struct Planner {
     new_blobs: BTreeSet<BlobId>,
     /// A counter that increases whenever the transfer state of a blob in `new_blobs` changes.
     new_blob_revision: u64,
-    /// The view number at the last plan.
+    /// The revision of the member list at the last call of `plan`.
     view_number: u64,
     /// The health and reachability of each member at the last plan.
     members: BTreeMap<ServerId, (Health, bool)>,
@@ -100,9 +108,10 @@ pub struct Planner {
     scan_cursor: Option<BlobId>,
     /// Under-replicated blobs, ordered by their replica count when they were checked.
     queue: BTreeSet<(usize, BlobId)>,
-    /// Whether it may be possible to issue a pull for a queued blob.
+    /// Whether it may be possible to start copying one of the under-replicated blobs in `queue`.
     may_pull: bool,
-    /// Until when each member counts as making progress.
+    /// Until when each member counts as still receiving data, so that its transfers do not time
+    /// out.
     progress_until: BTreeMap<ServerId, Time>,
     /// Until when each member is selected last because a pull timed out.
     timed_out: BTreeMap<ServerId, Time>,
@@ -121,7 +130,8 @@ impl Planner {
 
     /// Returns when to call [`Planner::handle_timeout`] and [`Planner::plan`] next.
     ///
-    /// `is_settled` means that all proposed changes have been applied, which planning requires.
+    /// `is_settled` means that all catalog changes that were proposed to the Raft log have been
+    /// applied, which planning requires.
     pub fn poll_timeout(&self, is_settled: bool) -> Option<Time> {
         let has_work = self.may_pull || self.scan_cursor.is_some() || !self.unchecked.is_empty();
         if is_settled && has_work {
@@ -329,8 +339,8 @@ impl Planner {
     /// Issues the pulls that one new file needs, and returns the file once it has enough replicas.
     ///
     /// Enough means a replica on every member that has the file or can store it, and on at least
-    /// half of all members, both capped at the replication factor. Members that placement avoids
-    /// are needed only to reach that half, or for a second replica.
+    /// half of all members, both capped at the replication factor. Members that are avoided for a
+    /// slow link or a failing disk are needed only to reach that half, or for a second replica.
     fn advance_file(
         &mut self,
         now: Time,
@@ -352,6 +362,7 @@ impl Planner {
             eligible.partition(|server| state(server).is_none());
         let replica_count = located.holders.len();
         let eligible = unused.len() + pulling.len();
+        // The failpoint is a deliberate bug that only the simulator enables.
         let replication_factor =
             if failpoints::is_active(Failpoint::CommitUnderReplicated) { 1 } else { REPLICAS };
         let count_preferred = |servers: &[ServerId]| {
@@ -392,8 +403,8 @@ impl Planner {
 /// Repair of committed files. These decisions are valid only while none of the planner's changes is
 /// pending in the log.
 impl Planner {
-    /// Issues pull commands, and returns the catalog changes to propose. Cheap if nothing has
-    /// changed.
+    /// Adds commands to copy missing replicas to `pulls`, and returns the catalog changes to
+    /// propose to the Raft log. Cheap if nothing has changed.
     #[must_use]
     pub fn plan(
         &mut self,
@@ -403,6 +414,7 @@ impl Planner {
         pulls: &mut PullCommands,
     ) -> Vec<ReplicaChange> {
         self.mark_changed(catalog, members);
+        // A timeout of `Time(0)` means that there is work to do now.
         if self.poll_timeout(true) != Some(Time(0)) {
             return Vec::new();
         }
@@ -537,8 +549,8 @@ impl Planner {
         changed: &BTreeSet<BlobId>,
         pulls: &mut PullCommands,
     ) {
-        // Refill a member only when half of its window is free. Smaller refills would cost a pass
-        // over the queue for every few replicas.
+        // Refill a member only when half of its in-flight limit is free. Smaller refills would cost
+        // a pass over the queue for every few replicas.
         let mut idle = BTreeSet::new();
         for server in members.accepting() {
             let Load { blobs, bytes } = self.transfers.load(&server);
@@ -638,8 +650,8 @@ impl Planner {
         unused.min(desired.saturating_sub(used.len()))
     }
 
-    /// Returns whether `from` may delete its replica: it is neither listed nor about to be, and the
-    /// version is fully replicated without it.
+    /// Returns whether `from` may delete its replica: it is neither listed in the catalog nor about
+    /// to be, and the version is fully replicated without it.
     pub fn may_release(&self, from: &ServerId, record: &VersionRecord, view: &View) -> bool {
         let is_holder = record
             .replicas
@@ -679,7 +691,8 @@ impl Planner {
     }
 }
 
-/// Returns the replication factor, capped at the number of members that keep replicas.
+/// Returns the replication factor, capped at the number of storage nodes that are not leaving, and
+/// whose disks do not hang.
 pub fn desired_replicas(view: &View) -> usize {
     view.members.values().filter(|member| member.retains_replicas()).take(REPLICAS).count()
 }

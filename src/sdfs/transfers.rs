@@ -1,21 +1,28 @@
 //! The planner's table of replica transfers: a state and a deadline for each blob and server.
+//!
+//! The *planner* runs on the leader, and tells servers to *pull* (copy) blobs from other nodes. A
+//! *blob* is the immutable content of one version of an SDFS file. The *catalog* is the replicated
+//! index of all SDFS files and their replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::types::{BlobId, ServerId, Time};
 
-/// The state of one blob on one server, as far as the planner knows.
+/// The state of one blob on one server, as far as the leader knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransferState {
-    /// A pull command for this many bytes is outstanding. It times out at the deadline.
+    /// The server was told to copy the blob, which has this many bytes. The command times out at
+    /// the deadline.
     Pulling(u64),
     /// The server has stored the replica, but the catalog does not list it yet.
     Stored,
     /// The pull failed. The server is not selected again before the deadline.
     Failed,
-    /// The pull timed out, or the backoff after a failure has ended. The server is selected last.
+    /// The pull timed out, or the backoff after a failure has ended. The server is the last choice
+    /// for this replica.
     Deprioritized,
-    /// The server reports that a listed replica is missing. The report is valid until the deadline.
+    /// The server reports that a replica that the catalog lists is missing. The report is valid
+    /// until the deadline.
     Lost,
 }
 
@@ -26,7 +33,7 @@ struct TransferEntry {
     failures: u32,
 }
 
-/// The pulls in flight to one server.
+/// The replicas that one server is currently copying from other nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Load {
     /// The number of blobs that the server is pulling.
@@ -97,7 +104,8 @@ impl TransferTable {
         self.table.get(&blob).into_iter().flatten().map(|(server, entry)| (server, entry.state))
     }
 
-    /// Returns the servers that are pulling `blob`, or have stored it but are not listed yet.
+    /// Returns the servers that are pulling `blob`, or have stored it but are not in the catalog
+    /// yet.
     pub(crate) fn incoming(&self, blob: BlobId) -> impl Iterator<Item = &ServerId> {
         let incoming = self
             .entries(blob)

@@ -7,9 +7,10 @@
 //! 3. Request the commit, naming the targets that stored each file. The coordinator creates the
 //!    missing replicas.
 //!
-//! The driver reads the local files. After each `handle_*` call it must drain
-//! [`Upload::poll_output`] and then wait until [`Upload::poll_timeout`]. Late and unknown events
-//! are ignored.
+//! A *blob* is the immutable content of one version of an SDFS file. *Targets* are the nodes that
+//! should store it. The *driver* is the caller, which does all I/O and reads the local files. After
+//! each `handle_*` call it must drain [`Upload::poll_output`] and then wait until
+//! [`Upload::poll_timeout`]. Late and unknown events are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -30,10 +31,10 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of times that a request is retried after being refused as `Busy`.
 const BUSY_RETRIES_MAX: u32 = 50;
 
-/// A batch of files to push along one chain of targets.
+/// A batch of files to push along one chain of nodes, each of which stores and forwards them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Transfer {
-    /// The chain in order, followed by the spares.
+    /// The nodes of the replication chain in order, followed by spares that replace failed nodes.
     pub targets: Vec<Member>,
     /// Number of targets that should store the files.
     pub replica_count: usize,
@@ -41,7 +42,7 @@ pub struct Transfer {
     pub files: Vec<(BlobId, usize)>,
 }
 
-/// An action for the driver of an [`Upload`].
+/// An I/O action that the caller of an [`Upload`] must perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum UploadOutput {
     /// Send this request to the node, then call `handle_reply`. At most one is outstanding.
@@ -194,7 +195,7 @@ impl Upload {
         }
     }
 
-    /// Returns the next action for the driver.
+    /// Returns the next I/O action for the caller.
     pub fn poll_output(&mut self) -> Option<UploadOutput> {
         self.outputs.pop_front()
     }
@@ -268,6 +269,8 @@ impl Upload {
     fn handle_refusal(&mut self, now: Time, step: Step, refusal: Refusal) {
         let is_uncommitted =
             matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewReplicas { .. });
+        // `UnknownUpload` usually means that the coordinator has changed. Too few replicas are
+        // worth a retry only after an earlier attempt, whose replicas may still fill the disks.
         if refusal == Refusal::UnknownUpload || (is_uncommitted && self.attempt > 0) {
             self.restart(now, refusal);
         } else if step == Step::Commit && !is_uncommitted {

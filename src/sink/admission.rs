@@ -1,5 +1,10 @@
 //! Decides whether a job may write to its destination, and acquires the lease. A destination that
 //! is refused is not changed.
+//!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
+//! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
+//! whose number (*epoch*) rises with each acquisition.
 
 use dlc_protocol::model::{HubCommit, ModelSlot};
 use dlc_protocol::parts::PartFile;
@@ -14,12 +19,13 @@ use crate::orders::WriterOrders;
 use crate::part::is_outdated;
 use crate::settings::Settings;
 
-/// The state of a writer that has not acquired the destination's lease yet.
+/// The state of a node that is to manage a job's output table, until it has acquired the lease (the
+/// table's lock file).
 #[derive(Default)]
 pub(crate) struct Admission {
     /// The lease of another run, and when it was first seen.
     watched: Option<(LeaseRecord, Time)>,
-    /// The epoch and the content of the lease file to create in the next step.
+    /// The number and the content of the lease file to create in the next step.
     decided: Option<(u32, LeaseRecord)>,
 }
 
@@ -33,8 +39,8 @@ pub(crate) enum Decision {
 }
 
 impl Admission {
-    /// Checks that the job may write to the destination, or creates the lease file if the previous
-    /// step has passed those checks.
+    /// Checks that the job may write to the output directory, or creates the lease file if the
+    /// previous step has passed those checks.
     pub(crate) fn step(
         &mut self,
         now: Time,
@@ -57,7 +63,9 @@ impl Admission {
         {
             return Err(WriteError::UnknownVersion { found: manifest.version, supported: VERSION });
         }
-        // A mistyped `--out` must not put parts among someone else's files.
+        // `first_epoch` is `None` until the Raft log records that the job has opened the table, so
+        // the next two checks apply only to a job that has not started. A mistyped `--out` must not
+        // put parts among someone else's files.
         if orders.first_epoch.is_none()
             && let Some(name) = contents.foreign
         {
@@ -76,7 +84,7 @@ impl Admission {
         match latest {
             Some(latest) if latest.run == record.run => record = take_over(latest, orders)?,
             // The job has held the lease before. Another run may have changed the table since, so
-            // the claims in the job's log no longer hold.
+            // the Raft log's record of which inputs have rows there no longer holds.
             Some(_) if orders.first_epoch.is_some() => return Err(WriteError::TakenOver),
             None if orders.first_epoch.is_some() => return Err(WriteError::LeaseMissing),
             latest => {
@@ -116,7 +124,7 @@ impl Admission {
     }
 }
 
-/// Lists the destination, and first creates it if the job has not started.
+/// Lists the output directory, and first creates it if the job has not started.
 fn list_destination(
     orders: &WriterOrders,
     environment: &dyn Environment,
@@ -158,8 +166,9 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
     }
 }
 
-/// Returns the lease record with which this writer takes over from the job's `previous` writer. The
-/// log has deposed that writer, so there is no need to wait for its lease to expire.
+/// Returns the content of the lease file with which this node takes over the table from the
+/// `previous` holder in the same job. The Raft log has deposed that holder, so there is no need to
+/// wait for its lease to expire.
 fn take_over(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord, WriteError> {
     // This node's log is behind: the lease belongs to this writer's own successor.
     if previous.generation > orders.generation {
@@ -177,7 +186,7 @@ fn take_over(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord
     })
 }
 
-/// Returns the settings of the rows in a destination, if it has any.
+/// Returns the model, options and dataset that a table's rows were computed with, if it has rows.
 fn recorded_settings(
     storage: &dyn Storage,
     contents: &Contents,
@@ -196,10 +205,10 @@ fn recorded_settings(
     })
 }
 
-/// Returns the commits of the hub models with which a table was computed. May block.
+/// Returns the Hugging Face commits of the models with which a table was computed. May block.
 ///
 /// # Errors
-/// The destination is missing, or its storage fails.
+/// The output directory is missing, or its storage fails.
 pub fn recorded_commits(
     storage: &dyn Storage,
 ) -> Result<Vec<(ModelSlot, HubCommit)>, StorageError> {

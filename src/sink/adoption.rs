@@ -1,5 +1,11 @@
 //! Puts the parts that the job's log has committed into the table.
 //!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
+//! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
+//! *Deferred rows* are set aside until the end of the run, because their inputs may keep an earlier
+//! result.
+//!
 //! The writer reads only the index of a part, and never decodes its rows. It renames a part that a
 //! worker has *staged* (stored in the destination under a temporary name), and copies a part that
 //! is in SDFS. The log fixes the name of each part, so a new writer adopts no part a second time. A
@@ -19,20 +25,21 @@ use crate::error::WriteError;
 use crate::index::PartIndex;
 use crate::orders::PendingPart;
 
-/// What has become of some pending parts, once the queued changes are made.
+/// Which of the Parquet files that the Raft log has committed are in the table, and which are lost,
+/// once the queued file operations are done.
 #[derive(Default)]
 pub(crate) struct Adopted {
-    /// The parts that are in the table.
+    /// The Parquet files that are in the table.
     pub(crate) written: Vec<BlobId>,
-    /// The staged parts that are gone, or cannot be read.
+    /// The workers' temporary files that are gone, or cannot be read.
     pub(crate) lost: Vec<BlobId>,
-    /// Whether a part was lost that was staged under the current lease, so that no takeover
-    /// explains the loss. The writer may then be unable to read any worker's files, for example
+    /// Whether a worker's temporary file was lost although the table's lease has not changed hands
+    /// since it was written. This node may then be unable to read any worker's files, for example
     /// because the workers run as another user.
     pub(crate) is_staging_broken: bool,
 }
 
-/// A committed part that is in the destination, but still has its temporary name.
+/// A committed Parquet file that is in the output directory, but still has its temporary name.
 struct StagedPart<'a> {
     blob: &'a Blob,
     epoch: u32,
@@ -46,8 +53,8 @@ impl StagedPart<'_> {
     }
 }
 
-/// Queues the changes that add the next `pending` parts to the table. Returns `None` if no part is
-/// pending, or none can be read now.
+/// Queues the changes that add the next `pending` Parquet parts to the table. Returns `None` if no
+/// part is pending, or none can be read now.
 pub(crate) fn adopt(
     editor: &mut Editor,
     earlier: &EarlierRows,
@@ -58,7 +65,7 @@ pub(crate) fn adopt(
         let blob = &part.file.blob;
         let name = editor.destination.committed_name(part.sequence);
         let written = Adopted { written: vec![blob.id], ..Adopted::default() };
-        // A previous writer has published the part, and has died before the log knew.
+        // A previous writer has added the part to the table, and has died before the log knew.
         if editor.destination.table.contains(name) {
             return Ok(Some(written));
         }
@@ -84,8 +91,9 @@ pub(crate) fn adopt(
     rename(editor, &staged).map(Some)
 }
 
-/// Verifies the header and index of each staged part, and queues its rename. A part that is
-/// missing, inaccessible or changed is reported as lost.
+/// Verifies the header and index of each Parquet file that a worker has stored under a temporary
+/// name, and queues its rename. A file that is missing, inaccessible or changed is reported as
+/// lost.
 fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteError> {
     let ranges =
         parts.iter().map(|part| (part.file(), ByteRange { offset: 0, length: part.head_bytes }));
@@ -114,7 +122,7 @@ fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteErr
     Ok(adopted)
 }
 
-/// Queues the writing of a part whose `content` was read from SDFS.
+/// Queues the writing of a Parquet file whose `content` was read from SDFS.
 fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), WriteError> {
     let index = PartIndex::of_file(&content).map_err(|cause| WriteError::Damaged(name, cause))?;
     editor.destination.insert(PartFile { name, bytes: content.len() as u64 }, index)?;
@@ -122,8 +130,8 @@ fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), Wri
     Ok(())
 }
 
-/// Splits the rows of a [`PartKind::Deferred`] into a file of deferred rows, which may keep an
-/// earlier result, and a part with the remaining error rows. Queues the writing of both.
+/// Queues the writing of rows for which no model has run. The rows that may keep an earlier result
+/// go into a file that is set aside until the job ends. The others enter the table as error rows.
 fn write_deferred(
     editor: &mut Editor,
     earlier: &EarlierRows,

@@ -1,4 +1,10 @@
 //! Ends a run: brings the table into its final state, writes the manifest, and releases the lease.
+//!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. Its
+//! *lease* is a lock file that also records its progress for a successor. *Deferred rows* are set
+//! aside until the end of the run, because their inputs may keep an earlier result. A result is
+//! *stale* if it stays in the table although the run could not confirm its input.
 
 use dlc_protocol::parts::{DestinationFile, RunSummary};
 
@@ -12,14 +18,14 @@ use crate::pruning::Pruning;
 use crate::reconciling::Reconciling;
 use crate::table::count_results;
 
-/// The current stage of a writer that is ending its run.
+/// The current stage of finalizing the output table of a job that is ending.
 pub(crate) enum Closing {
     /// Removes only the rows that newer rows replace. Closing starts here if the job has not
-    /// completed, or if a previous writer has already reconciled the table.
+    /// completed, or if the table was already made to match the dataset before a failover.
     Pruning(Pruning),
     /// Makes the table match the dataset of a completed job.
     Reconciling(Box<Reconciling>),
-    /// Joins small parts.
+    /// Joins small Parquet files.
     Merging(Merging),
 }
 
@@ -53,8 +59,9 @@ impl Closing {
     }
 }
 
-/// Records in the lease that the table now matches the dataset. This must precede merging, which
-/// mixes the rows of this run with earlier rows, so that a successor could not reconcile them.
+/// Records in the lease file that the table now matches the dataset. This must precede the merging
+/// of small files, which mixes the rows of this run with earlier rows, so that a successor could
+/// not reconcile them.
 fn record_summary(editor: &mut Editor, summary: RunSummary) {
     let Destination { lease, table, .. } = editor.destination;
     // The format is recorded only if no result is stale. Stale results may come from files in the
@@ -63,8 +70,9 @@ fn record_summary(editor: &mut Editor, summary: RunSummary) {
     if has_results && summary.stale.total() == 0 {
         lease.record.settings.dataset_format = Some(editor.orders.format);
     }
-    // While results are protected, the next run is compared with the same size. It then protects
-    // them too, and needs no option if the dataset has been restored.
+    // Results are *protected* if they stay only because the table would shrink too much. While
+    // there are any, the next run is compared with the same size. It then protects them too, and
+    // needs no option if the dataset has been restored.
     if summary.protected == 0 {
         lease.record.settings.baseline_results = Some(count_results(&table.parts));
     }
@@ -72,8 +80,8 @@ fn record_summary(editor: &mut Editor, summary: RunSummary) {
     lease.save_record();
 }
 
-/// Queues the last changes of a run: deletes the deferred rows, writes the manifest if the job has
-/// completed, and releases the lease.
+/// Queues the last changes of a run: deletes the temporary files of rows that were set aside,
+/// writes the manifest if the job has completed, and releases the lease.
 fn finish(Editor { destination, orders, environment }: &mut Editor) -> Result<(), WriteError> {
     let Destination { lease, table, deferred, .. } = destination;
     // No successor needs these files: either the lease has the summary, or the run is abandoned.

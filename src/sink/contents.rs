@@ -1,4 +1,10 @@
 //! Lists the files of a destination, and groups them by kind.
+//!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
+//! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
+//! *Deferred rows* are set aside until the end of the run, because their inputs may keep an earlier
+//! result.
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartFile};
@@ -17,15 +23,17 @@ pub(crate) enum IfForeign {
     Continue,
 }
 
-/// The files of a destination. Each list is sorted, oldest first.
+/// The files of an output directory. Each list is sorted, oldest first.
 #[derive(Default)]
 pub(crate) struct Contents {
     pub(crate) parts: Vec<PartFile>,
-    /// The epochs of the lease files.
+    /// The numbers of the lease files. The highest number has the right to change the table.
     pub(crate) leases: Vec<u32>,
-    /// The temporary files that wait for a rename, each with the lease epoch of its writer.
+    /// The temporary files that wait for a rename, each with the number of the lease under which it
+    /// was written.
     pub(crate) staged: Vec<(u32, DestinationFile)>,
-    /// The files of deferred rows, each with the first lease epoch of its run.
+    /// The files of rows that are set aside until their job ends, each with the number of that
+    /// job's first lease of the table.
     pub(crate) deferred: Vec<(u32, DestinationFile)>,
     pub(crate) has_manifest: bool,
     /// The name of a file that dlc has not written, if the listing has found any.
@@ -77,7 +85,8 @@ impl Contents {
         }
     }
 
-    /// Returns an epoch that no writer has used.
+    /// Returns the number for the next lease file, which is higher than any number used in this
+    /// table.
     pub(crate) fn next_epoch(&self) -> u32 {
         // Parts count too, so that their names stay unique if someone has deleted the leases.
         let epochs = self.parts.iter().map(|part| &part.name.epoch).chain(&self.leases);
@@ -85,7 +94,7 @@ impl Contents {
     }
 }
 
-/// Lists the parts of a destination, oldest first. May block.
+/// Lists the Parquet files of an output directory, oldest first. May block.
 ///
 /// # Errors
 /// The storage fails.

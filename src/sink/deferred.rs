@@ -1,6 +1,11 @@
 //! *Deferred rows*: the rows of inputs that may keep their result from an earlier run, because the
 //! image is unchanged or could not be read.
 //!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. A *result* is a row that is not an error. A *serial* is the
+//! number that identifies a row in the table. *Kept* columns and values are copied from the dataset
+//! into the rows (`--keep`).
+//!
 //! In a part, such a row would replace the earlier result. So deferred rows wait in files of their
 //! own until the run completes. A run that does not complete drops them.
 
@@ -18,8 +23,8 @@ use crate::index::identity_of;
 /// outcome is [`Outcome::Retained`] or [`Outcome::Unavailable`].
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct DeferredRows {
-    /// The rows of image files and list entries, each with the serial of the earlier row whose
-    /// result is carried over to it.
+    /// The rows of image files and list entries, each with the serial number of the earlier row
+    /// whose result is carried over to it.
     pub(crate) carried: Vec<(u64, Row)>,
     /// The rows of paths that were not examined or read. The earlier results at and below these
     /// paths stay in the table.
@@ -36,27 +41,28 @@ impl DeferredRows {
     }
 
     /// Stores `row` if its input may keep an earlier result. Otherwise returns it as an error row
-    /// that belongs in a part.
+    /// that belongs in a Parquet file.
     pub(crate) fn defer_or_return(&mut self, row: Row, earlier: &EarlierRows) -> Option<Row> {
         let identity = identity_of(&row);
         let is_retained = row.outcome == Outcome::Retained;
         let is_unread = matches!(row.outcome, Outcome::Unavailable(_))
             && !failpoints::is_active(Failpoint::UnreadReplacesResult);
         // A failure to read says nothing about the image, and must not replace a result (guarantee
-        // P20). An image that was read and cannot be decoded does replace its result.
+        // P20 in `guarantees.md`). An image that was read and cannot be decoded does replace its
+        // result.
         let may_keep_result = is_retained || is_unread && !earlier.is_empty();
         if !may_keep_result {
             return Some(into_table_row(row));
         }
         if !matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
             // The affected results are found at the end of the run, by comparing this path with the
-            // names of the earlier rows that no input has claimed.
+            // names of the earlier rows that no input has matched.
             self.unread_paths.push(row);
         } else if earlier.results.contains(&identity.serial()) {
             self.carried.push((identity.serial(), row));
         } else if is_retained {
             // The result is copied from another row for the same image. If that row's part has been
-            // deleted, reconciling finds no result for this serial, and fails the run.
+            // deleted, the end of the run finds no result for this serial, and fails the run.
             self.carried
                 .push((earlier.find_reusable_result(&identity).unwrap_or(identity.serial()), row));
         } else {
@@ -75,8 +81,9 @@ pub(crate) fn into_table_row(row: Row) -> Row {
     }
 }
 
-/// Returns the `deferred` row with the result of the earlier row `source`. Returns `None` if the
-/// input could not be read, and `source` has the same name, true label and kept values.
+/// Copies the result of the earlier row `source` into `deferred`, a row for which no model has run.
+/// Returns `None` if the input could not be read, and `source` has the same name, true label and
+/// copied dataset values.
 pub(crate) fn carry(source: &Row, deferred: Row) -> Option<Row> {
     let mut identity = identity_of(&deferred);
     if deferred.outcome != Outcome::Retained {

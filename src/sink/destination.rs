@@ -1,5 +1,11 @@
-//! The changes that a writer makes to the files of its table. The lease makes them in the order in
-//! which they are queued, and each one is durable before the next begins.
+//! The changes that a writer makes to the files of its table. They are made in the order in which
+//! they are queued, and each one is durable before the next begins.
+//!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
+//! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
+//! A change is *fenced* if a writer that has lost the lease cannot make it. *Deferred rows* are set
+//! aside until the end of the run, because their inputs may keep an earlier result.
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::job::OutputSpec;
@@ -19,15 +25,17 @@ use crate::part::PART_BYTES_MAX;
 use crate::recipe::describe_lengths;
 use crate::table::{Part, Table, common_columns, widen};
 
-/// A destination under a lease, as it is once the queued changes are made.
+/// An output table that this node has the right to change, as it is once the queued file operations
+/// are done.
 pub(crate) struct Destination {
     pub(crate) lease: Lease,
     pub(crate) table: Table,
-    /// The files with the deferred rows of this run, oldest first.
+    /// The files with the rows that are set aside until this job ends, oldest first.
     pub(crate) deferred: Vec<DestinationFile>,
-    /// Whether there is a manifest that a change of the parts would make untrue.
+    /// Whether there is a manifest that a change of the Parquet files would make untrue.
     pub(crate) has_manifest: bool,
-    /// The next unused sequence number for the name of a part or of a file of deferred rows.
+    /// The next unused sequence number for the name of a Parquet part or of a file of set-aside
+    /// rows.
     file_count: u32,
 }
 
@@ -37,8 +45,8 @@ impl Destination {
         Destination { lease, table, deferred: Vec::new(), has_manifest: false, file_count: 0 }
     }
 
-    /// Returns the name of the part that the job's log has committed with this `sequence`, and
-    /// reserves all sequence numbers up to it.
+    /// Returns the name of the Parquet file that the Raft log has committed with this `sequence`,
+    /// and reserves all sequence numbers up to it.
     pub(crate) fn committed_name(&mut self, sequence: u32) -> PartName {
         // The parts that the writer makes while it closes the table must be newer.
         self.file_count = self.file_count.max(sequence + 1);
@@ -46,7 +54,8 @@ impl Destination {
         PartName { epoch: record.first_epoch, sequence, tag: record.settings.tag() }
     }
 
-    /// Adds a part to the in-memory table. The caller must then queue the part's write or rename.
+    /// Adds a Parquet part to the in-memory table. The caller must then queue the part's write or
+    /// rename.
     pub(crate) fn insert(&mut self, file: PartFile, index: PartIndex) -> Result<(), WriteError> {
         // If a new model declares no embedding length, only its first rows reveal a mismatch. The
         // run then fails, and the settings revert to the earlier model.
@@ -73,7 +82,7 @@ impl Destination {
     }
 }
 
-/// A destination, with what one step needs to read and change it.
+/// An output directory, with what one step needs to read and change it.
 pub(crate) struct Editor<'a> {
     pub(crate) destination: &'a mut Destination,
     pub(crate) orders: &'a WriterOrders,
@@ -81,7 +90,7 @@ pub(crate) struct Editor<'a> {
 }
 
 impl Editor<'_> {
-    /// Reads, verifies and decodes the part `name`.
+    /// Reads, verifies and decodes the Parquet file `name`.
     pub(crate) fn read_rows(&mut self, name: PartName) -> Result<Vec<Row>, WriteError> {
         let range = ByteRange { offset: 0, length: self.destination.table.part(name).file.bytes };
         let file = self.environment.storage().read(DestinationFile::Part(name), range)?;
@@ -91,7 +100,8 @@ impl Editor<'_> {
         index.complete(rows.map_err(|cause| WriteError::Decode(name, cause))?).map_err(damaged)
     }
 
-    /// Reads a file of deferred rows, and checks that each row has a valid serial.
+    /// Reads a file of rows that were set aside until the end of the job, and checks that each row
+    /// has a valid serial number.
     pub(crate) fn read_deferred(&self, file: DestinationFile) -> Result<DeferredRows, WriteError> {
         let range = ByteRange { offset: 0, length: PART_BYTES_MAX };
         let has_serial = |row: &Row| row.identity.is_some_and(|input| input.serial() < u64::MAX);
@@ -101,8 +111,8 @@ impl Editor<'_> {
         }
     }
 
-    /// Queues the writing of the `deferred` rows that the log has committed as the part `name`,
-    /// unless a previous writer has written them.
+    /// Queues the writing of rows that are set aside until the job ends, unless their file exists
+    /// already. `name` is the name under which the Raft log has committed them.
     pub(crate) fn publish_deferred(&mut self, name: PartName, deferred: &DeferredRows) {
         let file = DestinationFile::Deferred { epoch: name.epoch, sequence: name.sequence };
         if !self.destination.deferred.contains(&file) {
@@ -111,7 +121,7 @@ impl Editor<'_> {
         }
     }
 
-    /// Returns the columns that all parts should have.
+    /// Returns the columns that all Parquet files should have.
     pub(crate) fn columns(&self) -> SourceColumns {
         match common_columns(&self.destination.table.parts) {
             Some(columns) => widen(columns, &self.orders.columns),
@@ -119,7 +129,7 @@ impl Editor<'_> {
         }
     }
 
-    /// Queues the writing of `rows` as a part that is newer than all other parts.
+    /// Queues the writing of `rows` as a Parquet part that is newer than all other parts.
     pub(crate) fn append(&mut self, rows: &[Row]) -> Result<(), WriteError> {
         let sequence = self.destination.next_sequence();
         let lease = &self.destination.lease;
@@ -127,7 +137,7 @@ impl Editor<'_> {
         self.publish(name, self.orders.columns.clone(), rows)
     }
 
-    /// Replaces the rows of a part, and deletes it if there are none.
+    /// Replaces the rows of a Parquet file, and deletes it if there are none.
     pub(crate) fn rewrite(&mut self, name: PartName, rows: &[Row]) -> Result<(), WriteError> {
         // A deletion is not fenced, and a successor may need these rows again. So the part is
         // emptied first, which is fenced.
@@ -138,14 +148,15 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Queues the deletion of a part. Deletions are not fenced, so no successor may need its rows.
+    /// Queues the deletion of a Parquet file. A deletion can take effect after another node has
+    /// taken over the table, so these rows must never be needed again.
     pub(crate) fn delete(&mut self, name: PartName) {
         self.destination.lease.delete(DestinationFile::Part(name));
         self.destination.table.parts.retain(|part| part.file.name != name);
     }
 
-    /// Copies the `results` that are about to leave the part `name` to `_removed/`, and counts
-    /// them.
+    /// Copies the `results` that are about to leave the Parquet file `name` to `_removed/`, and
+    /// counts them.
     pub(crate) fn save_removed(
         &mut self,
         name: PartName,
@@ -175,7 +186,7 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Encodes `rows`, and queues their writing as the part `name`.
+    /// Encodes `rows`, and queues their writing as the Parquet file `name`.
     pub(crate) fn publish(
         &mut self,
         name: PartName,
@@ -204,8 +215,8 @@ impl Editor<'_> {
         Ok((index, content))
     }
 
-    /// Returns the job's output specification with the kept columns of `columns`. The orders have
-    /// the types of those columns only once the table is open.
+    /// Returns the job's output specification with the copied dataset columns of `columns`.
+    /// `self.orders` has the types of those columns only once the table is open.
     fn output(&self, columns: &SourceColumns) -> OutputSpec {
         OutputSpec { kept: columns.kept.clone(), ..self.orders.spec.output.clone() }
     }

@@ -1,5 +1,10 @@
 //! Looks up inputs among the rows of earlier runs, to decide which inputs must be computed.
 //!
+//! Each job that has written to the output table (`--out DIR/`) is a *run*. A *shard* is a file
+//! with many inputs, such as a tar archive. *Kept* columns and values are copied from the dataset
+//! into the rows (`--keep`). A *revision* is a hash of an input's version, and a *root* is the
+//! directory of a dataset.
+//!
 //! An input *claims* the earlier row that it keeps or replaces, by the row's number (its *serial*).
 //! A *result* is a row that is not an error, an *entry* is an address in a list, and a *member* is
 //! an image in a shard. The index takes 66 bytes per file or entry, and a few ranges per shard.
@@ -18,7 +23,7 @@ use crate::roots::{Alias, Roots};
 use crate::settings::Settings;
 use crate::table::{Table, covers, range_set, result_serials};
 
-/// The average number of rows per bucket.
+/// The average number of rows per hash bucket.
 const BUCKET_ROWS: usize = 4;
 /// The maximum number of rows with a list entry's address that are searched for a result to copy.
 const REUSE_CANDIDATES_MAX: usize = 64;
@@ -31,15 +36,16 @@ pub struct EarlierRows {
     /// Keys are hashes, so all buckets have about the same size, and a lookup costs only two CPU
     /// cache misses.
     starts: Vec<usize>,
-    /// The serials of all rows with a result.
+    /// The serial numbers of all rows with a result.
     pub(crate) results: RangeSet<u64>,
-    /// The serials of the results, and of the error rows that a new attempt would only repeat.
+    /// The serial numbers of the results, and of the error rows that a new attempt would only
+    /// repeat.
     lasting: RangeSet<u64>,
-    /// The serials of all error rows.
+    /// The serial numbers of all error rows.
     errors: RangeSet<u64>,
-    /// The revisions of each shard that have rows.
+    /// For each shard, the hashes of those of its versions that have rows.
     shards: BTreeMap<ShardId, BTreeSet<u64>>,
-    /// The serials of the last members of shards.
+    /// The serial numbers of the last members of shards.
     last_members: BTreeSet<u64>,
     is_appending: bool,
     roots: Roots,
@@ -68,14 +74,14 @@ fn equal_range<K: Ord>(rows: &[Span], wanted: K, sort_key: impl Fn(&Span) -> K) 
     &rest[..rest.partition_point(|row| sort_key(row) == wanted)]
 }
 
-/// Returns a verdict that claims no earlier row.
+/// Returns the lookup result for an input that is matched with no earlier row.
 fn unclaimed(state: InputState) -> Verdict {
     Verdict { state, claimed: Identity::NO_SERIAL..Identity::NO_SERIAL, known_as: None }
 }
 
 impl EarlierRows {
-    /// Indexes the parts of `table` from before `first_epoch`. They must have been pruned, so that
-    /// none of their rows replaces another.
+    /// Indexes the rows that earlier jobs have left in `table`. `first_epoch` is the number of this
+    /// job's first lease of the table. Replaced rows must have been removed already.
     pub(crate) fn new(table: &Table, first_epoch: u32, settings: &Settings) -> EarlierRows {
         let (earlier, _) = table.split(first_epoch);
         let spans = || earlier.iter().flat_map(|part| &part.index.spans);
@@ -118,8 +124,9 @@ impl EarlierRows {
         self.results.is_empty() && self.errors.is_empty()
     }
 
-    /// Compares each input of one page of the listing with its earlier row, and returns the
-    /// verdicts in order. `claimed` has the serials of the rows that earlier pages have claimed.
+    /// Compares each input of one page of the dataset's listing with its row from an earlier job,
+    /// and returns the results in order. `claimed` has the serial numbers of the rows that are
+    /// matched with the inputs of earlier pages.
     pub fn lookup(&self, inputs: &[NamedIdentity], claimed: &RangeSet<u64>) -> Vec<Verdict> {
         let mut claims = Claims { earlier: claimed, own: BTreeSet::new(), taken: BTreeMap::new() };
         // A list may repeat an address. Entries with unchanged kept values claim their rows first,
@@ -171,8 +178,8 @@ impl EarlierRows {
     /// Returns the identity that an input with this `name` has in the table, and the name of its
     /// row if that is another name.
     ///
-    /// A shard keeps the name under which the table knows it. The serials of its members follow
-    /// from that name, and so do the rows that they replace.
+    /// A shard keeps the name under which the table knows it. The serial numbers of its members
+    /// follow from that name, and so do the rows that they replace.
     fn as_known(&self, input: Identity, name: &str) -> (Identity, Option<String>) {
         let own = input.below_root(self.roots.current);
         let belongs_to_shard = input.kind.is_member()
@@ -193,7 +200,7 @@ impl EarlierRows {
         self.with_key(name.key).iter().find(|row| row.first.root_index() == name.root)
     }
 
-    /// Returns the serial of an earlier result for the same image, which `entry` can copy.
+    /// Returns the serial number of an earlier result for the same image, which `entry` can copy.
     pub(crate) fn find_reusable_result(&self, entry: &Identity) -> Option<u64> {
         let mut rows = self.with_key(entry.key).iter().take(REUSE_CANDIDATES_MAX);
         let row = rows.find(|row| compare(entry, row).state == InputState::Retained)?;
@@ -206,8 +213,8 @@ impl EarlierRows {
         equal_range(bucket, key, |row| row.first.key)
     }
 
-    /// Claims an earlier result with the address and the kept values of a list entry, preferably
-    /// with the same revision too. Returns `None` for other kinds of input.
+    /// Reserves and returns an earlier result with the address and the copied dataset values of a
+    /// list entry, preferably with the same revision too. Returns `None` for other kinds of input.
     fn claim_own_result(&self, entry: &Identity, claims: &mut Claims) -> Option<&Span> {
         if entry.kind != IdentityKind::Entry {
             return None;
@@ -220,7 +227,8 @@ impl EarlierRows {
         claims.take(identical).or_else(|| claims.take(results))
     }
 
-    /// Returns the verdict for a list entry that has no unclaimed result with the same kept values.
+    /// Looks up an entry of a list of images, for which no earlier result is left with the same
+    /// copied dataset values.
     fn lookup_entry(&self, entry: &Identity, address: &str, claims: &mut Claims) -> Verdict {
         let all = self.with_key(entry.key);
         let (results, errors) = all.split_at(all.partition_point(|row| !row.is_error));
@@ -269,8 +277,9 @@ impl EarlierRows {
         }
     }
 
-    /// Returns the verdict for a whole shard. The shard need not be read if every member up to the
-    /// last has a result, or an error row that a new attempt would only repeat.
+    /// Looks up a whole shard, such as a tar archive, among the earlier rows. The shard need not be
+    /// read if every member up to the last has a result, or an error row that a new attempt would
+    /// only repeat.
     fn lookup_shard(&self, shard: &Identity) -> Verdict {
         let Some(revisions) = self.shards.get(&(shard.key, shard.root_index())) else {
             return unclaimed(InputState::New);
@@ -290,7 +299,8 @@ impl EarlierRows {
     }
 }
 
-/// Compares a file or an entry with the `row` that it claims.
+/// Compares an image file or a list entry with its `row` from an earlier job, to decide whether the
+/// model must run again.
 fn compare(input: &Identity, row: &Span) -> Verdict {
     // Two failures to examine a file do not show that it has stayed the same.
     let is_same = |new, old| new != Identity::UNKNOWN && new == old;
@@ -308,8 +318,8 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
         // The result still holds, and only the name, the true label or the kept values are new.
         InputState::Retained
     } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
-        // The input is read again. If that fails too, as in an outage, its row is deferred, because
-        // a failure to read never replaces a result (guarantee P20).
+        // The input is read again. If that fails too, as in an outage, the earlier result stays,
+        // because a failure to read never replaces a result.
         InputState::Unknown
     } else {
         InputState::Changed
@@ -328,20 +338,20 @@ fn compare_image(input: &Identity, row: &Span) -> Verdict {
     }
 }
 
-/// The earlier rows that the list entries of a run have claimed. A list may repeat an address, and
-/// each occurrence needs a row of its own.
+/// The earlier rows that are already matched with entries of the job's list of images. A list may
+/// repeat an address, and each occurrence needs a row of its own.
 struct Claims<'a> {
-    /// The serials that earlier pages of the listing have claimed.
+    /// The serial numbers of the rows that are matched with earlier pages of the dataset's listing.
     earlier: &'a RangeSet<u64>,
-    /// The serials that the current page has claimed.
+    /// The serial numbers of the rows that are matched with the current page of the listing.
     own: BTreeSet<u64>,
     /// The position at which the search resumes in each slice of rows, by the slice's first serial
-    /// and length. This avoids quadratic time if a list names one image a million times.
+    /// number and length. This avoids quadratic time if a list names one image a million times.
     taken: BTreeMap<(u64, usize), usize>,
 }
 
 impl Claims<'_> {
-    /// Claims and returns the first unclaimed row in `rows`.
+    /// Reserves and returns the first of `rows` that is not matched with an input yet.
     fn take<'a>(&mut self, rows: &'a [Span]) -> Option<&'a Span> {
         let taken = self.taken.entry((rows.first()?.first.serial(), rows.len())).or_default();
         while let Some(row) = rows.get(*taken) {

@@ -1,4 +1,8 @@
 //! The I/O interfaces that a writer needs from its driver, which is the daemon or the simulator.
+//!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
+//! job.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
@@ -7,16 +11,16 @@ use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
 
-/// The error of a driver, which is only ever displayed.
+/// An error from the I/O layer (the daemon or the simulator), which is only ever displayed.
 pub type Cause = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why an access to a destination has failed.
+/// Why an access to an output directory has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// The file that [`Storage::create`] should write exists already.
     #[error("the file exists already")]
     Exists,
-    /// The file, or the whole destination, is not there.
+    /// The file, or the whole output directory, is not there.
     #[error("it is missing, or a file in it was deleted")]
     Missing,
     /// The access will fail until someone changes the permissions or the configuration.
@@ -27,22 +31,22 @@ pub enum StorageError {
     Failed(Cause),
 }
 
-/// An entry of a destination.
+/// An entry of an output directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredFile {
-    /// The entry's path below the destination.
+    /// The entry's path below the output directory.
     pub name: String,
     /// The size in bytes, or `None` if the entry is not a regular file.
     pub bytes: Option<u64>,
 }
 
-/// The entries of a destination, in any order.
+/// The entries of an output directory, in any order.
 pub type Listing<'a> = Box<dyn Iterator<Item = Result<StoredFile, StorageError>> + 'a>;
 
 /// Access to a destination: a directory, or a prefix in a bucket. All methods may block, and fail
 /// with a [`StorageError`]. Only files that a [`DestinationFile`] can name can be changed.
 pub trait Storage {
-    /// Creates the destination if it does not exist.
+    /// Creates the output directory if it does not exist.
     fn prepare(&self) -> Result<(), StorageError>;
 
     /// Lists the entries whose names begin with `prefix`.
@@ -83,7 +87,7 @@ pub trait Storage {
 /// The arguments of [`Storage::rename`].
 #[derive(Clone, Copy, Debug)]
 pub struct Rename {
-    /// A staged file.
+    /// The temporary name under which the file was written.
     pub from: DestinationFile,
     /// The final name, under which readers see the file.
     pub to: DestinationFile,
@@ -112,12 +116,13 @@ pub trait Encoder {
     fn encode(&self, layout: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause>;
 }
 
-/// The storage, the SDFS access and the Parquet codec that a writer uses. All methods may block.
+/// The storage, the SDFS access and the Parquet codec that a table writer uses. All methods may
+/// block.
 pub trait Environment {
-    /// Returns the encoder for the parts that the writer makes itself.
+    /// Returns the encoder for the Parquet files that the table writer makes itself.
     fn encoder(&self) -> &dyn Encoder;
 
-    /// Returns the job's destination.
+    /// Returns the job's output directory.
     fn storage(&self) -> &dyn Storage;
 
     /// Reads the manifests of the directories that contain the destination, as far as it can. Each
@@ -127,8 +132,8 @@ pub trait Environment {
     /// Reads a file from SDFS. Returns `None` if no replica can be read.
     fn read_stored(&mut self, file: &LocatedBlob) -> Option<Vec<u8>>;
 
-    /// Decodes the result of [`Encoder::encode`], which may have been tampered with. The rows
-    /// need only their file, kept values and outcome.
+    /// Decodes the result of [`Encoder::encode`], which may have been tampered with. The rows need
+    /// only their file, copied dataset values and outcome.
     ///
     /// # Errors
     /// The file is damaged, or has other columns.

@@ -1,4 +1,8 @@
 //! Why a writer cannot go on.
+//!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
+//! job. Its *lease* is a lock file, and a writer that has lost the lease is *deposed*.
 
 use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::parts::{PartName, WriterActivity};
@@ -6,7 +10,7 @@ use dlc_protocol::parts::{PartName, WriterActivity};
 use crate::environment::{Cause, StorageError};
 use crate::part::DamagedPart;
 
-/// Why a writer's step has failed. Each message can follow "cannot write to DESTINATION: ".
+/// Why a table writer's step has failed. Each message can follow "cannot write to DESTINATION: ".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
     #[error(transparent)]
@@ -99,8 +103,8 @@ pub(crate) enum WriteError {
 }
 
 impl WriteError {
-    /// Returns the status that reports this error for the destination `root`. The variant decides
-    /// whether the write is retried or the job fails.
+    /// Returns the status that reports this error for the output directory `root`. The variant
+    /// decides whether the write is retried or the job fails.
     pub(crate) fn to_activity(&self, root: &str) -> WriterActivity {
         // The message is truncated, because some of it comes from untrusted files.
         let reason = format!("cannot write to {root}: {:.TEXT_MAX$}", self.to_string());
@@ -109,8 +113,8 @@ impl WriteError {
             WriteError::Storage(StorageError::Denied(_)) | WriteError::LeaseMissing => {
                 WriterActivity::Denied(reason)
             }
-            // A deposed writer may have lost only a race with a stale predecessor. Its next
-            // admission shows whether it can take the lease back.
+            // A deposed writer may have lost only a race with a stale predecessor. Its next attempt
+            // shows whether it can take the lease back.
             WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
             // No retry and no other node would get further, so the job fails.
             WriteError::Foreign(_)

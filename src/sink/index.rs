@@ -1,4 +1,9 @@
 //! The index of a part, which says for each row which input it belongs to.
+//!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. A *serial* is the
+//! number that identifies a row in the table. A *member* is an image in a shard, such as a tar
+//! archive, and an *entry* is an address in a list of images. A *revision* is a hash of an input's
+//! version.
 
 use std::num::NonZero;
 use std::ops::Range;
@@ -12,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::environment::Encoder;
 
-/// The maximum number of rows in a valid part.
+/// The maximum number of rows in a valid Parquet file.
 const ROWS_MAX: u64 = 1 << 20;
 
 /// Whether a set of rows has no embeddings, embeddings of one length, or of several lengths.
@@ -44,13 +49,14 @@ impl Lengths {
     }
 }
 
-/// Identifies a shard in a table across its revisions: the hash of its path, and its root's index.
+/// Identifies a shard in a table across its versions: the hash of its path, and the index of its
+/// dataset directory among the table's directories.
 pub(crate) type ShardId = ([u64; 2], u64);
 
 /// One row, or the rows of consecutive members of a shard (run-length encoding).
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Span {
-    /// The identity of the span's first row.
+    /// Identifies the input of the first row, and the version of that input.
     pub(crate) first: Identity,
     pub(crate) rows: u32,
     pub(crate) is_error: bool,
@@ -103,16 +109,16 @@ impl Span {
 }
 
 /// The metadata at the start of a part: the input and the true label of each row, and statistics
-/// that a writer can read without decoding Parquet.
+/// that a table writer can read without decoding Parquet.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct PartIndex {
     pub(crate) columns: SourceColumns,
-    /// The lengths of the embeddings in this part.
+    /// The lengths of the embeddings in this Parquet file.
     pub(crate) lengths: Lengths,
-    /// The embedding length that the part's schema declares. See
+    /// The embedding length that the Parquet file's schema declares. See
     /// [`TableLayout::embedding_length`](crate::TableLayout::embedding_length).
     pub(crate) declared_length: Option<u32>,
-    /// The size of the part's rows in memory, in bytes.
+    /// The size of the Parquet file's rows in memory, in bytes.
     pub(crate) row_bytes: u32,
     pub(crate) errors: Tally,
     pub(crate) spans: Vec<Span>,
@@ -122,7 +128,8 @@ pub struct PartIndex {
     pub(crate) truths: Vec<Option<String>>,
 }
 
-/// Returns the identity of `row`, which must come from a job with `--out DIR/`.
+/// Returns what identifies the input of `row` across jobs. The row must come from a job with `--out
+/// DIR/`.
 pub(crate) fn identity_of(row: &Row) -> Identity {
     row.identity.expect("the rows of a job with a table have identities")
 }
@@ -154,7 +161,7 @@ impl PartIndex {
         self.spans.iter().map(|span| u64::from(span.rows)).sum()
     }
 
-    /// Iterates over the records of shards.
+    /// Iterates over the rows that come from shards, such as tar archives.
     pub(crate) fn records(&self) -> impl Iterator<Item = ShardRecord> {
         let spans = self.spans.iter().filter(|span| span.shard().is_some());
         let rows =
@@ -166,9 +173,11 @@ impl PartIndex {
         })
     }
 
-    /// Returns whether dlc could have written this index. A forged index must not overflow a
-    /// serial, or put arbitrary amounts of data into the log or into later parts.
+    /// Returns whether dlc could have written this index. A forged index must not overflow a serial
+    /// number, or put arbitrary amounts of data into the log or into later Parquet files.
     pub(crate) fn is_plausible(&self) -> bool {
+        // Serials below 2^63 are stored as they are. A member's serial is its position plus a base
+        // below 2^63 + 2^62, so a position below 2^60 cannot overflow.
         let is_valid = |Span { first, rows, .. }: &Span| match first.kind {
             IdentityKind::Member | IdentityKind::LastMember => *rows > 0 && first.number < 1 << 60,
             IdentityKind::Shard => false,
@@ -182,7 +191,8 @@ impl PartIndex {
     }
 }
 
-/// A row from a shard. It replaces the older rows with its name and another revision.
+/// A row from a shard. It replaces the older rows that have its name and come from another version
+/// of the shard.
 pub(crate) struct ShardRecord {
     pub(crate) name: u64,
     pub(crate) revision: u64,

@@ -1,5 +1,10 @@
 //! The right to change a destination, and the fence that keeps earlier writers out.
 //!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
+//! *writer* is the node that manages the table for the job. To *stage* a file is to write it under
+//! a temporary name.
+//!
 //! A writer acquires the lease by creating the lease file with the next number (*epoch*), which
 //! only one writer can do. It changes a file in three steps, and its successor begins with two:
 //!
@@ -35,7 +40,8 @@ use crate::environment::{Rename, Storage, StorageError};
 use crate::error::WriteError;
 use crate::settings::Settings;
 
-/// How often the lease is renewed. A second job is refused as soon as it sees a confirmed renewal.
+/// How often the lease is renewed. A second job is refused as soon as it sees the renewal of a
+/// lease that the holder's Raft log has recorded.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 /// Another run may take over a lease that it has seen unchanged for this long.
 pub(crate) const LEASE_TIME: Duration = Duration::from_secs(30);
@@ -45,12 +51,14 @@ pub(crate) const LEASE_TIME: Duration = Duration::from_secs(30);
 pub(crate) struct LeaseRecord {
     pub(crate) run: String,
     pub(crate) job: u64,
-    /// The number of the holder among the writers that the log has assigned to the job.
+    /// Counts the nodes that the Raft log has assigned to manage the job's table, up to this
+    /// holder.
     pub(crate) generation: u32,
-    /// The epoch of the run's first lease. The parts of earlier runs have lower epochs.
+    /// The number of the job's first lease of the table. The files of earlier jobs have lower
+    /// numbers.
     pub(crate) first_epoch: u32,
     pub(crate) renewals: u64,
-    /// Whether the job's log has this lease. Otherwise the job may have ended without its writer
+    /// Whether the Raft log has this lease. Otherwise the job may have ended without its writer
     /// knowing.
     pub(crate) is_confirmed: bool,
     pub(crate) is_released: bool,
@@ -69,18 +77,18 @@ pub(crate) struct LeaseRecord {
 pub(crate) struct Removals {
     pub(crate) results: u64,
     pub(crate) files: u32,
-    /// The part whose results were most recently copied to `_removed/`.
+    /// The Parquet file whose results were most recently copied to `_removed/`.
     pub(crate) last_part: Option<PartName>,
     /// The number of rows that `last_part` had when its results were copied. This tells two copies
-    /// from one part apart: with `--append`, a run first copies what a killed run has replaced, and
-    /// later what it has replaced itself.
+    /// from one Parquet file apart: with `--append`, a run first copies what a killed run has
+    /// replaced, and later what it has replaced itself.
     #[serde(default)]
     pub(crate) last_part_rows: u64,
 }
 
 impl LeaseRecord {
-    /// Reads the newest valid lease among the sorted epochs `leases`. An incomplete file is safe to
-    /// skip, because its writer has done nothing under that lease.
+    /// Reads the newest valid lease among the lease files with the sorted numbers `leases`. An
+    /// incomplete file is safe to skip, because its writer has done nothing under that lease.
     pub(crate) fn read_latest(
         storage: &dyn Storage,
         leases: &[u32],
@@ -104,20 +112,22 @@ impl LeaseRecord {
     }
 }
 
-/// One access to the destination.
+/// One access to the output directory.
 enum Action {
     /// Writes content under a temporary name.
     Stage(DestinationFile, Vec<u8>),
-    /// Fails unless this lease has the highest epoch.
+    /// Fails unless this lease file has the highest number.
     Check,
-    /// Gives staged files their final names. The renames are independent, and may have any order.
+    /// Gives temporary files their final names. The renames are independent, and may have any
+    /// order.
     Rename(Vec<Rename>),
     Delete(DestinationFile),
-    /// Queues the deletion of the files that earlier writers have staged.
+    /// Queues the deletion of the temporary files from earlier leases.
     Sweep,
-    /// Queues the deletion of the parts that workers have staged, and that were never committed.
+    /// Queues the deletion of the Parquet files that workers have left under temporary names, and
+    /// that the Raft log has never committed.
     SweepUncommitted,
-    /// Takes over the progress in the leases of these epochs, and queues their deletion.
+    /// Takes over the progress in the lease files with these numbers, and queues their deletion.
     Inherit(Vec<u32>),
 }
 
@@ -127,14 +137,14 @@ pub(crate) struct Lease {
     pub(crate) record: LeaseRecord,
     renew_at: Time,
     staged_count: u32,
-    /// The last file that was staged.
+    /// The last temporary file that was written, which is deleted after a failure.
     staged: Option<DestinationFile>,
     actions: VecDeque<Action>,
 }
 
 impl Lease {
-    /// Creates the lease `epoch`, and queues the fencing. Returns `None` if another writer was
-    /// faster.
+    /// Creates the lease file with the number `epoch`, and queues the steps that lock out earlier
+    /// holders. Returns `None` if another writer was faster.
     pub(crate) fn acquire(
         storage: &dyn Storage,
         epoch: u32,
@@ -159,7 +169,8 @@ impl Lease {
         self.actions.extend([Action::Stage(staged, content), Action::Check, rename]);
     }
 
-    /// Queues the `renames` of files that workers have staged, and that this writer has seen.
+    /// Queues the `renames` of temporary files that workers have written, and that this node has
+    /// read.
     pub(crate) fn publish_staged(&mut self, renames: Vec<Rename>) {
         if !failpoints::is_active(Failpoint::RenameAfterLeaseLost) {
             self.actions.push_back(Action::Check);
@@ -204,6 +215,7 @@ impl Lease {
 
     /// Performs the next queued action. After an error, the lease must not be used any more.
     pub(crate) fn step(&mut self, storage: &dyn Storage) -> Result<(), WriteError> {
+        // This is false only if the simulator injects a bug.
         let is_fenced = !failpoints::is_active(Failpoint::DeposedWriterPublishes);
         let result = match self.actions.pop_front() {
             Some(Action::Stage(file, content)) => {

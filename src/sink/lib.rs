@@ -1,8 +1,9 @@
 //! Writes the rows of a job as Parquet files (*parts*) into a *destination*, which is a directory
 //! or a prefix in a bucket, and finds the rows that earlier jobs (*runs*) have left there.
 //!
-//! [`dlc_protocol::parts`] describes the roles of the workers, the coordinator and the writer. A
-//! destination holds everything that a later run needs:
+//! [`dlc_protocol::parts`] describes the roles of the workers, the coordinator and the *writer*,
+//! which is the node that manages the job's output table. A destination holds everything that a
+//! later run needs:
 //!
 //! | file | content | module |
 //! |---|---|---|
@@ -13,7 +14,7 @@
 //! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
 //!
-//! # One table (guarantee P20)
+//! # One table (guarantee P20 in `bin/docs/reference/guarantees.md`)
 //!
 //! A completed run leaves the table that a first run would write, with two exceptions. A failure to
 //! read never replaces a *result* (a row that is not an error), and a table loses more than a tenth
@@ -34,7 +35,8 @@
 //!
 //! This crate has no clock and no thread, and reaches the outside through an [`Environment`]. Each
 //! [`Writer::step`] changes at most one file, so the simulator can stop a writer between any two.
-//! Only a [`Storage`] with a higher concurrency gets several independent renames at once.
+//! Only a [`Storage`] with a higher concurrency gets several independent renames at once. The files
+//! in `scripts/` show every step of some typical runs.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -1,5 +1,11 @@
 //! `_manifest.json`, which tells people and scripts that a table is complete, and what it is.
 //!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
+//! *writer* is the node that manages the table for the job. Its *lease* is a lock file, which also
+//! records the table's settings. A result is *stale* if it stays in the table although the run
+//! could not confirm its input.
+//!
 //! A writer reads only whether dlc has written the manifest, its version, which covers the whole
 //! destination, and its settings if the lease is lost. It never uses the manifest's list of parts.
 
@@ -16,7 +22,7 @@ use crate::table::Table;
 const FORMAT: &str = "dlc-parts";
 pub(crate) const VERSION: u32 = 3;
 
-/// What a writer reads of a manifest.
+/// What a table writer reads of a manifest.
 #[derive(Deserialize)]
 pub(crate) struct Manifest {
     format: String,
@@ -26,7 +32,8 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// Reads the destination's manifest. Returns `None` if the file is not a valid manifest of dlc.
+    /// Reads the output directory's manifest. Returns `None` if the file is not a valid manifest of
+    /// dlc.
     pub(crate) fn read(storage: &dyn Storage) -> Result<Option<Manifest>, StorageError> {
         let manifest: Option<Manifest> = read_json(storage, DestinationFile::Manifest)?;
         Ok(manifest.filter(|manifest| manifest.format == FORMAT))
@@ -61,8 +68,8 @@ pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec
 }
 
 /// Encodes the manifest with `"complete": false` that a run writes before it changes the table. The
-/// old manifest is replaced rather than deleted, because only a replacement is fenced against
-/// deposed writers.
+/// old manifest is replaced rather than deleted, because a node that has lost the table's lease
+/// could still delete a file, but cannot replace it.
 pub(crate) fn incomplete(record: &LeaseRecord) -> Vec<u8> {
     encode(record, json!({ "complete": false }))
 }

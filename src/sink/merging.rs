@@ -1,5 +1,8 @@
 //! Merges small parts, so that a table does not gain a file with every run.
 //!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. The *writer* is the node that manages the table for the job.
+//!
 //! The newest part of a group gets the rows of the whole group, and then the other parts are
 //! deleted. If the writer dies in between, the next writer prunes the older copies of the rows.
 
@@ -13,24 +16,24 @@ use crate::destination::Editor;
 use crate::error::WriteError;
 use crate::table::Part;
 
-/// The number of parts less than half full that a table may have per node before they are merged.
-/// Merging more often would rewrite the same rows in every run. It would also pass the rows of all
-/// nodes through the writer, because each node ends a run with a small part.
+/// The number of Parquet parts less than half full that a table may have per node before they are
+/// merged. Merging more often would rewrite the same rows in every run. It would also pass the rows
+/// of all nodes through the writer, because each node ends a run with a small part.
 const SMALL_PARTS_PER_NODE: usize = 10;
 
-/// A pass that joins the small parts of a table into full parts.
+/// A pass that joins the small Parquet parts of a table into full parts.
 #[derive(Default)]
 pub(crate) struct Merging {
-    /// The small parts that are not read yet, oldest first.
+    /// The small Parquet files that are not read yet, oldest first.
     unread: VecDeque<PartName>,
-    /// The parts whose rows are in `rows`.
+    /// The Parquet files whose rows are in `rows`.
     group: Vec<PartName>,
     rows: Vec<Row>,
 }
 
 impl Merging {
-    /// Selects the small parts for merging, if there are too many. The table must have no replaced
-    /// rows, because merging changes which row is newer.
+    /// Selects the small Parquet files for merging, if there are too many. The table must have no
+    /// replaced rows, because merging changes which row is newer.
     pub(crate) fn new(editor: &Editor) -> Merging {
         let table = &editor.destination.table;
         let mut unread = VecDeque::new();
@@ -50,7 +53,8 @@ impl Merging {
         self.unread.is_empty()
     }
 
-    /// Reads one small part. Writes the collected rows once they fill a part, or no part is left.
+    /// Reads one small Parquet part. Writes the collected rows once they fill a part, or no part is
+    /// left.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         let Some(name) = self.unread.pop_front() else { return Ok(()) };
         self.rows.extend(editor.read_rows(name)?);

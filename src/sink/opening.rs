@@ -1,5 +1,11 @@
 //! Opens a table under a new lease: reads the index of each part, and removes the replaced rows
 //! that a killed run has left behind.
+//!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. The
+//! writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
+//! *Deferred rows* are set aside until the end of the run, because their inputs may keep an earlier
+//! result.
 
 use dlc_protocol::parts::{PartFile, SourceColumns};
 
@@ -12,10 +18,10 @@ use crate::part::DamagedPart;
 use crate::pruning::Pruning;
 use crate::table::Part;
 
-/// The current stage of a writer that is opening its table.
+/// The current stage of opening a job's output table.
 pub(crate) enum Opening {
     Listing,
-    /// Reads one index per step. Holds the parts that are not read yet, newest first.
+    /// Reads one index per step. Holds the Parquet files that are not read yet, newest first.
     Loading(Vec<PartFile>),
     Pruning(Pruning),
 }
@@ -35,7 +41,8 @@ impl Opening {
                 let first_epoch = editor.destination.lease.record.first_epoch;
                 let (earlier, _) = editor.destination.table.split(first_epoch);
                 // A run that could read no shard has only guessed the columns. Its parts are
-                // deleted, so that the guess does not bind this run.
+                // deleted, so that the guess does not bind this run. That is done only before the
+                // job has started, while `orders.first_epoch` is `None`.
                 if editor.orders.first_epoch.is_none()
                     && !earlier.iter().any(Part::has_inputs)
                     && let Some(part) = earlier.first()
@@ -52,8 +59,9 @@ impl Opening {
     }
 }
 
-/// Lists the parts, newest first, and queues the deletion of earlier runs' deferred rows. Earlier
-/// writers are fenced by now, and cannot add a part.
+/// Lists the Parquet parts, newest first, and queues the deletion of the rows that earlier jobs
+/// have set aside and left behind. Earlier holders of the table's lease are locked out by now, and
+/// cannot add a part.
 fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<PartFile>, WriteError> {
     let mut contents = Contents::list(environment.storage(), "", IfForeign::Continue)?;
     check_tags(&contents.parts, &destination.lease.record.settings)?;
@@ -71,7 +79,7 @@ fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<Part
     Ok(contents.parts)
 }
 
-/// Reads the index of a part, and adds the part to the in-memory table.
+/// Reads the index of a Parquet part, and adds the part to the in-memory table.
 fn load(editor: &mut Editor, file: PartFile) -> Result<(), WriteError> {
     let index = PartIndex::read(editor.environment.storage(), file)?;
     let names =

@@ -1,4 +1,9 @@
 //! The instructions that a node derives from the replicated log for the writer of a job's table.
+//!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
+//! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
+//! whose number (*epoch*) rises with each acquisition.
 
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::parts::{PartsSpec, SourceColumns};
@@ -8,59 +13,61 @@ use dlc_protocol::selection::Format;
 use dlc_protocol::types::JobId;
 use rangemap::RangeSet;
 
-/// The complete instructions of a writer. Each value supersedes the previous value, so a driver may
-/// deliver only the newest.
+/// The complete instructions for the node that manages a job's output table. Each value supersedes
+/// the previous value, so a driver may deliver only the newest.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WriterOrders {
     /// The job whose table is written.
     pub job: JobId,
-    /// The number of this writer among the writers that the log has assigned to the job. A writer
-    /// never takes the lease from a later generation.
+    /// Counts the nodes that the Raft log has assigned to manage the job's table, up to this node.
+    /// A node never takes the table's lease from a later generation.
     pub generation: u32,
     /// The job's model, dataset and columns.
     pub spec: JobSpec,
-    /// The destination, and what may differ from its earlier runs.
+    /// The output directory, and what may differ from its earlier runs.
     pub parts: PartsSpec,
     /// For a job over SDFS files, the start of their names that the column `file` omits.
     pub sdfs_prefix: String,
     /// The format of the job's dataset, as far as the listing knows.
     pub format: Format,
-    /// The input column and the kept columns, as far as the job's listing has resolved them.
+    /// The input column and the copied dataset columns, as far as the job's listing has resolved
+    /// them.
     pub columns: SourceColumns,
-    /// The epoch of the run's first lease. Set once the log has
+    /// The number of the job's first lease of the table. It is `None` until the job has opened the
+    /// table, and the Raft log has recorded
     /// [`Opened::first_epoch`](dlc_protocol::parts::Opened::first_epoch).
     pub first_epoch: Option<u32>,
-    /// The committed parts that are not known to be in the table, oldest first.
+    /// The committed Parquet files that are not known to be in the table, oldest first.
     pub pending: Vec<PendingPart>,
-    /// The file that names the model's classes, which each part records in its metadata.
+    /// The file that names the model's classes, which each Parquet part records in its metadata.
     pub labels: Option<LocatedBlob>,
-    /// The number of the cluster's members, each of which may write parts.
+    /// The number of the cluster's members, each of which may write Parquet files.
     pub node_count: usize,
-    /// What to do once the pending parts are in the table.
+    /// What to do once the pending Parquet files are in the table.
     pub goal: Goal,
 }
 
-/// A part that the job's log has committed.
+/// A Parquet file that the Raft log has committed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PendingPart {
     /// The id, the size and the digest of the file, and its replicas if it is in SDFS.
     pub file: LocatedBlob,
     /// Where the file is.
     pub kind: PartKind,
-    /// The number in the name that the part gets in the table.
+    /// The number in the name that the Parquet file gets in the table.
     pub sequence: u32,
 }
 
-/// What a writer works toward.
+/// What a table writer works toward.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// The job is running, so the writer waits for more parts.
+    /// The job is running, so the table writer waits for more Parquet files.
     Collect,
-    /// All rows of the job are in parts. The writer makes the table match the dataset, and writes
-    /// the manifest.
+    /// All rows of the job are in Parquet files. The writer makes the table match the dataset, and
+    /// writes the manifest.
     Complete(Completion),
-    /// The job was cancelled or has failed. The writer keeps the parts that it can read, and does
-    /// not mark the table complete.
+    /// The job was cancelled or has failed. The writer keeps the Parquet files that it can read,
+    /// and does not mark the table complete.
     Abandon,
 }
 
@@ -69,7 +76,7 @@ pub enum Goal {
 pub struct Completion {
     /// The number of the job's rows, including the rows that only keep an earlier result.
     pub rows: u64,
-    /// The serials of the earlier rows whose inputs are still in the dataset.
+    /// The serial numbers of the earlier rows whose inputs are still in the dataset.
     pub claimed: RangeSet<u64>,
     /// The number of inputs that had a row already.
     pub unchanged: u64,

@@ -1,5 +1,9 @@
 //! The file format of a *part*: a Parquet file with some rows of a job, and their [`PartIndex`].
 //!
+//! A job with `--out DIR/` stores its parts in that directory, as a *table*, which one node manages
+//! (the *writer*). Other jobs store their parts in SDFS. *Kept* columns and values are copied from
+//! the dataset into the rows (`--keep`).
+//!
 //! The index lies between the magic number and the first row group, where Parquet readers do not
 //! look. So a part and its index appear atomically, and reading the index needs no Parquet decoder.
 //!
@@ -34,22 +38,25 @@ use crate::index::Lengths;
 pub use crate::index::PartIndex;
 pub use crate::stored_index::StoredIndex;
 
-/// The maximum size of a part, in bytes.
+/// The maximum size of a Parquet file of a job's rows, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
 const MAGIC: [u8; 8] = *b"dlcpart3";
-/// The magic number of a part in SDFS, which has a [`StoredIndex`].
+/// dlc's own magic number for a Parquet file in SDFS, which has a [`StoredIndex`].
 const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
-/// The magic number of a part of release 0.2. Such a part stays as it is until its rows change.
+/// dlc's own magic number for a Parquet file of release 0.2. Such a file stays as it is until its
+/// rows change.
 const PREVIOUS_MAGIC: [u8; 8] = *b"dlcpart2";
-/// The magic number of a part of release 0.1, which this release refuses.
+/// dlc's own magic number for a Parquet file of release 0.1, which this release refuses.
 const OUTDATED_MAGIC: [u8; 8] = *b"dlcpart1";
+/// The offset of the header, which follows Parquet's `PAR1`.
 const HEADER_START: usize = 4;
+/// The offset of the index, which follows the 88 bytes of the encoded header.
 const INDEX_START: usize = HEADER_START + 88;
 
-/// Why a file is not the part that was written. Each message can follow "because".
+/// Why a file is not the Parquet part that was written. Each message can follow "because".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DamagedPart {
-    /// The file does not begin with the header of a part.
+    /// The file does not begin with the header that dlc gives its Parquet files.
     #[error("it has no index, as if another program or version had rewritten it")]
     NoIndex,
     /// The file's size or content does not match its header.
@@ -100,7 +107,7 @@ impl Header {
         decode_version(version, bytes).map_err(|_| DamagedPart::Changed)
     }
 
-    /// Parses the index of a part of a table.
+    /// Parses the index of a Parquet file of a table.
     fn parse_index(&self, bytes: &[u8]) -> Result<PartIndex, DamagedPart> {
         if self.magic == STORED_MAGIC {
             return Err(DamagedPart::NoIndex);
@@ -110,7 +117,7 @@ impl Header {
     }
 }
 
-/// Encodes `rows`, which are in input order, as a part of a job with this `format`.
+/// Encodes `rows`, which are in input order, as a Parquet file of a job with this `format`.
 ///
 /// # Errors
 /// As for [`Encoder::encode`].
@@ -135,7 +142,7 @@ pub fn encode_part(
     PartIndex::new(rows, columns, lengths).encode_file(encoder, layout, rows)
 }
 
-/// Returns the rows of a part of a job with this `output`, from a table or from SDFS.
+/// Returns the rows of a Parquet part of a job with this `output`, from a table or from SDFS.
 /// `decode_parquet` gets the columns that the file should have, and the file.
 ///
 /// # Errors
@@ -200,7 +207,7 @@ impl PartIndex {
     /// Returns the index of a whole `file`.
     ///
     /// # Errors
-    /// The file is not a part of a table, or was changed after it was written.
+    /// The file is not a Parquet part of a table, or was changed after it was written.
     pub fn of_file(file: &[u8]) -> Result<PartIndex, DamagedPart> {
         let (header, index) = Header::of_file(file)?;
         header.parse_index(index)
@@ -211,7 +218,7 @@ impl PartIndex {
         Header::parse(head, file_bytes)?.parse_index(&head[INDEX_START..])
     }
 
-    /// Adds the identities and the true labels to the decoded `rows` of its part.
+    /// Adds the inputs' identifiers and the true labels to the decoded `rows` of its Parquet file.
     ///
     /// # Errors
     /// The number of `rows` differs from the number in the index.

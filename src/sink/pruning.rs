@@ -1,5 +1,9 @@
 //! Removes the rows that newer rows replace, in one pass over the parts of a table.
 //!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. A *result* is a
+//! row that is not an error. A *shard* is a file with many inputs, such as a tar archive. Its
+//! inputs are its *records* or *members*, and its versions are its *revisions*.
+//!
 //! A newer row replaces an older row with the same serial (row number). A record of a shard also
 //! replaces the records with its name in other revisions of the shard. Both rules depend only on
 //! the parts. The pass begins with the oldest part, so repeating it after a failure gives the same
@@ -21,30 +25,32 @@ use crate::index::{PartIndex, ShardId, ShardRecord, identity_of};
 use crate::table::{Part, Table, count, covers, range_set, result_serials};
 use crate::unclaimed::{Fate, Unclaimed};
 
-/// A pass over the parts of a table that removes the rows that newer rows replace.
+/// A pass over the Parquet files of a table that removes the rows that newer rows replace.
 pub(crate) struct Pruning {
-    /// The parts that the pass has not finished, with the oldest part last.
+    /// The Parquet parts that the pass has not finished, with the oldest part last.
     candidates: Vec<Candidate>,
-    /// The cached schema of the table. Computing it visits all parts, so it is kept until a part
-    /// changes.
+    /// The cached schema of the table. Computing it visits all Parquet parts, so it is kept until a
+    /// part changes.
     schema: Option<CommonSchema>,
 }
 
-/// The column types that all parts must declare, or Arrow cannot read them as one table.
+/// The column types that all Parquet files must declare, or Arrow cannot read them as one table.
 struct CommonSchema {
     kept: Vec<KeptColumn>,
     embedding_length: Option<u32>,
 }
 
-/// A part that may have rows to remove.
+/// A Parquet file that may have rows to remove.
 struct Candidate {
     file: PartFile,
-    /// The serials that newer parts are known to replace. The ranges may extend beyond this part.
+    /// The serial numbers that newer Parquet parts are known to replace. The ranges may extend
+    /// beyond this part.
     replaced: RangeSet<u64>,
-    /// The newer parts that have other revisions of this part's shards, and whose record names are
-    /// not compared with this part's yet.
+    /// The newer Parquet parts that have other revisions of this part's shards, and whose record
+    /// names are not compared with this part's yet.
     newer_parts: BTreeSet<PartName>,
-    /// The part's shard records, by the hash of their names. Only one part at a time loads them.
+    /// The Parquet part's shard records, by the hash of their names. Only one part at a time loads
+    /// them.
     records: BTreeMap<u64, Vec<ShardRecord>>,
 }
 
@@ -88,9 +94,9 @@ impl Pruning {
         self.candidates.is_empty()
     }
 
-    /// Compares the oldest remaining part with one newer part, or rewrites it once all comparisons
-    /// are done. `unclaimed` decides about the rows that are not replaced; without it they all
-    /// stay.
+    /// Compares the oldest remaining Parquet part with one newer part, or rewrites it once all
+    /// comparisons are done. `unclaimed` decides about the rows that are not replaced; without it
+    /// they all stay.
     pub(crate) fn step(
         &mut self,
         editor: &mut Editor,
@@ -107,7 +113,8 @@ impl Pruning {
 }
 
 impl Candidate {
-    /// Marks as replaced the shard records that the part `newer` has in another revision.
+    /// Marks as replaced the shard records that the Parquet file `newer` has from another version
+    /// of the same shard.
     fn compare(&mut self, editor: &Editor, newer: PartName) -> Result<(), WriteError> {
         let storage = editor.environment.storage();
         if self.records.is_empty() {
@@ -124,8 +131,8 @@ impl Candidate {
         Ok(())
     }
 
-    /// Returns the serials of the replaced results for whose image no newer part has a result. A
-    /// row that has only got a new name or label, or was written twice, loses nothing.
+    /// Returns the serial numbers of the replaced results for whose image no newer Parquet file has
+    /// a result. A row that has only got a new name or label, or was written twice, loses nothing.
     fn overwritten_results(&self, table: &Table) -> RangeSet<u64> {
         let part = table.part(self.file.name);
         if self.replaced.is_empty() {
@@ -152,7 +159,7 @@ impl Candidate {
         overwritten
     }
 
-    /// Rewrites the part if it loses rows, or if its schema differs from the table's.
+    /// Rewrites the Parquet file if it loses rows, or if its schema differs from the table's.
     fn rewrite(
         mut self,
         editor: &mut Editor,
@@ -173,6 +180,7 @@ impl Candidate {
             && part.serials.iter().all(|serials| covers(&self.replaced, serials))
         {
             *schema = None;
+            // Rewriting a part without rows deletes it.
             return editor.rewrite(name, &[]);
         }
         let mut unclaimed = unclaimed.filter(|unclaimed| unclaimed.concerns(part, &self.replaced));

@@ -1,4 +1,7 @@
 //! The *recipe* of a run, which is its model and its options, and how two recipes differ.
+//!
+//! A *run* is one of the jobs that write to the same output table (`--out DIR/`). Recipes are
+//! compared so that a table does not mix the rows of different models by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 

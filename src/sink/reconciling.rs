@@ -1,5 +1,11 @@
 //! Makes the table match the dataset, once a run has listed all inputs and written all its rows.
 //!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. A
+//! *result* is a row that is not an error. *Deferred rows* are set aside until the end of the run,
+//! because their inputs may keep an earlier result. An input *claims* the earlier row that it keeps
+//! or replaces. An *unread path* is a file or directory that the run could not examine or read.
+//!
 //! Inputs with [deferred rows](crate::deferred) get their earlier results, and the rows of vanished
 //! inputs are removed. Rows are identified by their numbers in the table (*serials*).
 //!
@@ -24,38 +30,41 @@ use crate::shrinking::{count_confirmed_results, is_too_few};
 use crate::table::{count, count_results, covers, serials_of};
 use crate::unclaimed::{Unclaimed, VanishedResults};
 
-/// The stages of reconciling, in the order in which they run.
+/// The stages of making a table match its dataset, in the order in which they run.
 enum Stage {
-    /// Loads the run's deferred rows. Holds the files that are not read yet.
+    /// Loads the rows that were set aside because they may keep an earlier result. Holds the files
+    /// that are not read yet.
     ReadingDeferred(Vec<DestinationFile>),
-    /// Appends earlier results with their new names, true labels and kept values. Holds the parts
-    /// that are not searched yet. This run's parts come first, because their rows are newer.
+    /// Appends earlier results with their new names, true labels and copied dataset values. Holds
+    /// the Parquet parts that are not searched yet. This run's parts come first, because their rows
+    /// are newer.
     Carrying(VecDeque<PartName>),
     /// Removes the rows that are replaced, and those whose inputs have vanished.
     Removing(Pruning, Box<Unclaimed>),
-    /// Removes the rows that the new error rows of unread paths have replaced. Holds `None` until
-    /// those error rows are written.
+    /// Removes the rows that the new error rows of unreadable paths have replaced. Holds `None`
+    /// until those error rows are written.
     Tidying(Option<Pruning>),
-    /// Counts the undecodable images that have kept their error rows. Holds the earlier parts that
-    /// have errors and are not counted yet.
+    /// Counts the undecodable images that have kept their error rows. Holds the earlier Parquet
+    /// files that have errors and are not counted yet.
     CountingErrors(Vec<PartName>),
 }
 
-/// The state of a writer that makes its table match the dataset of a completed run.
+/// The state of the pass that makes an output table match the dataset of a completed run.
 pub(crate) struct Reconciling {
     stage: Stage,
-    /// The serials of the earlier rows whose inputs are still in the dataset.
+    /// The serial numbers of the earlier rows whose inputs are still in the dataset.
     claimed: RangeSet<u64>,
-    /// The serials of the rows that the run has written.
+    /// The serial numbers of the rows that the run has written.
     written: RangeSet<u64>,
-    /// The serials of the run's deferred rows. After a takeover, an input may have several written
-    /// and deferred rows.
+    /// The serial numbers of the rows that were set aside because they may keep an earlier result.
+    /// After a failover, an input may have several rows, both written and set aside.
     deferred_serials: RangeSet<u64>,
-    /// The number of inputs that must have a written row or a deferred row.
+    /// The number of inputs that must have a row from this job, either in the table or set aside.
     input_count: u64,
-    /// The deferred rows that wait for an earlier result, by the serial of that result.
+    /// The rows that wait for a copy of an earlier result, by the serial number of that result.
     carried: BTreeMap<u64, Vec<Row>>,
-    /// The deferred rows of the paths that the run could not examine or read.
+    /// One row for each path that the job could not examine or read. These rows were set aside,
+    /// because they become error rows only if the path has no earlier result.
     unread_paths: Vec<Row>,
     /// Rows to append before the next step of the stage.
     unwritten: VecDeque<Row>,
@@ -104,6 +113,7 @@ impl Reconciling {
                 Some(name) => self.carry_from(editor, name)?,
                 // A deferred row needs a result that no part has any more.
                 None if !self.carried.is_empty() => return Err(WriteError::PartsChanged),
+                // The table would shrink suspiciously, so the results of vanished inputs stay.
                 None if is_too_few(editor, count_confirmed_results(editor, &self.claimed)) => {
                     self.begin_removing(editor, VanishedResults::Protect);
                 }
@@ -151,7 +161,7 @@ impl Reconciling {
         self.stage = Stage::CountingErrors(with_errors.map(|part| part.file.name).collect());
     }
 
-    /// Counts the error rows of an earlier part whose inputs the dataset still has.
+    /// Counts the error rows of an earlier Parquet file whose inputs the dataset still has.
     fn count_errors(&mut self, editor: &mut Editor, name: PartName) -> Result<(), WriteError> {
         let index = &editor.destination.table.part(name).index;
         let errors = Vec::from_iter(
@@ -194,12 +204,13 @@ impl Reconciling {
         }
     }
 
-    /// Returns whether a deferred row for the same input as `row` has been recorded.
+    /// Returns whether a set-aside row for the same input as `row` has been loaded already.
     fn is_recorded(&self, row: &Row) -> bool {
         self.deferred_serials.contains(&identity_of(row).serial())
     }
 
-    /// Records the first deferred `row` of an input.
+    /// Records that the input of `row` was set aside to keep an earlier result, and was not
+    /// computed.
     fn record_deferred(&mut self, row: &Row) {
         let serial = identity_of(row).serial();
         self.deferred_serials.insert(serial..serial + 1);
@@ -207,8 +218,8 @@ impl Reconciling {
         self.summary.computed = self.summary.computed.saturating_sub(1);
     }
 
-    /// Fails if someone has deleted a part or a file of deferred rows. Without this check, the
-    /// inputs of the lost rows could be mistaken for vanished inputs.
+    /// Fails if someone has deleted a Parquet part or a file of set-aside rows. Without this check,
+    /// the inputs of the lost rows could be mistaken for vanished inputs.
     fn check_rows(&self, destination: &Destination) -> Result<(), WriteError> {
         let all = serials_of(&destination.table.parts);
         let is_intact = count(&(&self.written | &self.deferred_serials)) >= self.input_count
@@ -216,7 +227,7 @@ impl Reconciling {
         if is_intact { Ok(()) } else { Err(WriteError::PartsChanged) }
     }
 
-    /// Copies results from the part `name` to the deferred rows that wait for them.
+    /// Copies results from the Parquet file `name` to the rows of this job that reuse them.
     fn carry_from(&mut self, editor: &mut Editor, name: PartName) -> Result<(), WriteError> {
         let mut serials = editor.destination.table.part(name).serials.iter();
         if serials.all(|serials| self.carried.range(serials.clone()).next().is_none()) {
@@ -253,7 +264,7 @@ impl Reconciling {
     }
 }
 
-/// Takes as many of `rows` as fit into one part.
+/// Takes as many of `rows` as fit into one Parquet file.
 fn take_part(rows: &mut VecDeque<Row>) -> Vec<Row> {
     let mut taken = Vec::new();
     let mut bytes = 0;

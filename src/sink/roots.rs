@@ -1,9 +1,10 @@
 //! The directories to which the column `file` of a table is relative.
 //!
-//! An identity has the hash of a path below a *root*, and the index of that root in the table. When
-//! a directory moves, only its root changes, and no row is rewritten. With `--append` a table has
-//! several roots, which may contain each other. A file then has a name below each root that
-//! contains it, and all of these names stand for one absolute address.
+//! A *root* is the directory of a dataset. A row identifies its input by the hash of its path below
+//! a root, and the index of that root in the table. When a directory moves, only its root changes,
+//! and no row is rewritten. With `--append` a table has several roots, which may contain each
+//! other. A file then has a name below each root that contains it, and all of these names stand for
+//! one absolute address.
 
 use std::collections::BTreeMap;
 
@@ -18,11 +19,12 @@ pub(crate) struct Roots {
     prefixes: Vec<String>,
     /// The inverse of `prefixes`. Several roots of release 0.2 may have become the same root.
     indexes: BTreeMap<String, Vec<u64>>,
-    /// The index of the root of the running job.
+    /// The index of the running job's dataset directory in `prefixes`.
     pub(crate) current: u64,
 }
 
-/// The name of a file or a shard relative to one of the table's roots.
+/// The name of a file or a shard relative to one of the dataset directories that the table has rows
+/// from.
 pub(crate) struct Alias {
     /// The [`Identity::key`] of the name.
     pub(crate) key: [u64; 2],
@@ -55,7 +57,8 @@ impl Roots {
         renamed.expect("the root of an alias contains its file").into()
     }
 
-    /// Returns all names of the file at an absolute `address`.
+    /// Returns all names of the file at an absolute `address`: one for each of the table's dataset
+    /// directories that contains it.
     pub(crate) fn aliases_of_address(&self, address: &[u8]) -> Vec<Alias> {
         let mut aliases = Vec::new();
         for end in 0..address.len() {
@@ -82,8 +85,8 @@ impl Roots {
         self.aliases_of_address(&[self.prefix(self.current).as_bytes(), &path].concat())
     }
 
-    /// Returns the root with this index and its final slash. An unknown index, which a forged part
-    /// may contain, gives an empty string.
+    /// Returns the root with this index and its final slash. An unknown index, which a forged
+    /// Parquet file may contain, gives an empty string.
     fn prefix(&self, root: u64) -> &str {
         self.prefixes.get(root as usize).map_or("", String::as_str)
     }

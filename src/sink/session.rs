@@ -1,4 +1,10 @@
-//! A writer's work under one lease: it reads the indexes, adopts parts, and closes the table.
+//! A writer's work under one lease: it reads the indexes, adds the workers' parts, and closes the
+//! table.
+//!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. The
+//! writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition. The
+//! *orders* are the writer's instructions, which its node derives from the Raft log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +25,13 @@ use crate::opening::Opening;
 use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::table::{common_columns, count_results};
 
-/// The pause after a part could not be read from SDFS.
+/// The pause after a Parquet file could not be read from SDFS.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of one [`Session::step`].
 pub(crate) enum Progress {
     Busy,
-    /// There is nothing to do until this time, or until new orders arrive.
+    /// There is nothing to do until this time, or until the Raft log brings new instructions.
     Idle(Time),
     Opened(Opened, Arc<EarlierRows>),
     Adopted(Adopted),
@@ -38,7 +44,8 @@ enum Phase {
     Closing(Closing),
 }
 
-/// The state of a writer while it holds one lease. Any failure ends the session.
+/// The state of the node that manages an output table, while it holds one lease (lock file) of that
+/// table. Any failure ends the session.
 pub(crate) struct Session {
     pub(crate) destination: Destination,
     phase: Phase,
@@ -55,7 +62,8 @@ impl Session {
         }
     }
 
-    /// Returns the epoch of the lease, if the session is ready to rename the parts of workers.
+    /// Returns the number of the table's lease, if the session is ready to rename the Parquet files
+    /// of workers.
     pub(crate) fn staging_epoch(&self) -> Option<u32> {
         match self.phase {
             Phase::Appending(_) => Some(self.destination.lease.epoch),
@@ -63,8 +71,8 @@ impl Session {
         }
     }
 
-    /// Makes one queued change, or plans the next changes. `pending` are the parts of `orders` that
-    /// this writer has neither added to the table nor found lost.
+    /// Makes one queued change, or plans the next changes. `pending` are the Parquet files of
+    /// `orders` that this writer has neither added to the table nor found lost.
     pub(crate) fn step(
         &mut self,
         now: Time,
@@ -85,10 +93,11 @@ impl Session {
             return Ok(Progress::Closed(lease.record.table.clone()));
         }
         // This node's log was behind when it took the lease. The job had opened the table under
-        // another lease, to which its claims refer.
+        // another lease, and has matched its inputs with the rows that it found then.
         if orders.first_epoch.is_some_and(|epoch| epoch != lease.record.first_epoch) {
             return Err(WriteError::TakenOver);
         }
+        // `first_epoch` is set once the Raft log has recorded that the job has opened the table.
         lease.record.is_confirmed |= orders.first_epoch.is_some();
         // The job may have ended while this node was cut off from the log. So the lease is left to
         // expire while the writer waits for its confirmation.
@@ -122,7 +131,8 @@ impl Session {
         Ok(Progress::Busy)
     }
 
-    /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept parts.
+    /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept Parquet
+    /// files.
     fn open(&mut self) -> Progress {
         let Destination { lease, table, .. } = &mut self.destination;
         let first_epoch = lease.record.first_epoch;

@@ -1,4 +1,8 @@
 //! What a table remembers of its runs, and which further runs it accepts.
+//!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. A *recipe* is a run's model and options, and a *root* is the
+//! directory of its dataset.
 
 use dlc_protocol::job::SourceSpec;
 use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
@@ -11,16 +15,16 @@ use crate::orders::WriterOrders;
 use crate::recipe::Recipe;
 use crate::roots::Roots;
 
-/// The settings of a table, as its lease and its manifest show them.
+/// The model, options and dataset of an output table, as its lease file and its manifest show them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Settings {
     #[serde(flatten)]
     pub(crate) recipe: Recipe,
-    /// The recipes that `--allow-change model` has replaced, oldest first. Their rows may still be
-    /// in the table.
+    /// The models and options that `--allow-change model` has replaced, oldest first. Their rows
+    /// may still be in the table.
     pub(crate) earlier_models: Vec<Recipe>,
-    /// The [`SettingsTag`] in the names of all parts. It is hexadecimal text, because JSON tools
-    /// round large numbers.
+    /// The [`SettingsTag`] in the names of all Parquet files. It is hexadecimal text, because JSON
+    /// tools round large numbers.
     tag: String,
     /// The dataset of the latest run.
     dataset: String,
@@ -37,8 +41,9 @@ pub(crate) struct Settings {
     /// The index of the latest run's root in `roots`.
     root_index: usize,
     /// The number of results with which [`shrinking`](crate::shrinking) compares a run. It is the
-    /// number that the last completed run has left, unless that run had to protect results. It is
-    /// unknown in a table of release 0.2.
+    /// number that the last completed run has left, unless that run has kept the results of
+    /// vanished inputs because the table would have shrunk too much. It is unknown in a table of
+    /// release 0.2.
     pub(crate) baseline_results: Option<u64>,
 }
 
@@ -116,8 +121,8 @@ impl Settings {
         Ok(self)
     }
 
-    /// Makes `root` the current root. An unknown root replaces the table's only root if the dataset
-    /// `has_moved`, and is added otherwise.
+    /// Makes `root` the current dataset directory. An unknown root replaces the table's only root
+    /// if the dataset `has_moved`, and is added otherwise.
     fn change_root(&mut self, root: String, has_moved: bool) -> Result<(), WriteError> {
         if has_moved && !self.roots.contains(&root) {
             // A wrong guess would replace the results of another directory with the same names.
@@ -162,7 +167,8 @@ impl Settings {
     }
 }
 
-/// Returns the root of the job's dataset, and the canonical name by which datasets are compared.
+/// Returns the directory of the job's dataset, and the canonical name by which datasets are
+/// compared.
 fn normalize(orders: &WriterOrders) -> (String, String) {
     let spec = &orders.spec;
     let name = spec.dataset.trim_end_matches('/').to_string();

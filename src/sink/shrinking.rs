@@ -1,9 +1,13 @@
 //! Keeps a table from losing many of its results by accident.
 //!
+//! A *run* is one of the jobs that write to the same output table (`--out DIR/`). A *result* is a
+//! row that is not an error.
+//!
 //! An emptied list, a truncated shard or a missing mount can look exactly like a deliberate
 //! deletion. No rule recognizes all such accidents, but each of them makes the table much smaller.
 //! So the results of vanished inputs are *protected* if the table would shrink by more than a
-//! tenth: they stay as stale, until the user gives `--allow-change size`.
+//! tenth: they stay in the table, and are reported as stale, until the user gives `--allow-change
+//! size`.
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::parts::TableChange;
@@ -26,8 +30,9 @@ pub(crate) fn is_too_few(editor: &Editor, results: u64) -> bool {
     loss > FREE_LOSS && loss > baseline / 10
 }
 
-/// Counts the results that the run has written, or has `claimed` and left in place. It reads no
-/// part, and so does not count the earlier results that stay because their path was not read.
+/// Counts the results that the run has written, and the earlier results that it has matched with
+/// inputs (`claimed`) and left in place. It reads no Parquet file, and so does not count the
+/// earlier results that stay because their path was not read.
 pub(crate) fn count_confirmed_results(editor: &Editor, claimed: &RangeSet<u64>) -> u64 {
     let first_epoch = editor.destination.lease.record.first_epoch;
     let (earlier, own) = editor.destination.table.split(first_epoch);

@@ -1,6 +1,10 @@
 //! A worker's side of adding a part to a table: it *stages* the part, by storing it in the
 //! destination under a temporary name.
 //!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
+//! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
+//!
 //! A worker needs no lease, because readers ignore staged files, and only the writer renames them.
 //! So a worker that is paused at any step can leave only a staged file, which the next lease
 //! deletes.
@@ -16,28 +20,31 @@ use crate::environment::{Storage, StorageError};
 use crate::lease::LeaseRecord;
 use crate::part::head_of;
 
-/// Why a worker cannot stage a part. Each message can follow "cannot write to DESTINATION: ".
+/// Why a worker cannot store a Parquet file under its temporary name. Each message can follow
+/// "cannot write to DESTINATION: ".
 #[derive(Debug, thiserror::Error)]
 pub enum StagingError {
     /// An access has failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The writer has been replaced or has finished, or it has another directory at the same path.
+    /// The table writer has been replaced or has finished, or it has another directory at the same
+    /// path.
     #[error("this node does not see the current lease of the job there")]
     NoLease,
 }
 
-/// The next access to the destination.
+/// The next access to the output directory.
 #[derive(Clone, Copy)]
 enum Step {
-    /// Reads the lease, to check that this node sees the same directory as the writer.
+    /// Reads the lease, to check that this node sees the same directory as the table writer.
     CheckBefore,
     Create,
-    /// Reads the lease again, to check that a writer will still rename or delete the file.
+    /// Reads the lease again, to check that a table writer will still rename or delete the file.
     CheckAfter,
 }
 
-/// The state machine with which a worker stores one part in a destination, under a temporary name.
+/// The state machine with which a worker stores one Parquet file in an output directory, under a
+/// temporary name.
 pub struct Staging {
     area: StagingArea,
     blob: Blob,
@@ -47,7 +54,8 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Begins to stage the `content` of the part that `order` asks for.
+    /// Begins to store the `content` of the Parquet file that the coordinator's `order` asks for,
+    /// under a temporary name.
     ///
     /// # Panics
     /// If `content` is not a result of [`encode_part`](crate::part::encode_part).
@@ -58,10 +66,11 @@ impl Staging {
         Staging { area, blob, head_bytes: head.len() as u64, content, next: Step::CheckBefore }
     }
 
-    /// Makes the next access, which may block. Returns the file for the log once it is staged.
+    /// Makes the next access to the storage, which may block. Once the file is stored, returns its
+    /// description for the Raft log.
     ///
     /// # Errors
-    /// The part is not staged, and no further step may be made.
+    /// The Parquet file is not stored, and no further step may be made.
     pub fn step(
         &mut self,
         storage: &dyn Storage,

@@ -1,16 +1,18 @@
-//! The index of a part that stays in SDFS, because its job has no destination.
+//! The index of a Parquet file of rows (a *part*) that stays in SDFS, because its job has no output
+//! directory. *Kept* values are copied from the dataset into the rows (`--keep`).
 
 use dlc_protocol::outcome::RowBytes;
 use dlc_protocol::results::Row;
 use serde::{Deserialize, Serialize};
 
-/// The index of a part in SDFS: the input index, the true label and the kept values of each row.
+/// The index of a Parquet file in SDFS: the input index, the true label and the copied dataset
+/// values of each row.
 #[derive(Serialize, Deserialize)]
 pub struct StoredIndex(Vec<IndexEntry>);
 
 #[derive(Serialize, Deserialize)]
 struct IndexEntry {
-    /// The index of the row's input in the job, by which readers merge the job's parts.
+    /// The index of the row's input in the job, by which readers merge the job's Parquet files.
     index: u32,
     truth: Option<String>,
     /// The encoded values of the columns that the job copies from its dataset. They are not Parquet
@@ -20,7 +22,7 @@ struct IndexEntry {
 }
 
 impl StoredIndex {
-    /// Indexes `rows`, and moves their true labels and kept values into the index.
+    /// Indexes `rows`, and moves their true labels and copied dataset values into the index.
     pub(crate) fn take_from(rows: &mut [Row]) -> StoredIndex {
         let entries = rows.iter_mut().map(|row| IndexEntry {
             index: row.index,
@@ -30,8 +32,8 @@ impl StoredIndex {
         StoredIndex(entries.collect())
     }
 
-    /// Restores the indexed fields of the part's decoded `rows`. Returns `None` if the index has a
-    /// different number of rows.
+    /// Restores the indexed fields of the Parquet file's decoded `rows`. Returns `None` if the
+    /// index has a different number of rows.
     pub(crate) fn complete(self, mut rows: Vec<Row>) -> Option<Vec<Row>> {
         if rows.len() != self.0.len() {
             return None;

@@ -1,4 +1,9 @@
 //! What a writer keeps in memory about the parts of its table.
+//!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. A
+//! *serial* is the number that identifies a row in the table. *Kept* columns and values are copied
+//! from the dataset into the rows (`--keep`).
 
 use std::ops::Range;
 
@@ -8,8 +13,8 @@ use rangemap::RangeSet;
 
 use crate::index::{Lengths, PartIndex, Span};
 
-/// A part of the table and its index. To save memory, the index lacks the name hashes and the true
-/// labels, which have an element per row.
+/// A Parquet file of the table and its index. To save memory, the index lacks the name hashes and
+/// the true labels, which have an element per row.
 pub(crate) struct Part {
     pub(crate) file: PartFile,
     pub(crate) index: PartIndex,
@@ -30,7 +35,8 @@ impl Part {
 }
 
 /// Returns the columns that hold the rows of all `parts`, if there are any. Parts differ from the
-/// moment when a shard widens a kept column until the end of that run.
+/// moment when a shard needs a wider type for a column that is copied from the dataset until the
+/// end of that run.
 pub(crate) fn common_columns(parts: &[Part]) -> Option<SourceColumns> {
     let newest = parts.last()?.index.columns.clone();
     Some(parts.iter().fold(newest, |common, part| widen(common, &part.index.columns)))
@@ -58,12 +64,12 @@ pub(crate) fn range_set(ranges: impl Iterator<Item = Range<u64>>) -> RangeSet<u6
     joined.into_iter().collect()
 }
 
-/// Returns the serials of all rows in `parts`.
+/// Returns the serial numbers of all rows in `parts`.
 pub(crate) fn serials_of(parts: &[Part]) -> RangeSet<u64> {
     parts.iter().flat_map(|part| part.serials.iter().cloned()).collect()
 }
 
-/// Returns the serials of the rows in `parts` that are not errors.
+/// Returns the serial numbers of the rows in `parts` that are not errors.
 pub(crate) fn result_serials(parts: &[Part]) -> RangeSet<u64> {
     let spans = parts.iter().flat_map(|part| &part.index.spans);
     range_set(spans.filter(|span| !span.is_error).map(Span::serials))
@@ -83,7 +89,7 @@ pub(crate) fn covers(set: &RangeSet<u64>, range: &Range<u64>) -> bool {
     set.get(&range.start).is_some_and(|found| range.end <= found.end)
 }
 
-/// The parts of a destination, oldest first.
+/// The Parquet files of an output directory, oldest first.
 #[derive(Default)]
 pub(crate) struct Table {
     pub(crate) parts: Vec<Part>,
@@ -106,12 +112,13 @@ impl Table {
         self.parts.iter().map(|part| part.index.lengths).fold(Lengths::None, Lengths::merge)
     }
 
-    /// Returns the parts of earlier runs, and those of the run that began with `first_epoch`.
+    /// Returns the Parquet files of earlier runs, and those of the run whose first lease of the
+    /// table has the number `first_epoch`.
     pub(crate) fn split(&self, first_epoch: u32) -> (&[Part], &[Part]) {
         self.parts.split_at(self.parts.partition_point(|part| part.file.name.epoch < first_epoch))
     }
 
-    /// Returns the parts that are newer than the part `name`.
+    /// Returns the Parquet parts that are newer than the part `name`.
     pub(crate) fn after(&self, name: PartName) -> &[Part] {
         &self.parts[self.parts.partition_point(|part| part.file.name <= name)..]
     }
@@ -120,15 +127,15 @@ impl Table {
         self.position(name).is_ok()
     }
 
-    /// Returns the part with this `name`.
+    /// Returns the Parquet file with this `name`.
     ///
     /// # Panics
-    /// If there is no such part.
+    /// If there is no such Parquet file.
     pub(crate) fn part(&self, name: PartName) -> &Part {
         &self.parts[self.position(name).expect("the part exists")]
     }
 
-    /// Adds `part`, or replaces the part with the same name.
+    /// Adds `part`, or replaces the Parquet part with the same name.
     pub(crate) fn insert(&mut self, part: Part) {
         match self.position(part.file.name) {
             Ok(at) => self.parts[at] = part,

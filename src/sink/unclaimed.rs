@@ -1,6 +1,10 @@
 //! Decides what becomes of the *unclaimed* rows: the rows of earlier runs that no input of a
 //! completed run has matched or replaced.
 //!
+//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
+//! writes to the table is a *run*. A *result* is a row that is not an error. A *member* is an image
+//! in a shard, such as a tar archive, and an *entry* is an address in a list of images.
+//!
 //! Their inputs have vanished, unless they lie at or below an *unread path*, which the run could
 //! not examine or read. Such results stay in the table, and are counted as *stale*.
 
@@ -31,7 +35,8 @@ const TOO_MANY_VANISHED: &str = "the dataset no longer has the input, and the ta
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VanishedResults {
     Remove,
-    /// The results stay, and count as stale: see [`shrinking`](crate::shrinking).
+    /// The results stay, because the table would shrink too much without them: see
+    /// [`shrinking`](crate::shrinking).
     Protect,
 }
 
@@ -46,7 +51,7 @@ pub(crate) enum Fate {
 
 /// Decides, from what a completed run has listed, which rows of earlier runs stay in the table.
 pub(crate) struct Unclaimed {
-    /// The serials of the earlier rows whose inputs are still in the dataset.
+    /// The serial numbers of the earlier rows whose inputs are still in the dataset.
     claimed: RangeSet<u64>,
     first_epoch: u32,
     is_appending: bool,
@@ -55,7 +60,8 @@ pub(crate) struct Unclaimed {
     /// Whether the listing has found no input, but at most invalid records and unread or missing
     /// paths.
     is_dataset_empty: bool,
-    /// The deferred rows of the paths that the run could not examine or read.
+    /// One row for each path that the job could not examine or read. These rows were set aside,
+    /// because they become error rows only if the path has no earlier result.
     unread_paths: Vec<Row>,
     /// The positions in `unread_paths`, by absolute address. For a glob that matches nothing, the
     /// key is the glob's literal prefix.
@@ -67,7 +73,8 @@ pub(crate) struct Unclaimed {
     used: BTreeSet<String>,
     /// The results that stay although the run has not confirmed them, by reason.
     pub(crate) stale: Tally,
-    /// The number of stale results that stay only because the table would shrink too much.
+    /// The number of results of vanished inputs that stay only because the table would shrink too
+    /// much.
     pub(crate) protected: u64,
 }
 
@@ -82,6 +89,7 @@ impl Unclaimed {
         let settings = &record.settings;
         if settings.append {
             // Inputs may be deleted after their job, so an empty directory is no sign of a fault.
+            // Among the unread paths, `Retained` marks an empty directory.
             unread_paths.retain(|unread| unread.outcome != Outcome::Retained);
         }
         let roots = settings.roots();
@@ -132,8 +140,8 @@ impl Unclaimed {
         unclaimed.any(|serials| !covers(replaced, &serials))
     }
 
-    /// Decides what becomes of an earlier row that no newer row replaces, and counts it if it is
-    /// stale.
+    /// Decides what becomes of an earlier row that no newer row replaces, and counts it if it stays
+    /// although its input could not be confirmed.
     pub(crate) fn judge(&mut self, row: &Row) -> Fate {
         let identity = identity_of(row);
         if self.claimed.contains(&identity.serial()) {
@@ -201,7 +209,8 @@ impl Unclaimed {
         None
     }
 
-    /// Returns an error row for each unread path that has kept no result, as a first run would.
+    /// Returns an error row for each path that could not be read and has no earlier result, as a
+    /// first run would.
     pub(crate) fn error_rows(&self) -> impl Iterator<Item = Row> {
         let failures =
             self.unread_paths.iter().filter(|unread| unread.outcome != Outcome::Retained);

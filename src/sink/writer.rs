@@ -1,5 +1,11 @@
 //! The *writer* of a job: the state machine, on one node at a time, that changes the job's table.
 //!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
+//! writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition. The
+//! *orders* are the writer's instructions, which its node derives from the Raft log. Workers
+//! *stage* their parts under temporary names, and the writer *adopts* them by renaming them.
+//!
 //! After a failure that a retry may fix, the writer drops what it knows about the files and
 //! acquires the next lease, as a successor would.
 
@@ -22,17 +28,17 @@ use crate::session::{Progress, Session};
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// A writer that is not stuck reports at least this often.
+/// A table writer that is not stuck reports at least this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What a writer tells its node.
+/// What a table writer tells its node.
 #[derive(Clone, Debug)]
 pub struct WriterReport {
     /// The job whose table is written.
     pub job: JobId,
     /// What the coordinator needs to know.
     pub status: WriterStatus,
-    /// The index of the rows of earlier runs. It is sent once, when the destination is opened.
+    /// The index of the rows of earlier runs. It is sent once, when the output directory is opened.
     pub earlier: Option<Arc<EarlierRows>>,
 }
 
@@ -48,8 +54,9 @@ pub struct Writer {
     orders: WriterOrders,
     state: State,
     status: WriterStatus,
-    /// Whether this writer has failed to read a staged part, so that workers must use SDFS instead.
-    /// See [`Adopted::is_staging_broken`](crate::adoption::Adopted::is_staging_broken).
+    /// Whether this writer has failed to read a worker's temporary file in the output directory, so
+    /// that workers must use SDFS instead. See
+    /// [`Adopted::is_staging_broken`](crate::adoption::Adopted::is_staging_broken).
     is_staging_broken: bool,
     /// The index of the rows of earlier runs, until a report takes it.
     earlier: Option<Arc<EarlierRows>>,
@@ -60,7 +67,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Creates a writer that has not looked at its destination yet.
+    /// Creates a table writer that has not looked at its output directory yet.
     pub fn new(orders: WriterOrders) -> Writer {
         Writer {
             status: WriterStatus { generation: orders.generation, ..WriterStatus::default() },
@@ -73,7 +80,8 @@ impl Writer {
         }
     }
 
-    /// Replaces the orders with newer orders of the same generation. Call [`Writer::step`] next.
+    /// Updates the instructions from the Raft log. They must have the same `generation`, which
+    /// means that the table has not been reassigned. Call [`Writer::step`] next.
     pub fn handle_orders(&mut self, orders: WriterOrders) {
         // A part leaves the orders once the log knows what has become of it. Until then it must be
         // reported, and not be adopted again.
@@ -83,8 +91,9 @@ impl Writer {
         self.orders = orders;
     }
 
-    /// Makes one step, which may block and changes at most one file or one group of staged parts.
-    /// Returns the time of the next step, which is `now` unless the writer is waiting.
+    /// Makes one step, which may block and changes at most one file or one group of the workers'
+    /// temporary files. Returns the time of the next step, which is `now` unless the table writer
+    /// is waiting.
     pub fn step(&mut self, now: Time, environment: &mut dyn Environment) -> Time {
         if now < self.retry_at {
             return self.retry_at;
@@ -125,7 +134,8 @@ impl Writer {
     ) -> Result<Time, WriteError> {
         let orders = &self.orders;
         match &mut self.state {
-            // The job has ended before it could compute a row, so it need not wait for a lease.
+            // Without a `first_epoch`, the job has ended before it opened the table or computed a
+            // row, so it need not wait for a lease.
             State::Admission(_) if orders.goal == Goal::Abandon && orders.first_epoch.is_none() => {
                 self.end(WriterActivity::Closed(None));
             }
@@ -154,7 +164,8 @@ impl Writer {
         Ok(now)
     }
 
-    /// Updates the status with a session's `progress`, and returns the time of the next step.
+    /// Updates the status with the `progress` of the last step, and returns the time of the next
+    /// step.
     ///
     /// A failure stays in the status until rows are written. A new lease does not clear it, because
     /// a full disk may still have room for a lease file.
@@ -195,8 +206,8 @@ impl Writer {
         self.state = State::Ended;
     }
 
-    /// Reports `error`, and starts over with admission. If no retry can help, releases the lease
-    /// and ends instead.
+    /// Reports `error`, and starts over by acquiring the table's lease again. If no retry can help,
+    /// releases the lease and ends instead.
     fn handle_error(&mut self, error: &WriteError, environment: &dyn Environment) {
         let activity = error.to_activity(&self.orders.parts.root);
         // A failed access may still have taken effect, so the session no longer knows the files.
@@ -219,7 +230,7 @@ impl Writer {
     }
 }
 
-/// Returns the parts in `orders` that `status` reports neither as written nor as lost.
+/// Returns the Parquet files in `orders` that `status` reports neither as written nor as lost.
 fn unhandled_parts<'a>(orders: &'a WriterOrders, status: &WriterStatus) -> Vec<&'a PendingPart> {
     let handled = BTreeSet::from_iter(status.written.iter().chain(&status.lost));
     orders.pending.iter().filter(|part| !handled.contains(&part.file.blob.id)).collect()

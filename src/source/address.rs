@@ -1,5 +1,7 @@
 //! Resolves the entries of a list to absolute paths, S3 addresses or URLs. Resolving an entry
 //! grants no access to it: [`Shares`](crate::Shares) decides what may be read.
+//!
+//! A *list* is a dataset file, such as a CSV file, whose *entries* are the paths or URLs of images.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -14,8 +16,9 @@ use crate::error::FileError;
 /// The most symbolic links that one path may pass, as in Linux.
 const LINKS_MAX: u32 = 40;
 
-/// Returns the absolute path, S3 address or URL that `entry` names in the list with the absolute
-/// path or address `list`. Paths lose their `.` and `..`. May block.
+/// Returns the absolute path, S3 address or URL that `entry` names. The entry comes from a file
+/// that lists images, whose absolute path or address is `list`. Paths lose their `.` and `..`. May
+/// block.
 pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
     if is_url(entry.trim()) {
         return Ok(entry.trim().into());

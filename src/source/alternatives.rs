@@ -25,7 +25,8 @@ const GLOB_BYTES_MAX: usize = 64 << 20;
 /// The dataset's glob with one alternative in the place of its group.
 struct Alternative {
     glob: String,
-    /// Alternatives with the same key count as one.
+    /// The glob, without its extension if the alternatives name files. Alternatives with the same
+    /// key count as one.
     key: String,
 }
 
@@ -122,7 +123,8 @@ fn without_last_extension(glob: &str) -> &str {
 struct Scan<'a> {
     /// The keys of the alternatives that match a scanned input.
     matched: BTreeSet<&'a str>,
-    /// Whether no further input could add a key.
+    /// Whether `matched` is final, because all alternatives have matched or all inputs were
+    /// scanned.
     is_complete: bool,
 }
 

@@ -1,5 +1,8 @@
 //! Errors in the content of a shard. This module is outside `shards`, whose formats all raise these
 //! errors, because `error` depends on it too.
+//!
+//! A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of addresses. To
+//! *keep* a column or a tar member is to copy its values to the output, with `--keep`.
 
 use dlc_protocol::address::redact;
 use dlc_protocol::kept::TypeConflict;
@@ -65,10 +68,10 @@ pub enum ContentError {
     /// Several columns have this name.
     #[error("it has several columns named `{0}`: rename them")]
     RepeatedColumn(String),
-    /// A file that the client has uploaded as a list has images.
+    /// A file that the client has uploaded as a list of addresses contains the images themselves.
     #[error("it has images, which the nodes must read in place: share its directory with --share")]
     UploadedImages,
-    /// The first line of a CSV file has an address.
+    /// The first line of a CSV file has an image's path or URL instead of column names.
     #[error("it has no header: add a line with the names of its columns")]
     NoHeader,
     /// The first line of a CSV file looks neither like a name nor like an address.
@@ -97,7 +100,7 @@ pub enum ContentError {
         /// The names of the columns that exist.
         found: Vec<String>,
     },
-    /// The first samples of an archive lack a member to keep.
+    /// The first samples of an archive lack a member that `--keep` names.
     #[error("its first samples have no `{name}` member to keep. Beside images, they have {}", quote(.found))]
     MissingMember {
         /// The member's extension.
@@ -108,7 +111,7 @@ pub enum ContentError {
     /// The column of `--column` holds neither text nor bytes.
     #[error("its column `{0}` holds neither images nor addresses")]
     NotAnInputColumn(String),
-    /// The type of this column cannot be kept.
+    /// This column has a type that `--keep` cannot copy to the output.
     #[error(
         "its column `{0}` cannot be kept, because its type has an interval, a repeated field name, \
          or too many fields or levels: convert it"
@@ -155,16 +158,17 @@ pub enum LineError {
     /// The record's arrays and objects have more than this many levels.
     #[error("is nested more than {0} levels deep: flatten it")]
     TooDeep(usize),
-    /// The value of this kept column cannot be unified with the others.
+    /// The value of this column of `--keep` has no common type with its values in other lines.
     #[error(
         "has a value of `{0}` whose type differs from that in other lines, is mixed, or is too \
          large: write the column with one type"
     )]
     OtherType(String),
-    /// With this line, a value of a kept column would be too large for a table.
+    /// With this line, a value of a column of `--keep` would be too large for a table.
     #[error("cannot be kept, because {0}")]
     KeptColumnTooLarge(TypeConflict),
-    /// The record's kept values have more than this many bytes, for all its addresses together.
+    /// The record's values for `--keep` have more than this many bytes, for all its addresses
+    /// together.
     #[error("has more than {0} bytes of kept values: keep less")]
     KeptTooLarge(usize),
     /// The record's array of addresses is longer than this.
@@ -173,7 +177,7 @@ pub enum LineError {
 }
 
 impl ContentError {
-    /// Returns whether this error says that the shard has nothing to keep under the name `column`.
+    /// Returns whether this error says that the shard has no column or tar member named `column`.
     pub(crate) fn is_lack_of(&self, column: &str) -> bool {
         match self {
             Self::MissingColumn { name, .. } | Self::MissingMember { name, .. } => name == column,

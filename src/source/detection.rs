@@ -13,9 +13,14 @@
 //! | up to 10 images, or no more images than shards | shards |
 //! | anything else | it is refused, because either could be meant |
 //!
-//! No such rules decide every small directory as its owner would. So a repeated run never changes
-//! between images and shards while the directory still has files of the kind that its table was
-//! computed from. The run reads those files again, or is refused if the other files dominate.
+//! No such rules decide every small directory as its owner would. So a run that updates an existing
+//! output table never changes between images and shards while the directory still has files of the
+//! kind that its table was computed from. The run reads those files again, or is refused if the
+//! other files dominate.
+//!
+//! A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of addresses. The
+//! *root* is the directory or bucket prefix that holds the dataset. A job *keeps* columns if
+//! `--keep` copies them to the output.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +41,7 @@ use crate::store::{Entry, EntryKind, Skip};
 
 /// A directory with more images is a directory of images, whatever else it has.
 const COUNTED_IMAGES_MAX: usize = 100;
-/// This many images may lie beside any number of shards.
+/// A directory with up to this many loose images can be read as shards, however few shards it has.
 const STRAY_IMAGES_MAX: usize = 10;
 /// Beside more images than this, a single shard is a backup or a description of them.
 const IMAGES_BESIDE_ONE_SHARD_MAX: usize = 2;
@@ -80,11 +85,11 @@ impl Shards {
 
 impl Source {
     /// Detects the format of a source whose path does not name a format. The returned source
-    /// selects shards if the root has shards and at most a few stray images.
+    /// selects shards if the directory has shards and at most a few stray images.
     ///
     /// # Errors
-    /// The root has failed, or it is unclear which of its files are meant, or columns are selected
-    /// from images.
+    /// The directory cannot be read, or it is unclear which of its files are meant, or columns are
+    /// selected from images.
     pub fn detect_format(self) -> Result<Source, RootError> {
         if self.format() != Format::Images {
             return Ok(self);
@@ -109,7 +114,7 @@ impl Source {
     /// Lists the source up to its first image or shard. Returns whether there is one.
     ///
     /// # Errors
-    /// The root has failed, or that shard belongs to a table that is refused.
+    /// The dataset cannot be listed, or that shard belongs to a Delta, Hudi or Iceberg table.
     pub fn has_inputs(&self) -> Result<bool, RootError> {
         for entry in self.entries(None)? {
             let Entry { path, kind } = entry?;
@@ -217,7 +222,7 @@ impl Source {
 
     /// Returns whether `shards` have far more inputs than there are `images`, apart from the inputs
     /// that are only copies or descriptions of the images. At least `shards_min` shards must have
-    /// such inputs. Reads the first section of a few shards.
+    /// such inputs. Reads the start of a few shards.
     fn shards_outweigh(
         &self,
         format: Format,

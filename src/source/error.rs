@@ -1,5 +1,8 @@
 //! The errors of a [`Store`](crate::Store). They concern either a single file, or this machine's
 //! access to a whole share (a location given with `--share`).
+//!
+//! The *root* is the directory or bucket prefix that holds the dataset. A *list* is a dataset file,
+//! such as a CSV file, whose *entries* are the paths or URLs of images.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +23,7 @@ use crate::s3::{ConfigError, S3Error};
 use crate::table_kind::TableKind;
 use crate::web::WebError;
 
-/// Why a directory cannot be shared.
+/// Why a value of `--share` or `--writable` is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShareError {
     /// The directory contains the cluster key or the data directory.
@@ -29,7 +32,7 @@ pub enum ShareError {
          must stay private. Share a subdirectory, or move them"
     )]
     Private {
-        /// The share.
+        /// The directory that was to be shared.
         share: PathBuf,
         /// The key file or the data directory.
         private: PathBuf,
@@ -37,20 +40,21 @@ pub enum ShareError {
     /// The path is not absolute, normalized UTF-8, so it cannot be sent to other nodes.
     #[error("cannot share {0:?}: use an absolute path in UTF-8, without `..`")]
     InvalidPath(PathBuf),
-    /// The share is a malformed S3 address. The message omits the address, which may hold a
-    /// password.
+    /// The option's value is a malformed S3 address. The message omits the address, which may hold
+    /// a password.
     #[error(
         "cannot share this S3 address: use s3://BUCKET or s3://BUCKET/PREFIX, and name your own \
          server in AWS_ENDPOINT_URL"
     )]
     InvalidAddress,
-    /// The share is not a plain URL prefix. The message omits the URL, which may hold a password.
+    /// The value of `--share` is not a plain URL prefix. The message omits the URL, which may hold
+    /// a password.
     #[error(
         "cannot share this URL: use https://HOST or https://HOST/PREFIX, without a user, a query or a \
          wildcard, or 'https://*' for all public addresses"
     )]
     InvalidUrl,
-    /// The share is an address with an unsupported scheme.
+    /// The option's value is an address with an unsupported scheme.
     #[error(transparent)]
     Scheme(#[from] SchemeError),
     /// The AWS variables or files are unusable.
@@ -73,7 +77,7 @@ pub enum FileError {
     /// The path names a pipe, a device or a directory.
     #[error("not a regular file")]
     NotRegular,
-    /// The file's real path is outside all shares.
+    /// The file's real path is outside all directories of `--share`.
     #[error("this symbolic link leaves the shared directories: name its target, or share that too")]
     LeavesShares,
     /// A link to a directory is inside another linked directory, so
@@ -87,7 +91,7 @@ pub enum FileError {
     #[error("the file has changed since it was found: run the same command again")]
     Changed,
     /// An S3 key has a `.` or `..` component. A server may resolve the dots, and send another
-    /// object, even from outside the share.
+    /// object, even from outside the prefix of `--share`.
     #[error(
         "the key contains `/./` or `/../`, which a URL cannot address safely: copy the object to a \
          key without them"
@@ -99,7 +103,7 @@ pub enum FileError {
     /// The request for the object has failed.
     #[error(transparent)]
     Download(Box<S3Error>),
-    /// The entry of a list is below no share.
+    /// A list of images names a path or an address that no `--share` covers.
     #[error("the path or address is not shared: add its directory or prefix with --share")]
     NotShared,
     /// The path or address that the entry of a list names does not exist.
@@ -109,10 +113,10 @@ pub enum FileError {
         /// quotes, so that such errors form one group in a summary.
         tried: String,
     },
-    /// The entry of a list has a user or parameters, but no scheme.
+    /// A URL in a list of images has a user or parameters, but no scheme.
     #[error("the entry is a URL without a scheme: begin it with https: or http:")]
     NoScheme,
-    /// The entry of a list has an unsupported scheme.
+    /// An address in a list of images has an unsupported scheme.
     #[error(transparent)]
     Scheme(#[from] SchemeError),
     /// The file that the entry of a list names has more than this many bytes.
@@ -160,10 +164,11 @@ fn explain_absence(path: &str) -> &'static str {
 /// Why this machine cannot use a directory. Each message can follow the name of a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RootError {
-    /// The path, or its real path, is outside all shares.
+    /// The path, or its real path, is outside all locations of `--share`.
     #[error("cannot read {0}, which is outside the shared directories: add it with --share")]
     NotShared(PathBuf),
-    /// The share has come to contain the node's own files since the start.
+    /// A directory of `--share` now contains the cluster key or the data directory, or the AWS
+    /// configuration is unusable.
     #[error(transparent)]
     Share(#[from] ShareError),
     /// The directory is missing or unreadable.
@@ -180,8 +185,8 @@ pub enum RootError {
     /// The path leads to another directory than before.
     #[error("cannot read {0}, which was replaced by another directory: is its disk mounted?")]
     Replaced(PathBuf),
-    /// A witness (a sample file that identifies the root) has its listed size and modification
-    /// time, but different content. Contains the root and the file.
+    /// A sample file, by which nodes check that they see the same dataset, has its listed size and
+    /// modification time, but different content. Contains the dataset's directory and the file.
     #[error(
         "cannot use {0}, which is not the listed directory ({1} has another content): check its mount"
     )]
@@ -194,7 +199,7 @@ pub enum RootError {
         /// The underlying error.
         cause: Errno,
     },
-    /// An access to the share has not returned.
+    /// An access to this directory or bucket has made no progress for this long.
     #[error(
         "cannot read {0}, which has not responded for {seconds} s: check its disk or network share",
         seconds = .1.as_secs()
@@ -214,22 +219,23 @@ pub enum RootError {
     /// This file is in a format that cannot be read.
     #[error("cannot read {0}: {1}")]
     Format(PathBuf, UnsupportedFormat),
-    /// The root has shards in several formats. Contains the root and two shards that differ.
+    /// The dataset has shards in several formats. Contains its directory and two shards that
+    /// differ.
     #[error(
         "cannot read {0}, which has shards of several kinds, such as {1} and {2}: end the dataset \
          with a glob, such as '{first}' or '{second}'",
         first = glob_like(&.1.to_string()), second = glob_like(&.2.to_string())
     )]
     MixedShards(PathBuf, RelativePath, RelativePath),
-    /// The root has both images and shards, and either could be meant. Contains the root, an
-    /// example image and an example shard.
+    /// The dataset has both images and shards, and either could be meant. Contains its directory,
+    /// an example image and an example shard.
     #[error(
         "cannot read {0}, which has both images, such as {1}, and shards, such as {2}: end the \
          dataset with a glob, such as '{images}' or '{shards}'",
         images = glob_like(&.1.to_string()), shards = glob_like(&.2.to_string())
     )]
     ImagesAndShards(PathBuf, RelativePath, RelativePath),
-    /// The job names columns, but this root has images.
+    /// The job names columns, but this directory has image files.
     #[error(
         "cannot select columns from {0}, which has image files: --column and --keep need shards or \
          a list, so give a path that ends with .tar, .parquet or .csv"
@@ -245,7 +251,7 @@ pub enum RootError {
     /// This shard does not fit the options of the job.
     #[error("cannot use {0}: {1}")]
     Selection(PathBuf, ContentError),
-    /// The coordinator has sent a cursor that no listing has made.
+    /// The coordinator has sent a position in a shard that this node cannot decode.
     #[error("cannot understand the position in a shard: run the same version on all nodes")]
     InvalidCursor,
 }

@@ -1,4 +1,4 @@
-//! Selects the files below a root by their paths.
+//! Selects the files below a dataset's directory by their paths.
 //!
 //! | wildcard | matches |
 //! |---|---|

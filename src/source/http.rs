@@ -16,7 +16,8 @@ use ureq::{Agent, Proxy, ProxyProtocol};
 
 /// How long a server may be silent while this node connects, sends or receives, as in boto3.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum number of pooled idle connections: at least one for each thread of a share.
+/// The maximum number of pooled idle connections: at least one for each thread that reads from a
+/// bucket.
 const IDLE_CONNECTIONS_MAX: usize = 4_096;
 
 /// Looks up an environment variable.

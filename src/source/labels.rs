@@ -1,4 +1,7 @@
 //! The ground-truth labels of the files in a directory.
+//!
+//! That directory is the dataset's *root*. Here, a *split* is a subset such as `train` or `test`.
+//! An input's *key* is its path below the root.
 
 use std::collections::HashMap;
 use std::io::{Read, Take};
@@ -12,10 +15,11 @@ use crate::error::{FileError, SourceError};
 use crate::names::has_image_extension;
 use crate::store::{FileReader, Store};
 
-/// The table of labels in a root, with the columns `file` and `label`.
+/// The table of labels in a dataset's directory, with the columns `file` and `label`.
 pub const LABELS_FILE: &str = "labels.csv";
 
-/// The number of entries that decide whether the subdirectories of a root are splits.
+/// The number of entries that decide whether the subdirectories of a dataset are splits such as
+/// `train` and `test`, rather than classes.
 const EXAMINED_ENTRIES: usize = 1_000;
 /// The maximum size of a CSV record. This bounds the parser's memory, which is 8 bytes per field.
 const RECORD_BYTES_MAX: u64 = 2 << 20;
@@ -28,7 +32,7 @@ const LABEL_OVERHEAD_BYTES: usize = 64;
 /// Why a [`LABELS_FILE`] cannot be used. The dataset then has no labels.
 #[derive(Debug, thiserror::Error)]
 pub enum LabelsError {
-    /// The file exists but cannot be read, or the root has failed.
+    /// The file exists but cannot be read, or the whole dataset is inaccessible.
     #[error("cannot use {LABELS_FILE}: {0}")]
     Unreadable(#[from] SourceError),
     /// The file is not valid CSV.
@@ -130,6 +134,7 @@ impl Labels {
     /// # Errors
     /// The table is malformed, lacks a column, contradicts itself, or exceeds a limit.
     pub fn parse(table: impl Read) -> Result<Labels, LabelsError> {
+        // `read_record` sets a new limit for each record.
         let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(table.take(0));
         let mut header = csv::ByteRecord::new();
         read_record(&mut reader, &mut header)?;
@@ -169,7 +174,7 @@ impl Labels {
         Ok(Labels(Origin::Table { files, labels }))
     }
 
-    /// Returns the label of the input with this key, if it has one.
+    /// Returns the label of the input whose path in the dataset is `key`, if it has one.
     pub fn get(&self, key: &str) -> Option<String> {
         match &self.0 {
             Origin::Nowhere => None,
@@ -247,7 +252,7 @@ pub fn is_labels_file(path: &RelativePath) -> bool {
     *path.0 == *LABELS_FILE.as_bytes()
 }
 
-/// Returns the key of a file, which has no `./` and no repeated slashes.
+/// Returns `path` as the listing names it, without `./` and repeated slashes.
 fn normalize(path: &[u8]) -> String {
     let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
     RelativePath(names.collect::<Vec<_>>().join(&b'/').into()).to_string()

@@ -5,19 +5,23 @@
 //! | [`Shares`] | the directories, buckets and URLs that a node's owner lets it read |
 //! | [`Store`] | storage: lists files and reads ranges, in a directory ([`Root`]) or an S3 bucket |
 //! | [`Source`] | the files that a job selects in a store, by a [`Glob`]; reads their inputs |
-//! | [`Listing`] | those files in pages, with the [`witnesses`] that identify the root |
+//! | [`Listing`] | those files in batches for the coordinator |
 //! | [`list_shard`] | the inputs in a tar archive, a Parquet file or a list |
 //! | [`Downloader`] | the images at the URLs of a list |
 //! | [`Labels`] | their ground-truth labels |
-//! | [`Writable`] | the directories and buckets to which a node's owner lets it write parts |
+//! | [`Writable`] | the directories and buckets to which a node's owner lets it write tables |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
 //!
 //! Jobs get their source from [`Source::open`]. Commands that read the user's own directories call
 //! [`local_images`], which uses the same walk and selects the same files.
 //!
 //! A [`RootError`] interrupts a listing, and a [`FileError`] concerns one of its entries. When a
-//! job cannot read a file, the kind of error does not matter: the scheduler finds out who is to
-//! blame.
+//! job cannot read a file, the kind of error does not matter: the scheduler finds out whether the
+//! file, the node or the storage is at fault.
+//!
+//! The *root* is the directory or bucket prefix that holds the dataset. Nodes check that they see
+//! the same root by comparing a few of its files, the [`witnesses`]. A *list* is a dataset file,
+//! such as a CSV file, whose *entries* are the paths or URLs of images.
 
 mod address;
 mod alternatives;

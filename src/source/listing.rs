@@ -1,4 +1,11 @@
-//! Cuts the entries of a root into pages. Each image is an input, and each shard gets a cursor.
+//! Lists a dataset in *pages*: batches of files that the listing node sends to the coordinator.
+//!
+//! The *root* is the directory or bucket prefix that holds the dataset. Each image in it is an
+//! input. A shard, such as a tar archive, is reported only as a *cursor*: a position from which any
+//! node can list its inputs.
+//!
+//! `selection.run` is set if the job has `--out DIR/`. Each input then gets an *identity*, by which
+//! a repeated run of the job finds the input's row in that table.
 
 use std::time::{Duration, Instant};
 
@@ -18,9 +25,10 @@ use crate::source::Source;
 use crate::store::{Entries, Entry, EntryKind, Store};
 use crate::{missing_paths, shards, witnesses};
 
-/// The time after which the first page ends on a slow mount. No task can start before that page.
+/// The time after which the first page of the dataset's listing ends on a slow mount. No task can
+/// start before that page.
 const FIRST_PAGE_TIME: Duration = Duration::from_secs(1);
-/// The time after which any later page ends on a slow mount.
+/// The time after which any later page of the dataset's listing ends on a slow mount.
 const PAGE_TIME: Duration = Duration::from_secs(3);
 
 /// A listing of a source in progress, which yields pages of labelled inputs and shards. Keeping the
@@ -38,7 +46,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Starts at `cursor` in the root of `source`.
+    /// Starts to list `source` after the path in `cursor`, or from the beginning if that is empty.
     ///
     /// # Errors
     /// The root is unreadable or empty, the glob is malformed, or the dataset is refused.
@@ -74,7 +82,7 @@ impl Listing {
         self.source.store()
     }
 
-    /// Returns where the next page begins.
+    /// Returns where the next page of the listing begins.
     pub fn cursor(&self) -> &Cursor {
         &self.cursor
     }
@@ -82,15 +90,15 @@ impl Listing {
     /// Returns the inputs and the shards after the cursor.
     ///
     /// # Errors
-    /// The root has failed, vanished or been replaced, or its shards lack a selected column. The
-    /// listing cannot continue then.
+    /// The dataset's directory has failed, vanished or been replaced, or its shards lack a selected
+    /// column. The listing cannot continue then.
     pub fn next_page(&mut self) -> Result<ListedPage, RootError> {
         let is_first = self.cursor.position.is_empty();
         let deadline = Instant::now() + if is_first { FIRST_PAGE_TIME } else { PAGE_TIME };
         // Leave room for all missing paths, because they may be added to the page at once.
         let inputs_max =
             (PAGE_INPUTS_MAX - self.missing_paths.len()).min(self.source.selection.room_after(0));
-        // The error rows of a page precede the inputs of its shards, and would use up a limit.
+        // The error rows of a page precede the inputs of its shards, and would use up `--limit`.
         let shards_max = if self.source.selection.limit.is_some() { 1 } else { PAGE_SHARDS_MAX };
         let (mut page, files) = self.take(|page, bytes| {
             page.files.len() >= inputs_max
@@ -99,6 +107,8 @@ impl Listing {
                 || Instant::now() >= deadline
         })?;
         if is_first {
+            // The first page also describes the dataset: its columns, and the sample files
+            // (witnesses) by which other nodes check that they see the same directory.
             page.findings.survey = Some(Survey {
                 witnesses: witnesses::choose(&self.source, &files),
                 labelled_files: self.labels.table_length(),
@@ -118,7 +128,8 @@ impl Listing {
         self.source.files()?.take(PAGE_SHARDS_MAX).collect()
     }
 
-    /// Returns `count` inputs after the cursor, to replace a page that had as many.
+    /// Returns `count` inputs after the cursor, to reproduce an earlier page of the listing that
+    /// had as many.
     ///
     /// # Errors
     /// As for [`Listing::next_page`].

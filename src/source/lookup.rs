@@ -1,4 +1,9 @@
 //! Finds the image of a row again, from the row's `file` alone.
+//!
+//! That column holds the input's *key*: a path, `ARCHIVE/MEMBER`, `SHARD#ROW`, or an entry of a
+//! list of addresses. The *root* is the directory or bucket prefix that holds the dataset. A
+//! `Locator` says where the image's bytes are. A key that leads to no image is reported as
+//! `FileError::Changed`.
 
 use std::collections::HashMap;
 use std::path::{Component, Path};
@@ -15,14 +20,16 @@ use crate::{Decompressors, Shares, Source, address, shards};
 /// The number of archives whose members are remembered.
 const INDEXES_MAX: usize = 16;
 
-/// Reads inputs by their keys. A tar file has no index, so it is read up to the member, once.
+/// Reads images by their names in the output's `file` column. A tar file has no index, so it is
+/// read up to the member, once.
 #[derive(Default)]
 pub struct Lookup {
     indexes: SmallLru<ArchiveId, ArchiveIndex, INDEXES_MAX>,
     decompressors: Decompressors,
 }
 
-/// Identifies a version of an archive by the dataset's root and the archive's path and stamp.
+/// Identifies a version of an archive by the dataset's root and the archive's path, size and
+/// revision.
 type ArchiveId = (String, FilePart);
 
 struct ArchiveIndex {
@@ -32,7 +39,8 @@ struct ArchiveIndex {
 }
 
 impl Lookup {
-    /// Returns the encoded image that now has the key `file` in this dataset. May block.
+    /// Returns the encoded image that `file`, the value of a row's `file` column, now names in the
+    /// dataset at `root`. May block.
     ///
     /// # Errors
     /// The image is not below one of the `shares`, is gone, or cannot be read.
@@ -113,6 +121,7 @@ fn whole_file(source: &Source, path: &str) -> Result<FilePart, SourceError> {
 /// Returns the address that an entry of a list names.
 fn resolve_entry(root: &str, selection: &Selection, entry: &str) -> Result<String, FileError> {
     let root = root.trim_end_matches('/');
+    // Only the list's directory matters, so its name is a placeholder.
     let address = address::resolve(&format!("{root}/list"), entry)?;
     // A relative path starts at its list's directory. If the lists may be in several directories,
     // the row does not say which directory applies.

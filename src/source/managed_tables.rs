@@ -1,7 +1,7 @@
 //! Refuses the Parquet files of Delta, Hudi and Iceberg tables, which also hold deleted rows.
 //!
 //! A dataset may name a partition of a table, or a directory of tables. So each directory on the
-//! path of a shard is examined, including those above the root.
+//! path of a shard is examined, including those above the dataset's own directory, its *root*.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,8 @@ pub(crate) struct TableCheck {
 }
 
 impl TableCheck {
-    /// Fails if `shard` belongs to a table. The empty path stands for any shard in the root.
+    /// Fails if `shard` belongs to a Delta, Hudi or Iceberg table. The empty path stands for any
+    /// shard in the root.
     pub(crate) fn check_shard(
         &mut self,
         source: &Source,
@@ -35,7 +36,7 @@ impl TableCheck {
         self.check(source.store(), shard.as_path().parent().unwrap_or(Path::new("")))
     }
 
-    /// Fails if this `directory` below the root of `store` is in a table.
+    /// Fails if this `directory` below the root of `store` is in a Delta, Hudi or Iceberg table.
     pub(crate) fn check(&mut self, store: &dyn Store, directory: &Path) -> Result<(), RootError> {
         let mut directory = store.path().join(directory);
         if !store.is_remote() {

@@ -1,7 +1,9 @@
 //! Finds the paths that a glob names explicitly, but that do not exist.
 //!
 //! Unlike `*`, a range such as `{000..127}` promises each of its numbers, and `{train,valid}` each
-//! of its [`alternatives`]. A missing path gets an error row, or keeps its earlier rows.
+//! of its [`alternatives`]. A missing path gets an error row, or keeps the rows that an earlier run
+//! has written for it. Those rows are found by the path's *identity*, which only a job with
+//! `--out DIR/` needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +37,8 @@ pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
     if braces::groups(glob).is_empty() {
         return Ok(Vec::new());
     }
+    // A series is one choice of the alternatives before a range, such as `val-{0..9}.tar` in
+    // `{train,val}-{0..9}.tar`.
     let all_series = each_series(glob).map_err(|cause| RootError::Glob(glob.into(), cause))?;
     let mut paths = Vec::new();
     for series in &all_series {

@@ -1,11 +1,13 @@
-//! Sends several requests at once, on behalf of one operation of a share.
+//! Sends several requests at once, on behalf of one *operation*: a closure on an I/O thread, whose
+//! caller gives up on it if it records no progress for too long.
 
 use std::thread;
 
 use crate::progress::CURRENT;
 
 /// Calls `request` for each of `items` on a thread of its own, and returns the results in order.
-/// The progress of any request counts as progress of the calling operation.
+/// The progress of any request counts as progress of the calling thread, which is thus not taken to
+/// be stuck.
 pub(crate) fn in_parallel<Item: Sync, Reply: Send>(
     items: &[Item],
     request: impl Fn(&Item) -> Reply + Sync,

@@ -1,4 +1,6 @@
-//! Lists the next page while the coordinator looks up and commits the previous page.
+//! Lists the next *page*, or batch, of a dataset's files in the background. Meanwhile, the
+//! coordinator checks the previous page for results of earlier runs, and commits it to the Raft
+//! log.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
@@ -13,7 +15,7 @@ use crate::threads::{IoThreads, Operation};
 /// How often a waiting thread checks whether the listing has stalled.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
-/// A page that is being listed on a thread of its share.
+/// A page of a dataset's listing that an I/O thread is producing in the background.
 pub struct ReadAhead {
     cursor: Cursor,
     operation: Operation,
@@ -21,7 +23,8 @@ pub struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Starts the next page of `listing`. Returns `None` if the share has stalled.
+    /// Starts the next page of `listing`. Returns `None` if all `threads` are stuck, or none can
+    /// start.
     pub fn start(mut listing: Listing, threads: &IoThreads) -> Option<ReadAhead> {
         let cursor = listing.cursor().clone();
         let (sender, result) = sync_channel(1);
@@ -33,8 +36,9 @@ impl ReadAhead {
         Some(ReadAhead { cursor, operation: threads.submit(list).ok()?, result })
     }
 
-    /// Waits for the page, and returns it with its listing. Returns `None` if it does not begin at
-    /// `cursor`, or has failed: the fault may be gone by now.
+    /// Waits for the page of the dataset's listing, and returns it with the listing. Returns `None`
+    /// if it does not begin at `cursor`, or has failed: the caller should list it again, because
+    /// the fault may be gone by now.
     pub fn finish(self, cursor: &Cursor) -> Option<(Listing, ListedPage)> {
         while self.cursor == *cursor && self.operation.check().is_ok() {
             match self.result.recv_timeout(POLL_PERIOD) {

@@ -1,5 +1,10 @@
 //! Finds the revisions of the files and objects that a list names, so that a later run notices when
 //! a file has changed. A URL has no revision: once it has a row, it is not downloaded again.
+//!
+//! A *list* is a dataset file, such as a CSV file, whose *entries* are the paths or URLs of images.
+//! A file's *stamp* is its size and its revision, which comes from its modification time or ETag.
+//! The stamp becomes part of the entry's *identity*, by which a later run finds the entry's row.
+//! Only jobs with `--out DIR/` have identities.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +15,8 @@ use crate::error::SourceError;
 use crate::progress::{record_progress, without_stalling};
 use crate::shares::Shares;
 
-/// Adds each file's stamp (size and revision) to the identity of its entry in `page`. May block.
+/// Records the size and revision of each file that this `page` of a list of addresses names, so
+/// that a later run reuses a row only if its file is unchanged. May block.
 ///
 /// An entry that this node cannot examine usually becomes a task, because another node may read it.
 pub fn revise_entries(shares: &Shares, page: &mut ListedPage) {
@@ -33,7 +39,8 @@ pub fn revise_entries(shares: &Shares, page: &mut ListedPage) {
     }
     for (store, objects) in buckets.into_values() {
         let paths = Vec::from_iter(objects.iter().map(|(path, _)| path.clone()));
-        // A request has timeouts of its own, so waiting for it is no stall of the list's share.
+        // A request has timeouts of its own, so waiting for it must not count as a hang of the
+        // storage that holds the list.
         let stamps = without_stalling(|| store.stamp_all(&paths));
         // The next page tries the store again.
         if let Some(outage) = stamps.outage {
@@ -52,7 +59,8 @@ fn set_stamp(entry: &mut ListedFile, stamp: Option<FileStamp>) {
 fn revise_file(shares: &Shares, path: &str, entry: &mut ListedFile) {
     let stamp = shares.stamp_address(path);
     record_progress();
-    // A private node has no other node to ask.
+    // Only the temporary node that `dlc infer` starts without a cluster trusts lists. It has no
+    // other node to ask, so the error is final.
     if let Err(SourceError::File(error)) = &stamp
         && shares.trusts_lists
     {

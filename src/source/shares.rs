@@ -1,4 +1,9 @@
 //! The directories, buckets and URLs that a node may read.
+//!
+//! Each is a *share*, given with `--share`. The *root* is the directory or bucket prefix that holds
+//! the dataset. A *list* is a dataset file, such as a CSV file, whose *entries* are the paths or
+//! URLs of images. A *private node* is the temporary node that `dlc infer` starts if no cluster
+//! runs.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -20,7 +25,8 @@ use crate::store::Store;
 use crate::threads::{IoThreads, Limits};
 use crate::web::{Downloader, UrlShare, WebClient, WebError};
 
-/// How long a starting node waits for its shares. A share that takes longer is checked on each use.
+/// How long a starting node waits for the directories of `--share`. A directory that takes longer
+/// is checked on each use.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Share {
@@ -39,9 +45,11 @@ pub struct Shares {
     /// The HTTP client, or `None` if no URL may be read.
     web: Option<Arc<WebClient>>,
     urls: Arc<[String]>,
-    /// The threads for reads outside all shares: uploaded lists, and the entries of lists.
+    /// The threads for reads that no `--share` covers: uploaded lists of images, and the files that
+    /// lists name.
     other_threads: IoThreads,
-    /// Whether lists may name any file, object and public URL.
+    /// Whether lists of images may name any file, object and public URL. Only the temporary node of
+    /// `dlc infer` allows that.
     pub(crate) trusts_lists: bool,
     /// Whether the cluster is limited to this machine, so that no other node can retry a failed
     /// read.
@@ -100,8 +108,9 @@ impl Shares {
         if prefixes.is_empty() { Ok(shares) } else { shares.with_web(prefixes) }
     }
 
-    /// Creates the shares of a private node, which only its own user can reach. Its lists may also
-    /// name any file and object that this user can read, and public URLs.
+    /// Creates the read permissions of the temporary node that `dlc infer` starts if no cluster
+    /// runs. Only its own user can reach that node, so its lists of images may also name any file
+    /// and object that this user can read, and public URLs.
     ///
     /// # Errors
     /// A path or the AWS configuration of a shared bucket is invalid.
@@ -148,13 +157,15 @@ impl Shares {
         store.read_whole(&path, bytes_max).map_err(|error| name_if_missing(address, error))
     }
 
-    /// Returns the stamp of the file or the object that the entry of a list names. May block.
+    /// Returns the size and revision of the file or the object that the entry of a list names. May
+    /// block.
     pub(crate) fn stamp_address(&self, address: &str) -> Result<FileStamp, SourceError> {
         let (store, path) = self.locate(address)?;
         store.stamp(&path).map_err(|error| name_if_missing(address, error))
     }
 
-    /// Opens the share of an absolute path or an S3 address, and returns the path below it.
+    /// Opens the shared directory or prefix that contains an absolute path or an S3 address, and
+    /// returns the path below it.
     pub(crate) fn locate(
         &self,
         address: &str,
@@ -187,19 +198,20 @@ impl Shares {
         Ok((Arc::new(Prefix::new(client, root)), root))
     }
 
-    /// Returns the shared directories and S3 addresses, normalized like the root of a job, and then
-    /// the URLs.
+    /// Returns the shared directories and S3 addresses, normalized like the path of a job's
+    /// dataset, and then the URLs.
     pub fn paths(&self) -> Vec<String> {
         self.all.iter().map(|share| share.path.clone()).chain(self.urls.iter().cloned()).collect()
     }
 
-    /// Returns the threads on which to access a root, or the entry of a list. Does not block.
+    /// Returns the threads on which to access the dataset or the image at `address`. Does not
+    /// block.
     pub fn threads(&self, address: &str) -> &IoThreads {
         self.containing(address).map_or(&self.other_threads, |share| &share.threads)
     }
 
-    /// Opens a directory or an S3 address below one of the shares. Nothing outside them can be read
-    /// through it. May block.
+    /// Opens a directory or an S3 address below one of the locations of `--share`. Nothing outside
+    /// them can be read through it. May block.
     ///
     /// # Errors
     /// The root is not shared, or the directory cannot be opened.
@@ -216,9 +228,9 @@ impl Shares {
         }
     }
 
-    /// Opens `root` like [`Shares::store`], except that on a private node, links may lead anywhere,
-    /// as the entries of lists may. Splits of a dataset are often made of links, and so is the
-    /// cache of Hugging Face.
+    /// Opens `root` like [`Shares::store`], except that on the temporary node of `dlc infer`, links
+    /// may lead anywhere, as the entries of lists may. Splits of a dataset are often made of links,
+    /// and so is the cache of Hugging Face.
     pub(crate) fn store_of_images(&self, root: &str) -> Result<Arc<dyn Store>, RootError> {
         if !self.trusts_lists || is_in_bucket(root) {
             return self.store(root);
@@ -228,7 +240,8 @@ impl Shares {
         Ok(Arc::new(Root::shared(&everything, Path::new(root))?))
     }
 
-    /// Returns the innermost share that `root` starts with, which may be a mount of its own.
+    /// Returns the innermost location of `--share` that `root` starts with, which may be a mount of
+    /// its own.
     fn containing(&self, root: &str) -> Result<&Share, RootError> {
         let candidates = self.all.iter().filter(|share| is_below(root, &share.path));
         let innermost = candidates.max_by_key(|share| share.path.len());

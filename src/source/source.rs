@@ -1,4 +1,9 @@
 //! The dataset of one job: a selection of the files in a store.
+//!
+//! The *root* is the directory or bucket prefix that holds the dataset. A *share* is a directory or
+//! bucket prefix that the node may read (`--share`). A *shard* is a file with many inputs: a tar
+//! archive, a Parquet file or a list of addresses. A `Locator` says where the image of one input
+//! is.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +28,8 @@ pub struct Source {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) selection: Arc<Selection>,
     pub(crate) decompressors: Decompressors,
-    /// The shares through which the store was opened. `None` for a local or in-memory source.
+    /// The node's read permissions (`--share`), through which the store was opened. `None` for a
+    /// local or in-memory source.
     pub(crate) shares: Option<Shares>,
 }
 
@@ -41,8 +47,9 @@ impl Source {
         root: &str,
         selection: Arc<Selection>,
     ) -> Result<Source, RootError> {
-        // Links to text lists must stay within the shares, even on a private node: any file can
-        // pass for a text list, and its lines would then appear in the rows.
+        // Links to text lists must stay within the shares, even on the temporary node of
+        // `dlc infer`: any file can pass for a text list, and its lines would then appear in the
+        // rows.
         let store = if selection.format().is_text_list() {
             shares.store(root)?
         } else {
@@ -89,7 +96,7 @@ impl Source {
         Source { decompressors: decompressors.clone(), ..self }
     }
 
-    /// Returns the store of the root.
+    /// Returns the directory or bucket prefix that holds the dataset.
     pub fn store(&self) -> &dyn Store {
         &*self.store
     }
@@ -109,6 +116,7 @@ impl Source {
     pub(crate) fn entries(&self, after: Option<&RelativePath>) -> Result<Entries, RootError> {
         let glob = self.glob()?;
         let mut entries = self.store.clone().list(after, glob.clone())?;
+        // The job has `--out DIR/`, and that table may be inside the dataset.
         if let Some(run) = self.selection.run {
             entries = Box::new(entries.filter(move |entry| match entry {
                 Ok(entry) => !is_of_destination(&entry.path, run.tag),
@@ -121,7 +129,7 @@ impl Source {
         })
     }
 
-    /// Lists the selected files that could be examined.
+    /// Lists the selected files without the entries that have failed or are skipped.
     pub(crate) fn files(
         &self,
     ) -> Result<impl Iterator<Item = Result<FilePart, RootError>>, RootError> {
@@ -152,11 +160,13 @@ impl Source {
     }
 }
 
-/// Returns whether `path` is a file of the job's own output table. Such files are recognized by
-/// their names, because links can lead to them in many ways.
+/// Returns whether `path` is a file of the job's own output table, whose Parquet files have `tag`
+/// in their names. Such files are recognized by their names, because links can lead to them in many
+/// ways.
 fn is_of_destination(path: &RelativePath, tag: SettingsTag) -> bool {
     let path = path.as_path();
-    // The name of a removed part includes its directory.
+    // Parquet files that were removed from the table are in a subdirectory, so the last two
+    // components of the path are tried too.
     let names = path.ancestors().skip(1).take(2).filter_map(|base| path.strip_prefix(base).ok());
     names.filter_map(|name| DestinationFile::parse(name.to_str()?)).any(|file| file.belongs_to(tag))
 }

@@ -57,13 +57,13 @@ pub trait Store: Send + Sync {
         glob: Option<Glob>,
     ) -> Result<Entries, RootError>;
 
-    /// Returns the current stamp of a file.
+    /// Returns a file's current size and revision, by which a change is detected.
     ///
     /// # Errors
     /// The file is missing or is not a regular file, or the root has failed.
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError>;
 
-    /// Returns the current stamps of many files, as far as they can be examined.
+    /// Returns the current sizes and revisions of many files, as far as they can be examined.
     fn stamp_all(&self, files: &[RelativePath]) -> Stamps {
         let found = files.iter().filter_map(|file| Some((file.clone(), self.stamp(file).ok()?)));
         Stamps { found: found.collect(), outage: None }
@@ -72,11 +72,12 @@ pub trait Store: Send + Sync {
     /// Reads the bytes that [`FilePart::span`] names.
     ///
     /// # Errors
-    /// The file no longer has this stamp, or cannot be read.
+    /// The file no longer has the size and revision in `part`, or cannot be read.
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError>;
 
-    /// Returns the names of some files in `directory`, or `None` if there is no sign of it. Its
-    /// path is absolute and may be outside the shares, so the names must not leave this node.
+    /// Returns the names of some files in `directory`, or `None` if the directory does not seem to
+    /// exist. Its path is absolute and may be outside the locations of `--share`, so the names must
+    /// not leave this node.
     ///
     /// # Errors
     /// The store does not answer.
@@ -84,7 +85,7 @@ pub trait Store: Send + Sync {
         Ok(None)
     }
 
-    /// Reads a file that was not listed, whatever its stamp.
+    /// Reads a file that was not listed, in its current version.
     ///
     /// # Errors
     /// The file cannot be read, or has more than `bytes_max`.
@@ -102,7 +103,7 @@ pub trait Store: Send + Sync {
 /// The result of [`Store::stamp_all`].
 #[derive(Default)]
 pub struct Stamps {
-    /// The stamp of each file that could be examined.
+    /// The size and revision of each file that could be examined.
     pub found: BTreeMap<RelativePath, FileStamp>,
     /// The store's error, if the store has stopped answering.
     pub outage: Option<RootError>,
@@ -120,10 +121,10 @@ pub struct RootId {
 /// A listing of a [`Store`]. It cannot continue after an error.
 pub type Entries = Box<dyn Iterator<Item = Result<Entry, RootError>> + Send>;
 
-/// A file below a root, or a directory whose files are not listed.
+/// A file of a dataset, or a directory whose files are not listed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The entry's path below the root.
+    /// The entry's path below the dataset's directory.
     pub path: RelativePath,
     /// Whether the entry is a file, has failed, or is skipped.
     pub kind: EntryKind,
@@ -199,7 +200,7 @@ impl Skip {
 pub(crate) struct FileReader {
     store: Arc<dyn Store>,
     file: FilePart,
-    /// Where the next part begins.
+    /// The offset of the next read from the store.
     offset: u64,
     part: io::Cursor<Vec<u8>>,
 }

@@ -4,6 +4,9 @@
 //! up on an operation that has been *silent* for some time. The functions of this crate record
 //! their progress, so a large file on a slow link is not silent. The share has *stalled* when all
 //! of its threads are stuck.
+//!
+//! A *share* is a directory or bucket prefix that the node may read (`--share`). Each share has its
+//! own threads, so a hung mount does not block other shares.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -20,7 +23,7 @@ use crate::progress::{CURRENT, Phase, SharedPhase, record_progress};
 /// A thread ends after this long without work.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
-/// The size and the timeout of a share's thread pool.
+/// The size and the timeout of the thread pool for one directory or bucket.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
     /// The maximum number of threads, unless `threads_per_core` allows more.
@@ -73,7 +76,7 @@ impl Operation {
         }
     }
 
-    /// Checks that the operation has made progress within its share's timeout.
+    /// Checks that the operation has made progress within its thread pool's timeout.
     ///
     /// # Errors
     /// [`RootError::Stalled`].
@@ -82,7 +85,8 @@ impl Operation {
     }
 }
 
-/// The threads of one share. They start on demand, and nobody joins them. Clones are cheap.
+/// The I/O threads for one directory or bucket prefix of `--share`. They start on demand, and
+/// nobody joins them. Clones are cheap.
 #[derive(Clone)]
 pub struct IoThreads(Arc<Pool>);
 
@@ -121,7 +125,7 @@ impl IoThreads {
     /// Queues `work`, without blocking. The caller bounds the number of its operations.
     ///
     /// # Errors
-    /// The share has stalled, or no thread can be started.
+    /// All threads are stuck, or no thread can be started.
     pub fn submit(&self, work: impl FnOnce() + Send + 'static) -> Result<Operation, RootError> {
         self.0.check(self.0.silence())?;
         let mut state = self.0.state.lock();

@@ -1,11 +1,14 @@
-//! Recognizes a root on another machine by a few of its files, the *witnesses*. Device and inode
-//! numbers differ between machines, and so may the S3 endpoints.
+//! Recognizes a dataset's directory or bucket prefix, its *root*, on another machine by a few of
+//! its files, the *witnesses*. Device and inode numbers differ between machines, and so may the S3
+//! endpoints.
 //!
 //! A witness that is missing proves nothing, so it keeps no node from reading inputs. But a node
 //! with another directory would list other files, and a node with other contents under the same
 //! names, sizes and times would compute wrong rows. No failed read would show either.
 //!
-//! A repeated run takes equal sizes and times for equal contents anyway, so it compares only those.
+//! A file's *stamp* is its size and its revision, which comes from its modification time or ETag. A
+//! *repeated run* is a job whose output table (`--out DIR/`) has rows of an earlier job. It assumes
+//! that equal stamps mean equal contents anyway, so it compares only the stamps.
 
 use dlc_protocol::listing::{Access, FilePart, FileStamp, RelativePath, WITNESSES_MAX, Witness};
 use dlc_protocol::types::Digest;
@@ -15,17 +18,17 @@ use crate::s3::FIRST_KEYS;
 use crate::source::Source;
 use crate::store::{Entry, EntryKind, Store};
 
-/// Only this many bytes of a witness are hashed.
+/// Only this many bytes are hashed of each sample file by which nodes compare their directories.
 const HASHED_BYTES_MAX: u64 = 128 << 10;
 
-/// The number of files that are tried for one witness.
+/// The number of files that are tried to find one readable sample file.
 const CANDIDATES_MAX: usize = 4;
 
 /// The number of entries in a [`fingerprint`]. Every node examines them before a job can start.
 const FINGERPRINT_ENTRIES: usize = 200;
 
 /// Hashes the paths, sizes and times of the first inputs, and the first bytes of one input. Before
-/// there are witnesses, this shows which nodes have the same directory.
+/// the dataset is listed, this shows which nodes have the same directory.
 ///
 /// # Errors
 /// As for [`Source::detect_format`].
@@ -49,14 +52,15 @@ pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     Ok(Digest::of(&dlc_protocol::encode(&(paths, files, witness))))
 }
 
-/// Chooses up to [`WITNESSES_MAX`] witnesses, spread evenly over `files`.
+/// Chooses up to [`WITNESSES_MAX`] witnesses, spread evenly over `files`. Other nodes compare these
+/// sample files to check that they see the same directory.
 pub(crate) fn choose(source: &Source, files: &[FilePart]) -> Vec<Witness> {
     let parts = files.chunks(files.len().div_ceil(WITNESSES_MAX).max(1));
     parts.filter_map(|part| first_witness(source, part)).collect()
 }
 
-/// Returns a witness for the first of `files` that is readable and not empty. A repeated run does
-/// not read the file, so its witness has no digest.
+/// Returns a witness for the first of `files` that is readable and not empty. A job that updates an
+/// existing table does not read the file, so its witness has no digest.
 fn first_witness(source: &Source, files: &[FilePart]) -> Option<Witness> {
     for FilePart { path, stamp, .. } in files.iter().take(CANDIDATES_MAX) {
         if stamp.bytes == 0 {
@@ -72,11 +76,12 @@ fn first_witness(source: &Source, files: &[FilePart]) -> Option<Witness> {
     None
 }
 
-/// Compares `root` with the directory that the `witnesses` come from. Files may have changed since
-/// they were listed, so one match is enough for [`Access::Ready`].
+/// Compares `root` with the directory that was listed, of which the `witnesses` are sample files.
+/// Files may have changed since they were listed, so one match is enough for [`Access::Ready`].
 ///
 /// # Errors
-/// A file has the same size and time and another content, so that no stamp here can be trusted.
+/// A file has the same size and time and another content, so that sizes and times do not identify
+/// the files on this node.
 pub fn verify(root: &dyn Store, witnesses: &[Witness]) -> Result<Access, RootError> {
     let mut has_match = false;
     let mut mismatch = None;

@@ -1,4 +1,5 @@
-//! Encodes a batch of rows in Arrow's IPC streaming format, for a reader that knows their inputs.
+//! Encodes a batch of rows in Arrow's IPC streaming format, without the column `file`: the reader
+//! has sent the images, and matches the rows by position.
 
 use arrow_array::{RecordBatch, make_array};
 use arrow_ipc::writer::StreamWriter;
@@ -11,7 +12,7 @@ use crate::cells::Cells;
 use crate::schema::Schema;
 
 /// Returns a whole stream with one batch. It has the columns of a Parquet table, except for `file`.
-/// `schema` must keep no columns.
+/// `schema` must have no columns that `--keep` copies from the dataset.
 ///
 /// # Errors
 /// A row does not have this schema.

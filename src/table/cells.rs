@@ -1,4 +1,7 @@
 //! What a table shows in each column of one row, whatever its format.
+//!
+//! A *ranking* is a list of the best classes, best first. *Kept* columns are the columns that
+//! `--keep` copies from the dataset to the output.
 
 use dlc_protocol::kept::KeptType;
 use dlc_protocol::outcome::{Outcome, RowBytes};
@@ -12,9 +15,9 @@ pub(crate) enum Cell<'a> {
     Null,
     /// The name of the input, or its error.
     Text(&'a str),
-    /// A non-null value of a postprocessor's column.
+    /// A non-null value of a column of model results.
     Value(&'a Column, &'a Value),
-    /// The ranks that this column shows.
+    /// The top-k entries that this column shows, best first.
     Ranking(&'a Column, &'a [Value]),
     /// A value that is copied from the dataset, with the type of its column.
     Kept(&'a KeptType, &'a Value),
@@ -52,9 +55,10 @@ impl<'a> Cells<'a> {
         }
     }
 
-    /// Returns what the array of a column holds for this row.
+    /// Returns what the Arrow array of a column holds for this row.
     pub(crate) fn arrow_value(&self, field: Field) -> Value {
         match (self.get(field), field) {
+            // pyarrow cannot read a null list of a fixed size, so its elements are null instead.
             (Cell::Null, Field::Column(Column { kind: ColumnType::Vector(length), .. })) => {
                 Value::List(vec![Value::Null; *length as usize])
             }

@@ -56,6 +56,7 @@ fn has_columns(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> b
 fn column_names(schemas: &[Schema], format: TableFormat) -> BTreeSet<Vec<String>> {
     let mut all = BTreeSet::new();
     for schema in schemas {
+        // The format cannot hold this schema, so dlc has never written such a file.
         if TableLayout::new(format, schema.clone()).is_err() {
             continue;
         }

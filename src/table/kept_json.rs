@@ -1,4 +1,5 @@
-//! Renders kept values for the text formats. What JSON has no type for becomes a string.
+//! Renders *kept* values, which `--keep` copies from the dataset, for CSV and JSON Lines. What JSON
+//! has no type for becomes a string.
 
 use base64::Engine as _;
 use dlc_protocol::kept::{KeptType, Representation};

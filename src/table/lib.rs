@@ -1,16 +1,16 @@
 //! Result rows and their tables, for clients and nodes alike.
 //!
-//! A postprocessor declares a [`Schema`], and encodes a [`Record`] for each image. The cluster
-//! carries those bytes without looking at them. A [`TableWriter`] renders them as CSV, JSON Lines
-//! or Parquet, with these columns:
+//! A *postprocessor* turns a model's output tensors into results. It declares a [`Schema`], and
+//! encodes a [`Record`] for each image. The cluster carries those bytes without looking at them. A
+//! [`TableWriter`] renders them as CSV, JSON Lines or Parquet, with these columns:
 //!
 //! | column | value |
 //! |---|---|
 //! | `file` | the name of the input |
 //! | the schema's scalar columns | null after an error |
 //! | `error` | null unless inference failed |
-//! | the schema's lists and records | null after an error; a ranking is empty |
-//! | the kept columns | from the dataset, also after an error |
+//! | the schema's lists and records | null after an error; a list of top-k classes is empty |
+//! | the columns of `--keep` | from the dataset, also after an error |
 
 mod arrow;
 mod arrow_stream;

@@ -1,6 +1,8 @@
 //! Decodes the rows that [`parquet_encoder`](crate::parquet_encoder) has encoded.
 //!
 //! The decoder of Parquet trusts the sizes in a file, so a node calls this only in a sandbox.
+//!
+//! *Kept* columns are the columns that `--keep` copies from the dataset to the output.
 
 use arrow_array::RecordBatch;
 use dlc_protocol::kept::{KeptColumn, SLOTS_MAX};
@@ -29,7 +31,8 @@ pub enum DecodeError {
     OtherColumns,
 }
 
-/// Decodes a table with this `schema`. The rows get no index, true label or identity.
+/// Decodes a table with this `schema`. The columns do not hold a row's `index`, `truth` and
+/// `identity`, so these fields are 0 or `None`.
 ///
 /// # Errors
 /// The file is damaged, or has another schema.
@@ -41,7 +44,8 @@ pub fn decode_parquet(schema: &Schema, file: Vec<u8>) -> Result<Vec<Row>, Decode
         return Err(DecodeError::OtherColumns);
     }
     let mut rows = Vec::new();
-    // Long lists of null structs are small in the file, and large as arrays.
+    // Long lists of null structs are small in the file, and large as arrays. So the batch is
+    // limited by its array elements, or slots.
     let row_slots = schema.kept.iter().map(KeptColumn::slots_max).fold(1, usize::saturating_add);
     let batch_rows = (SLOTS_MAX / row_slots).clamp(1, BATCH_ROWS_MAX);
     let reader = ParquetRecordBatchReaderBuilder::new_with_metadata(file, reading);

@@ -1,4 +1,8 @@
 //! Encodes rows as Parquet, one row group at a time.
+//!
+//! *Kept* columns are the columns that `--keep` copies from the dataset to the output. The *plain*
+//! schema has the types that Parquet stores, and the *declared* schema has the richer Arrow types
+//! for the file's metadata.
 
 use arrow_array::{RecordBatch, make_array};
 use arrow_schema::{Schema as ArrowSchema, SchemaRef};
@@ -28,8 +32,8 @@ const ROW_GROUP_BYTES: usize = 16 << 20;
 const BATCH_ROWS: usize = 1024;
 /// Buffered rows are converted to Arrow arrays once they have this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
-/// Rows also become arrays once their kept values have this many [`Slots`]. Nulls have few bytes
-/// and many slots.
+/// Buffered rows are converted to Arrow arrays once their values for `--keep` take this many array
+/// elements, or [`Slots`]. Nulls have few bytes and many slots.
 const BATCH_SLOTS: usize = 1 << 20;
 
 pub(crate) struct ParquetEncoder {
@@ -40,11 +44,12 @@ pub(crate) struct ParquetEncoder {
     pub(crate) preamble: Vec<u8>,
     plain: SchemaRef,
     metadata: Vec<(&'static str, String)>,
-    /// The rows that the writer does not have yet.
+    /// The rows that the Parquet writer does not have yet.
     batch: Vec<Vec<Value>>,
     batch_bytes: usize,
     batch_slots: usize,
-    /// The number of Arrow array slots that a value of each field takes. Only kept columns count.
+    /// The number of Arrow array slots that a value of each field takes. Only the columns of
+    /// `--keep` count.
     slots: Vec<Slots>,
     group_bytes: usize,
     /// Whether a vector's length has differed from its column's length. The file then declares

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 /// is a `List` of `Struct`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Value {
-    /// No value. Only kept values and optional fields have it inside a list or a struct.
+    /// No value. Only values that `--keep` copies from the dataset and optional fields have it
+    /// inside a list or a struct.
     Null,
     /// A [`ColumnType::Text`](crate::ColumnType::Text).
     Text(String),
@@ -78,7 +79,7 @@ impl Value {
         }
     }
 
-    /// Returns a kept text, number or boolean as text.
+    /// Returns a text, number or boolean from the dataset as text, or `None` for any other value.
     pub fn to_text(&self) -> Option<String> {
         Some(match self {
             Value::Text(text) | Value::Decimal(text) => text.clone(),

@@ -1,4 +1,7 @@
 //! The names and types of the columns of a table.
+//!
+//! A *postprocessor* turns a model's output tensors into the result columns. *Kept* columns are the
+//! columns that `--keep` copies from the dataset to the output.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +55,7 @@ impl ColumnType {
     }
 }
 
-/// A column that a postprocessor fills.
+/// A column of model results, such as `label` or `embedding`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
     /// The column's name in the table.
@@ -71,12 +74,13 @@ pub struct Column {
 }
 
 impl Column {
-    /// Creates a column that is not a ranking.
+    /// Creates a column that is not a top-k ranking.
     pub fn new(name: &str, position: usize, kind: ColumnType) -> Column {
         Column { name: name.into(), position, kind, ranks: None, is_exact: false }
     }
 
-    /// Iterates over the CSV columns of a ranking: the rank from 0, and a field's index and name.
+    /// Iterates over the CSV columns of a top-k ranking, after its best entry: the rank from 0, and
+    /// a field's index and name.
     pub(crate) fn lower_ranks(&self) -> impl Iterator<Item = (usize, usize, &str)> {
         (1..self.ranks.unwrap_or(0)).flat_map(|rank| {
             let fields = self.rank_fields().unwrap_or_default().iter().enumerate();
@@ -98,7 +102,7 @@ impl Column {
 /// The columns of a table, apart from `file` and `error`, which every table has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schema {
-    /// The postprocessor's columns.
+    /// The columns of the model's results.
     pub columns: Vec<Column>,
     /// The columns that are copied from the dataset. Their values are in a record of their own.
     pub kept: Vec<KeptColumn>,
@@ -115,7 +119,7 @@ pub(crate) enum Field<'a> {
 }
 
 impl Schema {
-    /// Creates a schema without kept columns.
+    /// Creates a schema without columns that are copied from the dataset.
     pub fn new(columns: Vec<Column>) -> Schema {
         Schema { columns, ..Schema::default() }
     }
@@ -159,7 +163,7 @@ impl Schema {
         })
     }
 
-    /// Drops all but the scalar columns, which make up `JOB.csv`.
+    /// Drops all but the scalar columns, which make up `JOB.csv`, the job's result file in SDFS.
     pub fn scalars(mut self) -> Schema {
         self.columns.retain(|column| column.kind.is_scalar());
         self

@@ -1,4 +1,8 @@
 //! Encodes rows as CSV and as JSON.
+//!
+//! *Kept* columns are the columns that `--keep` copies from the dataset to the output. A *ranking*
+//! is a list of the best classes. CSV gives numbered columns to all ranks but the first, which has
+//! scalar columns of its own.
 
 use std::borrow::Cow;
 

@@ -75,7 +75,7 @@ impl TableLayout {
     /// Checks that `format` can hold `schema`.
     ///
     /// # Errors
-    /// CSV holds only scalars and rankings.
+    /// CSV holds only scalars and top-k rankings.
     pub fn new(format: TableFormat, schema: Schema) -> Result<TableLayout, TableError> {
         let mut columns = schema.columns.iter();
         match columns.find(|column| !column.kind.is_scalar() && column.rank_fields().is_none()) {
@@ -92,7 +92,8 @@ impl TableLayout {
         self.format
     }
 
-    /// Returns the layout of `JOB.csv`: the scalar columns of `schema`, as CSV.
+    /// Returns the layout of `JOB.csv`, a job's result file in SDFS: the scalar columns of
+    /// `schema`, as CSV.
     pub fn plain_csv(schema: Schema) -> TableLayout {
         TableLayout { format: TableFormat::Csv, schema: schema.scalars() }
     }
@@ -134,7 +135,8 @@ impl<W: Write> TableWriter<W> {
         TableWriter { output, schema, encoder, buffer, rows: 0, errors: 0 }
     }
 
-    /// Begins a Parquet table whose first four bytes are followed by `preamble`.
+    /// Begins a Parquet table whose four magic bytes are followed by `preamble`, which Parquet
+    /// readers skip.
     pub fn with_preamble(
         output: W,
         schema: Schema,
@@ -149,7 +151,7 @@ impl<W: Write> TableWriter<W> {
         writer
     }
 
-    /// Appends a row, with its kept values.
+    /// Appends a row, with the values that `--keep` copies from the dataset.
     ///
     /// # Errors
     /// The output fails, or a row does not have the table's schema. With Parquet, a later call may

@@ -38,6 +38,7 @@ impl Module for LeNet {
     fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
         // Max pooling and ReLU commute, and pooling first leaves ReLU a quarter of the work.
         let pool = |activations: Tensor| pool_pairs(&pool_pairs(&activations, 2)?, 3)?.f_relu();
+        // The arguments of `convolve` are the input, the stride and the padding.
         let activations = pool(self.conv1.convolve(images, 1, 2)?)?;
         let activations = pool(self.conv2.convolve(&activations, 1, 0)?)?;
         let hidden = self.fc1.linear(&activations.f_flatten(1, -1)?)?.f_relu()?;
@@ -53,6 +54,7 @@ impl Module for LeNet {
     }
 
     fn useful_threads(&self, images: usize) -> usize {
+        // LeNet is so small that waking a thread pays only for four images or more.
         (images / 4).max(1)
     }
 }

@@ -54,6 +54,7 @@ impl Bottleneck {
     }
 
     fn forward(&self, activations: Tensor) -> Result<Tensor, TchError> {
+        // The arguments of `convolve` are the input, the stride and the padding.
         let inner = self.reduce.convolve(&activations, 1, 0)?.f_relu_()?;
         let inner = self.spatial.convolve(&inner, self.stride, 1)?.f_relu_()?;
         let mut sum = self.expand.convolve(&inner, 1, 0)?;
@@ -94,6 +95,7 @@ impl ResNet50 {
 impl Module for ResNet50 {
     fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
         let activations = self.stem.convolve(&channels_last(images)?, 2, 3)?;
+        // A 3 x 3 kernel with stride 2, padding 1 and dilation 1.
         let mut activations = activations.f_max_pool2d(3, 2, 1, 1, false)?.f_relu_()?;
         for block in &self.blocks {
             activations = block.forward(activations)?;

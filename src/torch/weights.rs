@@ -16,7 +16,7 @@ use crate::torch_error;
 /// need.
 const IGNORED_SUFFIX: &str = ".num_batches_tracked";
 
-/// The tensors of a weights file that have not been taken yet.
+/// The tensors of a weights file that no layer of the model has loaded yet.
 pub(super) struct Weights<'a> {
     tensors: BTreeMap<String, TensorView<'a>>,
     /// The data type and the device used for inference.
@@ -33,6 +33,7 @@ impl<'a> Weights<'a> {
         bytes: &'a [u8],
         target: (Kind, Device),
     ) -> Result<Weights<'a>, WeightsError> {
+        // This is the signature of a ZIP archive, in which `torch.save` stores its pickle.
         if bytes.starts_with(b"PK\x03\x04") {
             return Err(WeightsError::Pickle);
         }
@@ -85,7 +86,7 @@ impl<'a> Weights<'a> {
         moved.map_err(torch_error)
     }
 
-    /// Checks that every tensor was taken.
+    /// Fails if the file has a tensor that no layer of the model has loaded.
     pub(super) fn finish(self) -> Result<(), WeightsError> {
         if let Some(name) = self.tensors.into_keys().next() {
             return Err(WeightsError::UnknownTensor(name));

@@ -90,7 +90,7 @@ fn handshake(
     Ok(channel)
 }
 
-/// Opens blob transfer connections to nodes, directly or through a relay.
+/// Opens connections to nodes for transferring file contents (blobs), directly or through a relay.
 ///
 /// A client behind a tunnel, a forwarded port or a firewall reaches some nodes only through the
 /// node that it is attached to, which then acts as a relay.
@@ -119,7 +119,8 @@ impl Dialer {
         Dialer { keyring, relay_addr: None, relayed_since: Arc::default() }
     }
 
-    /// Opens a blob transfer connection to `addr`. `timeout` applies to each later read and write.
+    /// Opens a connection to `addr` for transferring file contents. `timeout` applies to each later
+    /// read and write.
     ///
     /// # Errors
     ///
@@ -174,6 +175,7 @@ impl Dialer {
         let connect_timeout = 2 * CONNECT_TIMEOUT;
         let mut relay =
             dial(relay_addr, Purpose::Relay(addr), keyring, connect_timeout, connect_timeout)?;
+        // The relay sends an empty message once it has connected, and then forwards raw bytes.
         let () = read_message(&mut relay)?;
         let stream = relay.stream().try_clone()?;
         handshake(stream, addr, purpose, keyring, CONNECT_TIMEOUT, timeout)

@@ -3,6 +3,8 @@
 //!
 //! Each blob is read from one node. If that node fails or sends corrupt data, the download restarts
 //! at the next replica. After a digest mismatch, the node is asked to verify its replica.
+//!
+//! A *blob* is the contents of one version of an SDFS file.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -104,7 +106,7 @@ impl PullSink for Vec<Vec<u8>> {
     }
 }
 
-/// Why a blob could not be read.
+/// Why a file's contents could not be read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PullError {
     /// There was no replica to read from.
@@ -133,7 +135,8 @@ pub struct Pulled<E> {
     pub sink_error: Option<E>,
 }
 
-/// Downloads blobs with failover between replicas, and caches connections for reuse.
+/// Downloads file contents (blobs) with failover between replicas, and caches connections for
+/// reuse.
 pub struct Puller {
     dialer: Dialer,
     /// The id of this node, which is never chosen as a source. `None` for a client.
@@ -235,6 +238,7 @@ impl Puller {
             match channel.wait_readable(Some(READ_TIMEOUT)) {
                 Ok(true) => return Ok(channel),
                 Err(error) if error.kind() == ErrorKind::TimedOut => return Err(error.into()),
+                // The node has closed the cached connection, so open a new connection.
                 Ok(false) | Err(_) => {}
             }
         }

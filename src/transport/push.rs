@@ -5,6 +5,9 @@
 //! Targets downstream of it that have not replied are sent everything again, so the sender needs no
 //! state besides the blobs. The sans-I/O state machine [`Push`] makes these decisions, and is
 //! shared with the simulator.
+//!
+//! A *blob* is the contents of one version of an SDFS file. A *push* uploads blobs to several
+//! nodes, its *targets*. Failpoints are deliberate bugs that only the simulator enables.
 
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
@@ -19,13 +22,13 @@ use socket2::SockRef;
 use crate::Dialer;
 use crate::secure::Channel;
 
-/// A target is considered failed if it accepts no data for this long, or acknowledges none. The
-/// kernel enforces the latter (`TCP_USER_TIMEOUT`).
+/// A receiving node is considered failed if it accepts no data for this long, or acknowledges none.
+/// The kernel enforces the latter (`TCP_USER_TIMEOUT`).
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which a sender checks whether its last bytes were acknowledged, and whether the push
 /// was cancelled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Base time that a target may be silent while it syncs its disk.
+/// Base time that a receiving node may be silent while it syncs its disk.
 const SYNC_TIME: Duration = Duration::from_secs(3);
 /// Slowest sync rate that is tolerated, in bytes per second.
 const SYNC_RATE_MIN: u64 = 32 << 20;
@@ -33,7 +36,7 @@ const SYNC_TIME_PER_FILE: Duration = Duration::from_millis(5);
 /// How long to wait for the error message of a target that has stopped reading.
 const ERROR_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The nodes that a push may replicate to.
+/// The nodes that may store replicas of an upload.
 #[derive(Clone, Copy, Debug)]
 pub struct Targets<'a> {
     /// The candidates, in order of preference.
@@ -42,7 +45,7 @@ pub struct Targets<'a> {
     pub replicas: usize,
 }
 
-/// The route of one connection of a push.
+/// The route of one upload connection: each node stores the data and forwards it to the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
     /// The target to connect to.
@@ -53,7 +56,8 @@ pub struct Chain {
     pub replicas: usize,
 }
 
-/// The replication state of one push. Targets are identified by their index in the request.
+/// The replication state of one upload. The receiving nodes, or targets, are identified by their
+/// index in the request.
 #[derive(Clone, Debug)]
 pub struct Push {
     /// The index and address of each target that has not replied yet. Spares come last.
@@ -87,7 +91,8 @@ impl Push {
         self.replicas == 0 || self.pending.is_empty()
     }
 
-    /// Starts a new chain, or returns `None` if the push is done.
+    /// Returns the route through the nodes that have not replied yet, or `None` if the upload is
+    /// done.
     pub fn start_chain(&mut self) -> Option<Chain> {
         if self.is_done() {
             return None;
@@ -126,7 +131,8 @@ impl Push {
     }
 }
 
-/// A source of blobs that can be read repeatedly, even while they are still arriving.
+/// A source of file contents (blobs) that can be read repeatedly, even while they are still
+/// arriving.
 pub trait BlobSource {
     /// The error of a failed read.
     type Error;
@@ -150,7 +156,7 @@ pub enum StreamError<E> {
     Sink(#[from] WireError),
 }
 
-/// Why a target did not store the blobs.
+/// Why a node did not store the uploaded files.
 #[derive(Debug, thiserror::Error)]
 pub enum TargetError {
     /// The target, or the node that forwarded to it, sent this diagnostic.
@@ -296,6 +302,7 @@ fn receive(
         match channel.wait_readable(Some(POLL_INTERVAL)) {
             Ok(_) => last_activity = Instant::now(),
             Err(error) if error.kind() != ErrorKind::TimedOut => return Err(error.into()),
+            // Data is still in transit, so the target cannot have replied yet.
             Err(_) if channel.unacknowledged_bytes() > 0 => {
                 last_activity = Instant::now();
                 continue;

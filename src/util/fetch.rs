@@ -114,10 +114,12 @@ fn run(python: &Path, component: Component) -> io::Result<Result<Fetch, FetchErr
     // Python would prefer a package `dlc` in the working directory.
     command.args(["-m", "dlc.fetch", component.name()]).current_dir("/");
     let _child = TiedChild::spawn(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))?;
+    // Close this process's write ends of the pipes, so that reading ends when the child exits.
     drop(command);
     let mut last_line = format!("fetching {} was interrupted", component.name());
     for line in BufReader::new(messages).lines() {
         last_line = line?;
+        // A line that begins with "cannot" is an error message, not progress.
         if !last_line.starts_with("cannot ") {
             log::info!("{last_line}");
             record(component, Ok(Fetch::Running(last_line.clone())));

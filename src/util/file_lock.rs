@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
-/// Time after its last renewal at which a lease expires. It allows for clock skew, and for the
-/// attribute caching of network file systems.
+/// Time after its last renewal at which a lease file, the substitute for `flock`, expires. It
+/// allows for clock skew, and for the attribute caching of network file systems.
 const LEASE_TIME: Duration = Duration::from_secs(90);
 
 /// An exclusive lock between processes, which is released on drop or when the process ends.

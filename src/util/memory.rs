@@ -28,6 +28,7 @@ pub fn oom_kill_count() -> u64 {
 }
 
 fn available_under(root: &Path) -> Option<u64> {
+    // `/proc/meminfo` counts in KiB.
     let mut free = read_number(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
     let own_cgroups = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     for [name, mount_point, limit, used] in CGROUP_LAYOUTS {

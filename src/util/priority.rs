@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub enum Priority {
     /// Latency-sensitive threads. Every thread starts at this priority.
     Responsive,
-    /// Low-priority threads, such as the scrubber. Repairs are throttled by duty cycle instead.
+    /// Low-priority threads, such as the thread that checks stored replicas for corruption. Threads
+    /// that repair replicas are throttled with pauses instead.
     Background,
     /// CPU-bound threads.
     Compute,

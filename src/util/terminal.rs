@@ -19,8 +19,9 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::stdio::{stdin, stdout};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// Maximum bytes of buffered log lines. The editor does not redraw while it lists completions, so
-/// beyond this limit the buffer goes to stderr even though that garbles the input line.
+/// Maximum bytes of buffered log lines. The console's line editor does not redraw while it lists
+/// completions, so beyond this limit the buffer goes to stderr even though that garbles the input
+/// line.
 const BUFFERED_LOG_MAX: usize = 1 << 20;
 
 /// A log message is suppressed if it repeats within this interval.

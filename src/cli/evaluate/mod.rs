@@ -124,6 +124,7 @@ fn print_json(
         "mistakes": evaluation.mistakes.iter().map(mistake_json).collect::<Value>(),
     });
     let mut unclosed = fields.to_string();
+    // Remove the closing brace, so that the matrix can follow as one more field.
     unclosed.pop();
     print(unclosed + ",\"confusion\":[")?;
     for (index, class) in evaluation.classes.iter().enumerate() {

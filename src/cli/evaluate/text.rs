@@ -50,7 +50,8 @@ pub(super) fn matrix(evaluation: &Evaluation) -> String {
 }
 
 /// Renders the confusion matrix within `width` characters, or returns `None` if it cannot fit.
-/// Column titles are shortened as needed, because the row titles repeat them in the same order.
+/// Column titles are shortened as needed, down to three characters, because the row titles repeat
+/// them in the same order.
 fn fit_matrix(evaluation: &Evaluation, width: usize) -> Option<String> {
     if evaluation.classes.len() > CLASSES_SHOWN_MAX {
         return None;

@@ -8,6 +8,10 @@
 //!
 //! A node *shares* a directory if it may read the files there in place (`node --share`). A local
 //! list or local images that no node shares are uploaded with the job.
+//!
+//! A *list* is a file of paths or URLs of images, and a *shard* is a tar or Parquet file that
+//! contains images. A *lasting* node belongs to a running cluster. A *temporary* node was started
+//! for this command, so it has no uploaded datasets, and shares the dataset's directory.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read};
@@ -30,7 +34,7 @@ use dlc_util::terminal::notice;
 use crate::error::Failure;
 use crate::{CommandError, NodeKind};
 
-/// The dataset that is a list on standard input.
+/// The DATASET argument that means a list of paths or URLs on standard input.
 pub(super) const STDIN: &str = "-";
 
 /// Why a local path cannot be the dataset of a job. Paths are as the user typed them.
@@ -59,16 +63,16 @@ pub enum LocalDatasetError {
     /// The dataset's table of true labels is unusable.
     #[error(transparent)]
     Labels(#[from] dlc_source::LabelsError),
-    /// The directory has entries, but neither images nor shards.
+    /// The directory has entries, but neither images nor tar or Parquet files.
     #[error("there are no images in {0}: name a directory that has images or shards, or a list")]
     NoImages(String),
-    /// No file matches the glob or the name of the shard.
+    /// No file matches the glob or the name of the tar, Parquet or list file.
     #[error("no file matches {0}")]
     NoMatch(String),
-    /// A list that must be uploaded cannot be read.
+    /// A list of paths or URLs must be uploaded for the job, but cannot be read.
     #[error("cannot read the list {0}: {1}")]
     ReadList(String, io::Error),
-    /// A list that must be uploaded exceeds the size limit.
+    /// A list of paths or URLs must be uploaded for the job, but exceeds the size limit.
     #[error(
         "the list {0} exceeds {limit} MiB, so the nodes must read it in place: put it below a share",
         limit = UPLOADED_BYTES_MAX >> 20
@@ -117,7 +121,8 @@ fn quote(word: &str) -> String {
 pub(crate) struct Dataset {
     /// The dataset's name, absolute path or S3 address.
     pub(crate) name: String,
-    /// The list or the images to upload with the job, if no node can read them in place.
+    /// The list of paths or URLs, or the images, to upload with the job, if no node can read them
+    /// in place.
     pub(crate) unshared: Option<Unshared>,
 }
 
@@ -198,7 +203,8 @@ fn read_list(path: &str, selection: &Selection) -> Result<Dataset, LocalDatasetE
     let list = read_limited(path, File::open(path), selection)?;
     let (directory, name) = split(path);
     // A link in a stranger's dataset may lead to any of the user's files, and any text passes for a
-    // list. The cache of Hugging Face consists of links, so a Parquet file may be anywhere.
+    // list. The cache of Hugging Face consists of links, so a Parquet file may be anywhere. `PAR1`
+    // is Parquet's magic number.
     let target = std::fs::canonicalize(path)
         .map_err(|cause| LocalDatasetError::ReadList(path.into(), cause))?;
     let is_parquet = selection.format() == Format::Parquet && list.starts_with(b"PAR1");
@@ -246,6 +252,7 @@ fn read_entries(file: impl Read, selection: &Selection) -> io::Result<Vec<u8>> {
             Ok(line) if has_lines && !line.is_empty() && !list.starts_with(b"PAR1") => {
                 entries += u64::from(line.contains(char::is_alphanumeric));
             }
+            // The file has ended, or its format cannot be cut at a line.
             _ => return file.read_to_end(&mut list).map(|_| list),
         }
     }
@@ -269,6 +276,7 @@ fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<Strin
     if !is_path && !is_in_bucket(dataset) && node == NodeKind::Lasting {
         let is_local = || exists(dataset) || glob.is_some() && has_match(&directory, glob);
         match jobs::check_dataset(client, dataset) {
+            // The cluster stores nothing under this name, so go on with the local path.
             Err(ClientError::Refused(Refusal::NoInputs(_))) if is_local() => {}
             Ok(()) if is_local() => {
                 notice(&format!(

@@ -1,5 +1,9 @@
 //! `infer --out DIR/`: the cluster writes the rows to a *destination*, which is a directory or a
 //! prefix in a bucket, as Parquet files (*parts*).
+//!
+//! A job *opens* its destination by checking any table that is there and taking its lease, the
+//! exclusive right to change its files. A *lasting* node belongs to a running cluster, whereas a
+//! *temporary* node ends with this command.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,8 +21,8 @@ use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::report::ReportFile;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, summary, wait};
 
-/// How long `--detach` waits to learn whether the destination is refused. This is long enough to
-/// see another job renew its lease on the destination.
+/// How long `--detach` waits to learn whether the job may write to the directory of `--out`. This
+/// is long enough to see another job renew its exclusive lease on that directory.
 const OPENING_TIME_MAX: Duration = Duration::from_secs(8);
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
@@ -28,7 +32,7 @@ pub(super) fn is_destination(out: &str) -> bool {
 }
 
 /// Returns the absolute forms of `out`. The first keeps its symbolic links if possible, because
-/// they may lead elsewhere on the nodes.
+/// they may lead elsewhere on the nodes. The last has its links resolved.
 pub(super) fn roots(out: &str) -> Result<Vec<String>, UsageError> {
     let invalid = || UsageError::InvalidDestination(out.into());
     if is_in_bucket(out) {
@@ -45,7 +49,8 @@ pub(super) fn roots(out: &str) -> Result<Vec<String>, UsageError> {
     if roots.is_empty() { Err(invalid()) } else { Ok(roots) }
 }
 
-/// Returns the form of `out` to which a node may write.
+/// Returns `out` as an absolute path or S3 address to which some node may write. A path is tried
+/// first with its symbolic links, and then with the links resolved.
 pub(super) fn resolve(client: &mut Client, out: &str) -> Result<String, CommandError> {
     let roots = roots(out)?;
     for root in &roots {
@@ -57,8 +62,8 @@ pub(super) fn resolve(client: &mut Client, out: &str) -> Result<String, CommandE
     Err(ClientError::Refused(Refusal::NotWritable(roots[0].clone())).into())
 }
 
-/// Waits until `job` has opened its destination, for at most [`OPENING_TIME_MAX`]. A timeout is not
-/// an error.
+/// Waits until a node has accepted the output directory of `job`, for at most [`OPENING_TIME_MAX`].
+/// A timeout is not an error.
 pub(super) fn await_opening(client: &mut Client, job: JobId) -> Result<(), CommandError> {
     let deadline = Instant::now() + OPENING_TIME_MAX;
     loop {
@@ -118,15 +123,16 @@ pub(super) fn wait_for_parts(
         verdict = Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into());
     }
     let text = summary::of_parts(&ended, out, seconds);
-    // In these cases the text does not reach the user on standard output.
+    // Print the summary on standard error if the command ends with an error instead of its text, or
+    // if Python reads standard output.
     if verdict.is_err() || parent::is_program() {
         notice(&text);
     }
     wait::finish(verdict.map(|()| text), json, caller)
 }
 
-/// Cancels the job of a temporary node, and waits until its rows are written. Errors are ignored,
-/// because the next run computes any missing rows.
+/// Cancels the job of a node that ends with this command, and waits until its rows are written.
+/// Errors are ignored, because the next run computes any missing rows.
 fn cancel(client: &mut Client, job: JobId) {
     let _ = client.change(JobCommand::Control { job, control: JobControl::Cancel });
     let _ = jobs::await_summary(client, job);
@@ -135,7 +141,7 @@ fn cancel(client: &mut Client, job: JobId) {
 /// Why `infer --out DIR/` has not written a result for each input.
 #[derive(Debug, thiserror::Error)]
 enum DestinationError {
-    /// A job has written its parts, with error rows.
+    /// A job has written its table, but some of the rows are errors.
     #[error(
         "{out} has {} for this dataset: see the column `error`. The same command tries those inputs \
          again, except for broken images that have not changed", counted(*.errors, "error row")
@@ -147,7 +153,8 @@ enum DestinationError {
          `cancel {job}` cancels it"
     )]
     JobLeftWriting { job: JobId, out: String },
-    /// The user has interrupted `infer --out DIR/`, whose job ends with its temporary node.
+    /// The user has interrupted `infer --out DIR/`, whose job ends with the node that was started
+    /// just for this command.
     #[error("interrupted: {out} keeps the rows that were written, and the same command continues")]
     JobSuspended { out: String },
 }

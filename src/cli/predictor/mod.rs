@@ -1,4 +1,5 @@
-//! The two hidden commands behind Python's `dlc.Predictor`.
+//! The two hidden commands behind Python's `dlc.Predictor`, which runs a model inside Ray, Daft or
+//! Spark. The driver and the workers below are processes of those engines.
 //!
 //! | command | where | purpose |
 //! |---|---|---|
@@ -6,7 +7,7 @@
 //! | `dlc predict` | each worker | receives that file, and then turns batches of images into rows |
 //!
 //! Python does not look into the file. `src/python/dlc/_subprocess.py` is the other end of the
-//! socket.
+//! socket over which `dlc predict` receives its requests.
 
 mod pack;
 mod package;
@@ -28,7 +29,7 @@ fn loader(device: Device) -> Result<ModelLoader, PredictorError> {
     Ok(ModelLoader::new(device, &programs)?)
 }
 
-/// Why a predictor cannot be packed, or cannot go on.
+/// Why the model file of a `dlc.Predictor` cannot be written, or its process cannot compute rows.
 #[derive(Debug, thiserror::Error)]
 enum PredictorError {
     #[error("model {0}: {1}")]

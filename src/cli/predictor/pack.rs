@@ -40,8 +40,8 @@ enum NotImported {
 }
 
 impl PackArguments {
-    /// Packs models that need no node. Returns `None` if only a node can resolve one of their
-    /// names.
+    /// Writes the model file for a `dlc.Predictor` from local files or Hugging Face, without a
+    /// node. Returns `None` if only a node can resolve one of their names.
     pub fn pack_imported(&self) -> Option<Result<CommandOutput, CommandError>> {
         let names = self.options.models(&self.model);
         let found = names.find(&self.options.request(), |name, _, request| {
@@ -54,6 +54,7 @@ impl PackArguments {
         }
     }
 
+    /// Writes the model file for a `dlc.Predictor` from models that it downloads from the cluster.
     pub(crate) fn pack_published(
         &self,
         client: &mut Client,
@@ -101,6 +102,7 @@ fn try_model(package: &Package) -> Result<Option<u32>, PredictorError> {
     if !embedding::is_included(&spec.output) || manifest.input.has_variable_size() {
         return Ok(declared);
     }
+    // A gray image of 64 x 64 pixels, in the PGM format.
     let gray = [b"P5 64 64 255\n", &[128; 64 * 64][..]].concat();
     let rows = predictor.predict(&[gray], spec).map_err(failed)?;
     Ok(embedding::length(&spec.output, &rows[0].outcome).or(declared))

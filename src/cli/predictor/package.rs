@@ -1,4 +1,8 @@
 //! A model with the options of its rows, as a series of [frames](crate::frames).
+//!
+//! `dlc models pack` writes this file, and Python's `dlc.Predictor` carries it to the workers of
+//! Ray, Daft or Spark. A frame is a byte string with a length prefix. The same release always reads
+//! its own files, so any frame that does not parse is reported as coming from another release.
 
 use std::io::{self, Read, Write};
 
@@ -12,7 +16,7 @@ use dlc_table::Schema;
 use super::PredictorError;
 use crate::frames::{read_frame, write_frame};
 
-/// All that a worker needs to compute rows.
+/// All that a `dlc.Predictor` in a worker of Ray, Daft or Spark needs to compute rows.
 pub(super) struct Package {
     pub(super) manifest: Manifest,
     pub(super) spec: RowSpec,

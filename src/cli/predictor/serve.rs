@@ -1,7 +1,9 @@
-//! `dlc predict`: computes rows for its parent, over the socket that is its standard input.
+//! `dlc predict`: computes rows for its parent, a Python process with a `dlc.Predictor`, over the
+//! socket that is its standard input.
 //!
-//! The parent sends a [`Package`], and then requests. A request is a frame with one letter per
-//! image, and a frame for each of those. The response is one frame with an Arrow stream.
+//! The parent sends a [`Package`] with the model, and then requests. A *frame* is a byte string
+//! with a length prefix. A request is a frame with one letter per image, and a frame for each of
+//! those. The response is one frame with an Arrow stream.
 //!
 //! | letter | its frame |
 //! |---|---|
@@ -50,7 +52,7 @@ pub struct ServeArguments {
 }
 
 impl ServeArguments {
-    /// Serves until the parent ends, closes the socket, or leaves it idle.
+    /// Serves requests until the parent Python process ends, closes the socket, or leaves it idle.
     ///
     /// # Errors
     /// The device or the model cannot be used, or the socket fails within a request.
@@ -78,6 +80,7 @@ fn serve(device: Device) -> Result<(), PredictorError> {
     socket.set_read_timeout(Some(IDLE_TIME_MAX))?;
     while has_request(&mut input) {
         let rows = predictor.predict(&read_request(&mut input)?, &spec).map_err(failed)?;
+        // `--isolated` applies only to the first request.
         decoder::set_isolated(false);
         for warning in rows.iter().filter_map(|row| row.warning) {
             if warnings.insert(warning.to_string()) {

@@ -13,6 +13,10 @@
 //!
 //! The directory may be on NFS. This module therefore uses no locks, and always lists the directory
 //! before it opens a file, because an NFS client caches failed lookups.
+//!
+//! A *task* is one of the processes that `srun` starts for a job *step*. The leader runs the
+//! command. The other tasks, its workers, keep a TCP connection to its *lifeline* address, which
+//! breaks when it exits.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -31,9 +35,11 @@ use super::{SlurmError, Task};
 use crate::temporary_node::Invitation;
 
 const ENDED: &str = "ended";
-/// How long a meeting's directory may stay unchanged before another meeting's leader removes it.
+/// How long the directory in which Slurm tasks have met may stay unchanged before a later command
+/// removes it.
 const STALE_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Maximum number of attempts to enter a meeting, whose directory other tasks may remove meanwhile.
+/// Maximum number of attempts to register in the Slurm tasks' common directory, which other tasks
+/// may remove meanwhile.
 const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -49,7 +55,7 @@ pub(super) enum State {
     Ended,
 }
 
-/// One task's handle on a meeting.
+/// One Slurm task's handle on the directory in which the tasks of a command elect their leader.
 #[derive(Clone)]
 pub(super) struct Meeting {
     parent: PathBuf,
@@ -76,7 +82,7 @@ fn numbers(names: &BTreeSet<String>, prefix: &str) -> BTreeSet<u32> {
 }
 
 impl Meeting {
-    /// Enters the meeting of `task` below `parent`.
+    /// Registers `task` in the directory below `parent` that all Slurm tasks with its command use.
     pub(super) fn attend(parent: &Path, task: &Task) -> Result<Meeting, SlurmError> {
         let mut entered = enter(parent, task);
         for _ in 1..ATTEMPTS_MAX {
@@ -104,6 +110,7 @@ impl Meeting {
             return Ok(State::Open);
         };
         let lifeline = self.read(&format!("leader-{term}"))?;
+        // A leader's file disappears only when the command has ended.
         Ok(lifeline.map_or(State::Ended, |lifeline| State::Led { term, lifeline }))
     }
 
@@ -179,8 +186,8 @@ impl Meeting {
         }
     }
 
-    /// Removes the meetings of this job from before it was requeued, and all meetings older than
-    /// [`STALE_AFTER`].
+    /// Removes the directories that this Slurm job used before it was requeued, and those of any
+    /// job that are older than [`STALE_AFTER`].
     fn remove_stale_meetings(&self) {
         for name in names(&self.parent).unwrap_or_default() {
             let rest = name.strip_prefix(&format!("job-{}-", self.task.job));

@@ -28,7 +28,7 @@ use self::meeting::{Meeting, State};
 use crate::command::Command;
 use crate::temporary_node::{Cluster, Invitation, TemporaryNode, TemporaryNodeError};
 
-/// How long an interrupted worker waits for its leader to end.
+/// How long an interrupted Slurm task keeps its node alive for the task that runs the command.
 const CLOSING_GRACE: Duration = Duration::from_secs(5);
 /// How long the other tasks wait for task 0 to become the leader. Users expect the output there.
 const FIRST_TASK_GRACE: Duration = Duration::from_secs(2);
@@ -39,10 +39,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// the connection breaks after ten intervals.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The meeting that this process leads. It is global, because a signal must be able to end it.
+/// The directory in which the Slurm tasks meet, if this process is their leader. It is global, so
+/// that the end of the command can be recorded there on a signal.
 static LED_MEETING: Mutex<Option<Meeting>> = Mutex::new(None);
 
-/// Why a task cannot take part.
+/// Why a Slurm task cannot take part in running the command.
 #[derive(Debug, thiserror::Error)]
 pub enum SlurmError {
     /// The user has no cache directory.
@@ -50,13 +51,14 @@ pub enum SlurmError {
         "the tasks of this step have no place to meet: set XDG_CACHE_HOME to a shared directory"
     )]
     NoCache,
-    /// The meeting directory is unusable, or belongs to another user.
+    /// The directory in which the Slurm tasks find each other is unusable, or belongs to another
+    /// user.
     #[error(
         "the tasks of this step cannot meet in {path}: {cause}. Set XDG_CACHE_HOME to a directory of \
          yours that all machines share"
     )]
     Meeting {
-        /// The directory of all meetings.
+        /// The directory that has a subdirectory for each command.
         path: PathBuf,
         /// The underlying error.
         cause: io::Error,
@@ -79,13 +81,13 @@ pub enum SlurmError {
 }
 
 impl SlurmError {
-    /// Returns the exit status for `dlc`.
+    /// Returns the exit status for `dlc`: 130 after a signal, as shells report Ctrl-C, or else 1.
     pub fn exit_status(&self) -> u8 {
         if let SlurmError::Interrupted = self { 130 } else { 1 }
     }
 }
 
-/// This process as one of several tasks of a job step.
+/// This process as one of several tasks of a Slurm job step.
 #[derive(Clone, Debug)]
 pub struct Task {
     job: u64,
@@ -97,7 +99,7 @@ pub struct Task {
     count: u32,
 }
 
-/// The right to run the command. Dropping it ends the workers.
+/// The right to run the command. Dropping it ends the other Slurm tasks of the command.
 pub struct Leadership {
     _lifelines: TcpListener,
 }
@@ -118,7 +120,8 @@ pub struct Leader {
     pub client: Client,
 }
 
-/// Records that the command has ended, if this process leads. Call it before an exit on a signal.
+/// Tells the other Slurm tasks that the command has ended, if this process runs it for them. Call
+/// it before an exit on a signal.
 pub fn end_meeting() {
     if let Some(meeting) = LED_MEETING.lock().take() {
         meeting.end();
@@ -171,6 +174,7 @@ impl Task {
                     self.work(&meeting, current, lifeline, command, &interruptible)?;
                     term = current + 1;
                 }
+                // The leader has died, and a second run would repeat the rows on the output stream.
                 State::Led { .. } if !command.writes_table_to_file() => {
                     meeting.end();
                     return Err(SlurmError::LeaderKilled);
@@ -240,7 +244,7 @@ impl Task {
         Ok(connected.ok())
     }
 
-    /// Runs a node in the leader's cluster until the lifeline breaks.
+    /// Runs a node in the leader's cluster until `lifeline`, the connection to the leader, breaks.
     fn work(
         &self,
         meeting: &Meeting,
@@ -295,15 +299,17 @@ impl Task {
 
 /// Waits for up to [`POLL_PERIOD`], and returns whether the leader is still there.
 fn is_intact(lifeline: &mut TcpStream) -> bool {
+    // The leader never sends anything, so a successful read means that it has closed the socket.
     let Err(error) = lifeline.read(&mut [0]) else { return false };
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
-/// Lets the node of an interrupted worker write the rows that it holds.
+/// Lets the node of an interrupted Slurm task write the rows that it has in memory.
 fn store_rows(client: &mut Client, lifeline: &mut TcpStream) {
     // If the node has got the signal too, it may have stored its rows and exited already.
     let _ = client.request(NodeRequest::PrepareStop);
-    // Usually the leader is interrupted too, and needs this node's vote to close the table.
+    // Usually the leader is interrupted too, and needs this node's Raft vote to finish the output
+    // table.
     let deadline = Instant::now() + CLOSING_GRACE;
     while is_intact(lifeline) && Instant::now() < deadline {}
 }
@@ -312,6 +318,7 @@ fn store_rows(client: &mut Client, lifeline: &mut TcpStream) {
 /// the source address of the route to its own host name, of the route to `srun`, or of the default
 /// route.
 fn reachable_ip() -> IpAddr {
+    // Only routes are looked up, so the port (9, the discard service) does not matter.
     let mut named: Vec<SocketAddr> =
         (host_name().as_str(), 9).to_socket_addrs().into_iter().flatten().collect();
     named.sort_by_key(SocketAddr::is_ipv6);

@@ -7,7 +7,7 @@ use dlc_protocol::client::{MemberInfo, Role};
 use dlc_protocol::types::{MemberState, NodeId, WallTime};
 use serde::Serialize;
 
-/// How long a member that has gone is still shown, unless it still has a vote.
+/// How long a member that has gone is still shown, unless it is still a Raft voter.
 const DEPARTURE_SHOWN: Duration = Duration::from_secs(3_600);
 
 /// How a member has gone.
@@ -36,7 +36,7 @@ pub(super) struct Health {
 }
 
 impl Health {
-    /// Assesses the cluster's health. `events` are the lines of the node's history, oldest first.
+    /// Assesses the cluster's health. `events` are the lines of the node's event log, oldest first.
     pub(super) fn new(
         members: &[MemberInfo],
         missing_voters: &[NodeId],
@@ -84,6 +84,7 @@ impl Health {
         if self.survives_failure {
             return "The cluster survives the failure of any one node.";
         }
+        // Three voters are the fewest that keep a majority after one failure.
         if self.possible_voters >= 3 {
             return "No failover yet: the next failure can stop the cluster, until enough standbys are ready.";
         }

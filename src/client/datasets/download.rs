@@ -1,7 +1,8 @@
 //! Downloads all files of a dataset to a directory.
 //!
-//! The coordinator lists the files and their replicas. Each of several threads reads its part over
-//! shared connections, because a connection per small file would cost more than the transfer.
+//! The coordinator lists the files and their replicas, one *page* of the list per reply. Each of
+//! several threads reads some of a page's files over shared connections, because a connection per
+//! small file would cost more than the transfer.
 
 use std::collections::HashSet;
 use std::io;
@@ -64,7 +65,8 @@ pub fn download(
     labels.save(directory)
 }
 
-/// Downloads the files of `page`, and returns the position of the next page.
+/// Downloads the files on one `page` of the dataset's file list, and returns the position of the
+/// next page.
 fn download_page(
     client: &mut Client,
     dataset: &str,
@@ -107,7 +109,8 @@ fn is_user_file(entry: &DatasetFile) -> bool {
     entry.located.file.blob.name.role() == FileRole::User
 }
 
-/// Tries each file of `page` once, and returns a result per file.
+/// Tries once to download each file on a `page` of the dataset's file list, and returns a result
+/// per file.
 fn save_all(
     client: &Client,
     directory: &Path,
@@ -198,7 +201,8 @@ impl LabelTable {
         }
     }
 
-    /// Writes the table if the labels would otherwise be lost. Never replaces a file.
+    /// Writes `labels.csv`, unless there are no labels or the subdirectories' names already give
+    /// them. Never replaces a file.
     fn save(self, directory: &Path) -> Result<LabelsFile, ClientError> {
         if !self.has_labels || self.matches_subdirectories {
             return Ok(LabelsFile::NotNeeded);

@@ -51,8 +51,9 @@ struct Candidate {
 }
 
 impl LocalDataset {
-    /// Selects the first `limit` images below `directory`, as a job that reads it in place would.
-    /// Prints what it skips. The default `name` is the last component of `directory`.
+    /// Selects the first `limit` images below `directory`, as a job that reads the directory
+    /// without an upload would. Prints what it skips. The default `name` is the last component of
+    /// `directory`.
     ///
     /// # Errors
     /// The directory cannot be listed or has no images, the name is invalid, or a selected file is
@@ -113,6 +114,7 @@ impl LocalDataset {
         }
         let labels = match Labels::load(Arc::new(Root::local(directory)?)) {
             Err(LabelsError::Unreadable(SourceError::Root(error))) => return Err(error.into()),
+            // Any other problem with `labels.csv` only leaves the dataset without labels.
             labels => labels,
         };
         let mut files = Vec::with_capacity(candidates.len());
@@ -339,7 +341,8 @@ pub enum UnusableFile {
 /// The number of unusable files that a message names.
 const NAMED_FILES_MAX: usize = 10;
 
-/// Formats the first files. Every line starts with a line break.
+/// Formats the first `NAMED_FILES_MAX` files, and counts the rest. Every line starts with a line
+/// break.
 fn list(files: &[UnusableFile]) -> String {
     let lines: String =
         files.iter().take(NAMED_FILES_MAX).map(|file| format!("\n  {file}")).collect();

@@ -1,7 +1,8 @@
 //! Uploads, lists and downloads datasets.
 //!
 //! Where a function takes the name of a dataset, it also takes a
-//! [pattern](dlc_protocol::patterns::Pattern) over the SDFS files.
+//! [pattern](dlc_protocol::patterns::Pattern) over the SDFS files, in which `cat.jpg` means
+//! `cat*.jpg`.
 
 mod download;
 mod local;

@@ -1,4 +1,7 @@
 //! Reads the file list of a dataset or a pattern from the coordinator, in pages.
+//!
+//! A *page* is as much of the list as one reply holds. A name that belongs to no uploaded dataset
+//! is a *pattern* over the SDFS files, in which `cat.jpg` means `cat*.jpg`.
 
 use dlc_protocol::client::{ReadRequest, Reply};
 use dlc_protocol::datasets::DatasetFile;
@@ -7,18 +10,16 @@ use dlc_protocol::types::{FileName, RequestId};
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask};
 
-/// The position of a [`Page`].
+/// A position in a dataset's file list, at which a [`Page`] begins.
 #[derive(Clone, Debug)]
 pub(super) enum Cursor {
-    /// The beginning of an uploaded dataset if there is one, or else of the pattern.
+    /// The beginning of an uploaded dataset if there is one, or else of the SDFS files that match
+    /// the name as a pattern.
     Start,
-    Uploaded {
-        upload: RequestId,
-        offset: usize,
-    },
-    Matching {
-        after: Option<FileName>,
-    },
+    /// An offset in an uploaded dataset. `upload` changes if the dataset is replaced.
+    Uploaded { upload: RequestId, offset: usize },
+    /// The matching SDFS files after this name, or from the first if it is `None`.
+    Matching { after: Option<FileName> },
 }
 
 /// Consecutive files of a dataset. An empty page marks the end of the list.
@@ -32,7 +33,8 @@ pub(super) struct Page {
 }
 
 impl Cursor {
-    /// Reads the page at this position.
+    /// Asks the coordinator for the files of `dataset` from this position on, as many as one reply
+    /// holds.
     pub(super) fn read(&self, client: &mut Client, dataset: &str) -> Result<Page, ClientError> {
         let offset = match self {
             Cursor::Start => 0,

@@ -1,7 +1,9 @@
 //! Uploads local images for one job, as a [temporary dataset](dlc_protocol::datasets).
 //!
-//! The images are listed and read by the same code with which a node reads them in place, so the
-//! job gets the same rows. A file that is not an image gets an error row without being sent.
+//! The cluster deletes such a dataset when its job ends, or if the client stops renewing it before
+//! the job is submitted. The images are listed and read by the same code with which a node reads
+//! them in place, so the job gets the same rows. A file that is not an image gets an error row
+//! without being sent.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -33,7 +35,7 @@ pub enum TemporaryDatasetError {
     /// The directory of the images cannot be listed.
     #[error(transparent)]
     Root(#[from] RootError),
-    /// The selected images in this directory exceed the limit.
+    /// The selected images in this directory exceed the upload limit of 1 GB.
     #[error(
         "no live node shares {0}, and its images exceed the 1 GB that is uploaded for a job: restart \
          the nodes that can read them with `--share DIR`, store them once with `upload_data DIR`, \
@@ -111,7 +113,7 @@ impl TemporaryDataset {
     }
 
     /// Uploads the images, and calls `submit` to create their job. The cluster keeps the images
-    /// until that job ends. After an error, the images expire.
+    /// until that job ends. After an error, it deletes them when a timeout has passed.
     pub(crate) fn upload_for(
         &self,
         client: &mut Client,
@@ -171,7 +173,9 @@ impl TemporaryDataset {
         match FileName::new(&format!("{}/{key}", self.name)) {
             Ok(name) if error.is_none() => NewFile { name, content, truth, original: None },
             _ => {
-                // No relative path begins with a slash, so this name is free.
+                // The file is unreadable, or SDFS cannot hold its name. Store it under a substitute
+                // name, and keep its real path for the row. No relative path begins with a slash,
+                // so this name is free.
                 let name = FileName::new(&format!("{}//{index}", self.name)).expect("a valid name");
                 NewFile { name, content, truth, original: Some(Original { key, error }) }
             }

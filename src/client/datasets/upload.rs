@@ -17,7 +17,7 @@ use super::pages::Cursor;
 use crate::transfer::{self, Content};
 use crate::{Client, ClientError, ask};
 
-/// Target duration of a batch. An interruption loses at most one batch.
+/// Target duration of the upload of one batch of files. An interruption loses at most one batch.
 const BATCH_SECONDS: f64 = 3.0;
 /// Bounds of the size of a batch, which adapts to the measured throughput.
 const BATCH_BYTES_MIN: u64 = 1 << 20;
@@ -49,7 +49,7 @@ pub fn upload(
     let upload = DatasetUpload { name: dataset.name.clone(), id: client.next_request_id() };
     let is_prefixed = !dataset.prefix.is_empty();
     // Register the unfinished dataset before storing its files. Otherwise a job could take its name
-    // for a pattern, and run on only the files stored so far.
+    // for a pattern over SDFS file names, and run on only the files stored so far.
     client.change(DatasetCommand::Begin { upload: upload.clone(), is_prefixed })?;
     let pattern = if is_prefixed { &dataset.prefix } else { dataset.name.as_str() };
     let stored = find_stored(client, pattern)?;
@@ -71,6 +71,7 @@ pub(super) struct NewFile {
     pub(super) name: FileName,
     pub(super) content: Content,
     pub(super) truth: Option<String>,
+    /// The real path and any read error, if this file is stored under a substitute name.
     pub(super) original: Option<Original>,
 }
 
@@ -119,9 +120,10 @@ fn find_stored(client: &mut Client, pattern: &str) -> Result<HashMap<FileName, B
     }
 }
 
-/// Consecutive files that one put and one `Append` cover.
+/// Consecutive files that are stored in SDFS together, and then added to the dataset in one
+/// request.
 struct Batch {
-    /// Each file, and its blob if SDFS already has it.
+    /// Each file, and the id of its content if SDFS already has it.
     files: Vec<(NewFile, Option<BlobId>)>,
     /// The files that SDFS lacks, which must be sent.
     missing: Vec<(FileName, Content)>,

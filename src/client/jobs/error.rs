@@ -40,7 +40,7 @@ pub enum ResultsError {
     /// The job never existed, or its results were deleted.
     #[error("there is no job {0}, or its results were deleted: `ls` lists the result files")]
     NoResults(JobId),
-    /// The coordinator cannot store the job's last rows, or read their names.
+    /// The coordinator cannot store the job's last rows, or read the file names of their inputs.
     #[error(
         "the rows of job {0} are not available yet: `status` shows full disks and missing nodes"
     )]

@@ -18,10 +18,11 @@ use super::POLL_PERIOD_MIN;
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, registry};
 
-/// Maximum number of nodes that are asked which model commits a table has recorded.
+/// Maximum number of nodes that are asked with which Hugging Face commits a table was computed.
 const ASKED_NODES_MAX: usize = 3;
 
-/// Returns the addresses of the members that may write to the destination `root`.
+/// Returns the addresses of the members that may write to `root`, the directory or bucket prefix of
+/// `--out DIR/`.
 ///
 /// # Errors
 /// No member may write there, or the request fails.
@@ -29,15 +30,17 @@ pub fn find_writers(client: &mut Client, root: &str) -> Result<Vec<SocketAddr>, 
     loop {
         match client.request(ReadRequest::Writers(root.into()))? {
             Reply::Writers(addresses) => return Ok(addresses),
-            // A new coordinator waits for its members' reports, but only for a few seconds.
+            // A new coordinator waits for its members to report where they may write, but only for
+            // a few seconds.
             Reply::Pending => std::thread::sleep(POLL_PERIOD_MIN),
             _ => return Err(client.unexpected()),
         }
     }
 }
 
-/// Finds the `models` of a job, and returns the one published model that runs them all. If `sink`
-/// is an existing table, a hub name means the commit with which that table was computed.
+/// Finds the `models` of a job, and returns one model, stored in the cluster, that combines them
+/// all. If `sink` is an existing table, a name on Hugging Face means the commit with which that
+/// table was computed.
 ///
 /// # Errors
 /// As for [`registry::find_for`], or the models cannot be joined.
@@ -50,6 +53,7 @@ pub fn find_model(
     let mut commits = Vec::new();
     if let SinkSpec::Parts(parts) = sink
         && !parts.allowed_changes.contains(&TableChange::Model)
+        // Only a name such as OWNER/NAME can have a commit.
         && models.iter().any(|name| name.contains('/'))
     {
         commits = recorded_commits(client, &parts.root)?;
@@ -61,7 +65,7 @@ pub fn find_model(
     found?.publish(client)
 }
 
-/// Returns the commits of the hub models with which the table at `root` was computed.
+/// Returns the commits of the Hugging Face models with which the table at `root` was computed.
 fn recorded_commits(
     client: &mut Client,
     root: &str,
@@ -73,23 +77,24 @@ fn recorded_commits(
             return Ok(commits);
         }
     }
-    // If no node can read the table, the job's writer says why, or creates the table.
+    // If no node can read the table, go on without commits: the job will report the problem, or
+    // create the table.
     Ok(Vec::new())
 }
 
-/// A reader of the Parquet files (parts) in a job's destination.
+/// A reader of the Parquet files (parts) in the directory of a job's `--out DIR/`.
 pub(super) struct Parts {
     job: JobId,
     root: String,
-    /// The nodes that can read the destination. The first node is used until it fails.
+    /// The nodes that can read the table's directory. The first node is used until it fails.
     nodes: VecDeque<Client>,
-    /// The parts that have not been read yet, oldest first.
+    /// The Parquet files that have not been read yet, oldest first.
     pub(super) files: VecDeque<PartFile>,
 }
 
 impl Parts {
-    /// Lists the parts in `root`. For an ended job, fails unless the parts still match `table`, the
-    /// summary that the job has recorded.
+    /// Lists the Parquet files of the table in `root`. For an ended job, fails unless the files
+    /// still match `table`, the summary that the job has recorded.
     pub(super) fn list(
         client: &mut Client,
         job: JobId,
@@ -111,7 +116,7 @@ impl Parts {
         Ok(Parts { files: files.into(), ..parts })
     }
 
-    /// Downloads and decodes one part.
+    /// Downloads and decodes one Parquet file of the table.
     pub(super) fn read(
         &mut self,
         part: PartFile,
@@ -144,8 +149,8 @@ impl Parts {
     }
 }
 
-/// Decodes the part at `path`, which is in a table or in SDFS, and belongs to a job with this
-/// `output`.
+/// Decodes the Parquet file at `path`, which is in an output directory or in SDFS, and belongs to a
+/// job with this `output`.
 pub(super) fn decode(
     path: &str,
     content: Vec<u8>,
@@ -157,7 +162,7 @@ pub(super) fn decode(
     rows.map_err(|fault| PartError::Unreadable { path: path.into(), fault }.into())
 }
 
-/// Reads a part up to its listed size, or less if it has shrunk.
+/// Reads a Parquet file of the table up to its listed size, or less if it has shrunk.
 fn download(node: &mut Client, root: &str, part: PartFile) -> Result<Vec<u8>, ClientError> {
     let mut content = Vec::new();
     while (content.len() as u64) < part.bytes.min(PART_BYTES_MAX) {
@@ -172,10 +177,10 @@ fn download(node: &mut Client, root: &str, part: PartFile) -> Result<Vec<u8>, Cl
     Ok(content)
 }
 
-/// Why the parts of a job cannot be read.
+/// Why the Parquet files with a job's rows cannot be read.
 #[derive(Debug, thiserror::Error)]
 enum PartError {
-    /// The destination of a job no longer has the parts that it left.
+    /// The output directory no longer has the Parquet files that it had when the job ended.
     #[error(
         "a later run has replaced the rows of job {job} in {root}, or someone has changed its parts: \
          ask for the rows of the latest job, or read the parts directly"
@@ -183,26 +188,27 @@ enum PartError {
     Replaced {
         /// The job.
         job: JobId,
-        /// The job's destination.
+        /// The job's output directory or bucket prefix.
         root: String,
     },
-    /// A part is damaged or cannot be decoded.
+    /// A Parquet file is damaged or cannot be decoded.
     #[error("{path} {fault}: delete it, and run the job again")]
     Unreadable {
-        /// The path, the address or the SDFS name of the part.
+        /// The path, the address or the SDFS name of the file.
         path: String,
-        /// What is wrong with the part.
+        /// What is wrong with the file.
         fault: PartFault,
     },
 }
 
-/// What is wrong with a part. Each message completes a sentence that starts with the part's path.
+/// What is wrong with a Parquet file of rows. Each message completes a sentence that starts with
+/// the file's path.
 #[derive(Debug, thiserror::Error)]
 enum PartFault {
-    /// The part is not as it was written.
+    /// The Parquet file is not as it was written.
     #[error("is damaged, because {0}")]
     Damaged(#[from] DamagedPart),
-    /// The part is intact, but does not decode as a table with the job's columns.
+    /// The Parquet file is intact, but does not decode as a table with the job's columns.
     #[error("cannot be decoded ({0})")]
     Undecodable(#[from] dlc_table::DecodeError),
 }

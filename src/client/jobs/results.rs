@@ -1,4 +1,9 @@
 //! Opens the rows of a job, whether it has ended or is running.
+//!
+//! Rows end up in Parquet files (*parts*), in SDFS or in the directory of `--out DIR/`. Until then
+//! they are *unsealed*: they are in the Raft log, or in the memory of the workers that computed
+//! them, their *holders*. An ended job also stores a *summary* with its specification and row
+//! count, as the SDFS file `JOB.csv`.
 
 use std::time::{Duration, Instant};
 
@@ -13,9 +18,11 @@ use super::parts::Parts;
 use super::rows::{Rows, read_file};
 use crate::{Client, ClientError, ask};
 
-/// Interval between polls while the coordinator stores a job's last rows, or loads their names.
+/// Interval between polls while the coordinator stores a job's last rows, or loads the file names
+/// of their inputs.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// How long to wait for the coordinator to store a job's last rows, or to load their names.
+/// How long to wait for the coordinator to store a job's last rows, or to load the file names of
+/// their inputs.
 const POLL_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The results of an ended job.
@@ -28,7 +35,7 @@ pub struct JobResults<'a> {
 
 impl JobResults<'_> {
     /// Checks that every input has a row. With [`IfIncomplete::Accept`], it instead leaves out the
-    /// parts that have no live replica, and updates the summary.
+    /// result files that have no live replica, and updates the summary.
     ///
     /// # Errors
     /// The job was cancelled or has failed, some rows are lost, or the request fails.
@@ -122,7 +129,7 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
     Ok(rows)
 }
 
-/// Reads the rows of `job` that are in the log, and in no part yet.
+/// Reads the rows of `job` that are in the Raft log, and in no Parquet file yet.
 fn logged_rows(client: &mut Client, job: JobId) -> Result<Vec<Row>, ClientError> {
     let mut unsealed: Vec<Row> = Vec::new();
     loop {
@@ -144,6 +151,7 @@ fn logged_rows(client: &mut Client, job: JobId) -> Result<Vec<Row>, ClientError>
 fn is_stored(client: &mut Client, job: JobId) -> Result<bool, ClientError> {
     let name = FileName::for_job_results(job);
     match client.request(ReadRequest::Locate { name, max_versions: 1 }) {
+        // `LocatedJob` means that the job exists, but has not written the file yet.
         Ok(reply) => Ok(!matches!(reply, Reply::LocatedJob(_))),
         Err(ClientError::Refused(Refusal::NotFound(_))) => Err(ResultsError::NoResults(job).into()),
         Err(error) => Err(error),

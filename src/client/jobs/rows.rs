@@ -1,5 +1,8 @@
 //! Streams the rows of a job from its *parts* (the Parquet files in SDFS or in `--out DIR/`), and
 //! from the workers that still hold unwritten rows.
+//!
+//! Those workers are the *holders*. A running job may also have rows in the Raft log. A *span* is
+//! the range of input indexes that the rows of a part or a holder cover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -46,21 +49,23 @@ pub struct Rows<'a> {
     job: JobId,
     /// Rows that were read ahead. They come before all others.
     peeked: VecDeque<Row>,
-    /// The unread parts of the job's table. They come before the rows of the workers.
+    /// The unread Parquet files of `--out DIR/`, or `None` if the job has no such table. They come
+    /// before the rows of the workers.
     table: Option<Parts>,
-    /// The rows of the table's current part that were not returned yet.
+    /// The rows of the table's current Parquet file that were not returned yet.
     decoded: VecDeque<Row>,
-    /// The workers of a running job that hold rows. They are asked before any part is read.
+    /// The workers of a running job that have unwritten rows in memory. They are asked before any
+    /// Parquet file is read.
     holders: Vec<(SocketAddr, RowSpan)>,
-    /// The unread parts in SDFS, by their first rows.
+    /// The job's unread Parquet files in SDFS, by their first rows.
     stored: BTreeSet<(RowSpan, FileName)>,
-    /// The rows from the log, the workers and SDFS that were read, and not returned yet.
+    /// The rows from the Raft log, the workers and SDFS that were read, and not returned yet.
     merge: Merge,
     returned: u64,
 }
 
 impl<'a> Rows<'a> {
-    /// Opens the `table` of `job`, or else lists its parts in SDFS.
+    /// Opens the rows of `job` in `table`, the Parquet files of `--out DIR/`, or else in SDFS.
     pub(super) fn new(
         client: &'a mut Client,
         job: JobId,
@@ -87,8 +92,8 @@ impl<'a> Rows<'a> {
         })
     }
 
-    /// Adds the rows of a running job that are in no part yet: the `logged` rows from the Raft log,
-    /// and the rows on the workers in `holders`, which are fetched later.
+    /// Adds the rows of a running job that are in no Parquet file yet: the `logged` rows from the
+    /// Raft log, and the rows on the workers in `holders`, which are fetched later.
     pub(super) fn add_unsealed(
         &mut self,
         logged: Vec<Row>,
@@ -102,7 +107,7 @@ impl<'a> Rows<'a> {
     /// any, to learn the length of the embeddings.
     ///
     /// # Errors
-    /// A part has no readable replica, or no node is reachable.
+    /// A result file has no readable replica, or no node is reachable.
     pub fn table_schema(&mut self) -> Result<Schema, ClientError> {
         let mut schema = self.schema.clone();
         while embedding::is_included(&self.output)
@@ -124,10 +129,10 @@ impl<'a> Rows<'a> {
         self.expected.is_some()
     }
 
-    /// Returns the last `count` rows. It reads only the parts that may have them.
+    /// Returns the last `count` rows. It reads only the result files that may have them.
     ///
     /// # Errors
-    /// A part has no readable replica, or no node is reachable.
+    /// A result file has no readable replica, or no node is reachable.
     pub fn last_rows(mut self, count: usize) -> Result<Vec<Row>, ClientError> {
         self.read_holders(count)?;
         let mut last = BTreeMap::new();
@@ -155,7 +160,8 @@ impl<'a> Rows<'a> {
         Ok(rows.split_off(rows.len().saturating_sub(count)))
     }
 
-    /// Forgets the parts that have no live replica, and returns how many rows they had.
+    /// Forgets the result files in SDFS that have no live replica, and returns how many rows they
+    /// had.
     pub(super) fn drop_lost_parts(&mut self) -> Result<u64, ClientError> {
         let client = &mut *self.client;
         let lost = ask!(client.request(ReadRequest::LostParts(self.job)), Reply::StoredParts)?;
@@ -164,7 +170,8 @@ impl<'a> Rows<'a> {
         Ok(dropped.map(|(span, _)| u64::from(span.rows)).sum())
     }
 
-    /// Fetches at least the last `count` of the rows that workers hold. Later calls do nothing.
+    /// Fetches at least the last `count` of the rows that workers have in memory and have not
+    /// written yet. Later calls do nothing.
     fn read_holders(&mut self, count: usize) -> Result<(), ClientError> {
         if self.holders.is_empty() {
             return Ok(());
@@ -191,6 +198,7 @@ impl<'a> Rows<'a> {
 
     fn read_stored(&mut self, name: &FileName) -> Result<Vec<Row>, ClientError> {
         let content = self.failover.run(self.client, |client| read_file(client, name))?;
+        // Release 0.2 stored rows in its own format. `None` means that the file is Parquet.
         match v2::decode_segment(&content) {
             Some(rows) => Ok(rows.map_err(|cause| ResultsError::InvalidFile(name.clone(), cause))?),
             None => decode(name.as_str(), content, &self.output),
@@ -262,7 +270,7 @@ impl Iterator for Rows<'_> {
     }
 }
 
-/// Lists the parts of `job` in SDFS.
+/// Lists the result files of `job` in SDFS, each with the range of inputs that it covers.
 fn list_stored(
     client: &mut Client,
     job: JobId,

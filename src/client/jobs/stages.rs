@@ -16,7 +16,8 @@ pub fn describe_limit(times: &StageTimes) -> Option<String> {
 }
 
 /// Adds `stages`, `limited_by` and `nodes` to the JSON object of a job with this `output`. A job
-/// with extra models also gets `models`, with the seconds of inference for each column.
+/// with the extra models of `--also` also gets `models`, with the seconds of inference for each
+/// column.
 pub fn add_to_json(job: &mut Value, stages: &JobStages, output: &OutputSpec) {
     add_times(job, &stages.total);
     if !output.also.is_empty() {

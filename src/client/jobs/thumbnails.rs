@@ -66,8 +66,8 @@ fn of_stored_file(client: &mut Client, name: &str, side: u32) -> Result<Vec<u8>,
     isolated::thumbnail(&image, side).map_err(|error| failed(error.to_string()))
 }
 
-/// Requests the thumbnail of a file that is read in place. Asks the client's node first, and then
-/// the other members, until a node has access to the file.
+/// Requests the thumbnail of a file in a directory or bucket that nodes read directly (`--share`).
+/// Asks the client's node first, and then the other members, until a node has access to the file.
 fn of_shared_file(
     client: &mut Client,
     location: &SharedLocation,
@@ -77,6 +77,7 @@ fn of_shared_file(
     let request =
         ConnectionRequest::Thumbnail { location: location.clone(), file: file.into(), side };
     let ask = |node: &mut Client| ask!(node.request(request.clone()), Reply::Bytes);
+    // `Failed` means that the node has tried to read or decode the file, so no other node is asked.
     let is_final = |result: &Result<Vec<u8>, ClientError>| {
         matches!(result, Ok(_) | Err(ClientError::Refused(Refusal::Failed(_))))
     };

@@ -1,4 +1,7 @@
 //! Publishes a model from Hugging Face, unless the cluster already has the same commit.
+//!
+//! To *publish* a model is to store it in the cluster, under a name that jobs can use. A *snapshot*
+//! is a repository on Hugging Face, the hub, at one commit.
 
 use dlc_import::{ImportError, Repository, Snapshot};
 use dlc_model::postprocess::OutputRequest;
@@ -9,8 +12,9 @@ use dlc_util::terminal::notice;
 use super::{import, published, read_manifest};
 use crate::{Client, ClientError};
 
-/// Returns the model at the newest commit of `repository`, and publishes it if necessary. If the
-/// hub does not answer, falls back to the published or cached model.
+/// Returns the model at the newest commit of `repository`, and stores it in the cluster if
+/// necessary. If Hugging Face does not answer, falls back to the model in the cluster or in the
+/// local cache.
 pub(super) fn find_newest(
     client: &mut Client,
     repository: Repository,
@@ -31,7 +35,8 @@ pub(super) fn find_newest(
     }
 }
 
-/// Returns the published model with the commit of `snapshot`, or else imports and publishes it.
+/// Returns the cluster's model with the Hugging Face commit of `snapshot`, or else imports that
+/// commit and publishes it to the cluster.
 ///
 /// A mirror may not report the commit. Nothing then shows that a published model is current, so the
 /// files are downloaded each time.

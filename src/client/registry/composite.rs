@@ -4,6 +4,9 @@
 //! first model, which may be a chain, and of extra models. The composite manifest contains the
 //! other manifests, and its weights file is the concatenation of all weights files. So the cluster
 //! stores, loads and schedules a composite model like any other model.
+//!
+//! A *manifest* is the TOML file that describes a model. Its field `source` has the fingerprints by
+//! which a table detects a change of model. To *publish* a model is to store it in the cluster.
 
 use dlc_import::identity;
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest, SecondModel};
@@ -26,7 +29,7 @@ pub struct JobModels<M> {
     pub also: Vec<(String, M)>,
 }
 
-/// What a composite manifest needs to know about one of its models.
+/// What is needed of each model to describe the combination of a job's models.
 struct Member {
     manifest: Manifest,
     origin: ModelOrigin,
@@ -57,8 +60,8 @@ impl<M> JobModels<M> {
 }
 
 impl JobModels<String> {
-    /// Calls `find` with the name and the slot of each model, and the part of `request` that
-    /// concerns it.
+    /// Calls `find` with each model's name, its role in the job (first, `--each-box` or `--also`),
+    /// and the part of `request` that concerns it.
     ///
     /// # Errors
     /// The name of a column is unusable, or `find` fails.
@@ -82,8 +85,8 @@ impl JobModels<String> {
 }
 
 impl JobModels<PublishedModel> {
-    /// Returns the composite model that runs all the job's models, and publishes it if necessary. A
-    /// single model is returned unchanged.
+    /// Returns the composite model that runs all the job's models, and stores it in the cluster if
+    /// necessary. A single model is returned unchanged.
     ///
     /// # Errors
     /// The models cannot be joined, or their files cannot be read or stored.

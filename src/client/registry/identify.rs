@@ -1,4 +1,5 @@
-//! Computes the [`identity`] of a published model, which a table records to detect a change of
+//! Computes the [`identity`] of a model in the cluster: a digest or a short value for each *aspect*
+//! that affects its results, such as the weights. An output table records it to detect a change of
 //! model.
 
 use dlc_import::{ImportError, identity};
@@ -8,8 +9,8 @@ use dlc_protocol::model::ModelIdentity;
 
 use crate::{Client, ClientError, transfer};
 
-/// Returns what determines the rows of a published model, apart from the task and the options of a
-/// job. It downloads the manifest, and rarely the weights.
+/// Returns what determines the rows of a model in the cluster, apart from the task and the options
+/// of a job. It downloads the manifest, and rarely the weights.
 ///
 /// # Errors
 /// A file of the model has no readable replica, or is invalid.
@@ -18,7 +19,8 @@ pub fn identify(
     published: &PublishedModel,
 ) -> Result<ModelIdentity, ClientError> {
     let mut manifest = super::read_manifest(client, published)?;
-    // A node's model directory does not record the fingerprint of a user's file.
+    // A user's ONNX file from a node's model directory (`node --models`) has no recorded aspects,
+    // so compute them from the file.
     if manifest.source.aspects.is_empty()
         && manifest.architecture == Architecture::Onnx
         && !manifest.is_builtin()

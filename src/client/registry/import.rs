@@ -1,4 +1,8 @@
 //! Publishes an imported model under a free name.
+//!
+//! Importing has turned a user's model into ONNX weights and a *manifest*, the TOML file that
+//! describes them. *Publishing* stores both in the cluster, after a trial run (*warm-up*) on one
+//! node.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -15,15 +19,17 @@ use super::stored::ModelContent;
 use super::{IfTaken, publish, published};
 use crate::{Client, ClientError};
 
-/// Maximum length of a derived name, which leaves room for the suffix.
+/// Maximum length of a model name that is derived from a path. It leaves room for a suffix such as
+/// `-2`.
 const NAME_LENGTH_MAX: usize = 55;
 
-/// Publishes a model, or returns the identical model that is already published.
+/// Stores a model in the cluster under a free name, or returns the identical model that is already
+/// there.
 ///
 /// `display_name` appears in messages to this user.
 ///
 /// # Errors
-/// The manifest is invalid, or the model fails its warm-up.
+/// The manifest is invalid, or the model fails its trial run.
 pub(super) fn publish_imported(
     client: &mut Client,
     mut model: ImportedModel,
@@ -70,9 +76,9 @@ fn publish_under_free_name(
             if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
                 return Ok(existing.clone());
             }
-            // The same weights from the same origin have a new manifest, so the files beside them
-            // have changed. Replace the model, unless this job's options chose the settings: those
-            // must not change the model for other jobs.
+            // The same weights from the same origin have a new manifest, so the files beside them,
+            // such as the labels, have changed. Replace the model, unless this job's options chose
+            // the settings: those must not change the model for other jobs.
             let has_new_companions = existing.weights.blob.digest == weights
                 && existing.model.origin == origin
                 && !is_chosen;
@@ -119,8 +125,8 @@ pub(crate) fn refresh_labels(
     Ok(existing)
 }
 
-/// Returns candidate names in order of preference: the file stem, the directory name, then the stem
-/// with a numeric suffix.
+/// Returns candidate names for the model at `path`, in order of preference: the file stem, the
+/// directory name, then the stem with a numeric suffix.
 pub(super) fn names(path: &Path) -> impl Iterator<Item = ModelName> {
     let sanitize = |name: Option<&OsStr>| -> String {
         let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);

@@ -1,4 +1,7 @@
 //! Publishes models from a node's model directory.
+//!
+//! That directory (`node --models`) has each model's weights, and the *manifest* `NAME.toml` that
+//! describes them. To *publish* a model is to store both in the cluster, so that jobs can use it.
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
@@ -14,14 +17,15 @@ fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
     ask!(client.request(ConnectionRequest::LocalModels), Reply::LocalModels)
 }
 
-/// Lists the models that the node can publish. Empty if it cannot read its model directory.
+/// Lists the complete models in the node's model directory. Empty if the node cannot read it.
 pub(crate) fn names(client: &mut Client) -> Vec<ModelName> {
     let models = list(client).unwrap_or_default().into_iter();
     let complete = models.filter(|model| model.problem.is_none());
     complete.map(|model| model.name).collect()
 }
 
-/// Publishes the model `name`. Returns `None` if the directory has no such manifest.
+/// Copies the model `name` from the node's model directory into the cluster. Returns `None` if the
+/// directory has no `NAME.toml`.
 ///
 /// # Errors
 /// [`LocalModelError::IncompleteModel`] if the manifest is invalid or the weights are missing.
@@ -35,7 +39,8 @@ pub(crate) fn publish(
     if let Some(problem) = model.problem {
         return Err(LocalModelError::IncompleteModel { name: name.clone(), problem }.into());
     }
-    // Discard the recorded identity, because the manifest may be a copy from another model.
+    // Discard the model's recorded fingerprints, because the manifest may be a copy from another
+    // model.
     let manifest = Manifest { source: Default::default(), ..read_manifest(client, name)? };
     let weights = read_local(client, &manifest.weights)?;
     let weights = ModelContent::new(weights, manifest.architecture.extension());
@@ -67,7 +72,7 @@ fn read_local(client: &mut Client, file: &ModelFile) -> Result<Vec<u8>, ClientEr
     }
 }
 
-/// Why a model in the node's model directory cannot be published.
+/// Why a model in the node's model directory cannot be stored in the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalModelError {
     /// A model in the node's model directory has an invalid manifest, or lacks its weights.

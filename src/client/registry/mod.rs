@@ -10,6 +10,11 @@
 //! | [`local`] | publishes models from a node's model directory |
 //! | [`probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
+//!
+//! A model consists of weights and a *manifest*, the TOML file that describes its preprocessing,
+//! outputs and labels. To *import* a model is to make these two files from an ONNX file, a
+//! checkpoint or a repository. To *publish* it is to store them in SDFS, run the model once (its
+//! *warm-up*), and record its name in the Raft log, so that jobs can use it.
 
 mod commits;
 mod composite;
@@ -44,12 +49,13 @@ use crate::{Client, ClientError, ask, transfer};
 
 /// Interval between polls while a node warms up a model.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
-/// Number of polls after which the user is told about the wait. They take at least 30 s.
+/// Number of polls after which the user is told that a model is still loading. They take at least
+/// 30 s.
 const SILENT_POLLS: usize = 1_500;
 /// ResNet-50 with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
 
-/// Lists the published models.
+/// Lists the models that are stored in the cluster, ready for jobs.
 ///
 /// # Errors
 /// The request fails.
@@ -57,10 +63,10 @@ pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError
     ask!(client.request(ReadRequest::Models), Reply::Models)
 }
 
-/// Resolves a `--model` argument, and publishes the model if this is its first use.
+/// Resolves a `--model` argument, and publishes the model to the cluster if this is its first use.
 ///
 /// `name` is anything that [`dlc_import::resolve()`] accepts, or the name of a published model, of
-/// a probe that this user has trained, or of a model in the node's model directory.
+/// a linear probe that this user has trained, or of a model in the node's model directory.
 ///
 /// # Errors
 /// [`Refusal::UnknownModel`], with the available names, if nothing matches, and
@@ -70,8 +76,8 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
     find_for(client, name, &OutputRequest::default())
 }
 
-/// Resolves and publishes a model like [`find`]. If the model is imported and its files do not
-/// determine its task, `request` chooses the task.
+/// Resolves a model and stores it in the cluster, like [`find`]. If the model is imported and its
+/// files do not determine its task, `request` chooses the task.
 ///
 /// # Errors
 /// As for [`find`].
@@ -83,8 +89,8 @@ pub fn find_for(
     find_pinned(client, name, request, None)
 }
 
-/// Resolves and publishes a model like [`find_for`], but pins it to the commit that a table has
-/// `recorded`, if `name` is that repository without a revision. A notice says if the hub has a
+/// Resolves a model like [`find_for`], but pins it to the Hugging Face commit that an output table
+/// has `recorded`, if `name` is that repository without a revision. A notice says if the hub has a
 /// newer commit.
 ///
 /// # Errors
@@ -110,6 +116,8 @@ pub fn find_pinned(
         && let Ok(model_name) = ModelName::resolve(name)
     {
         if dlc_import::has_model(path) {
+            // The name is also a local model's directory. Import it again in case it has changed,
+            // with the task and the output of the earlier import.
             if let Some(earlier) = published_from(client, &model_name, path)? {
                 request = choice_of(&read_manifest(client, &earlier)?);
             }
@@ -126,8 +134,9 @@ pub fn find_pinned(
     Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
 }
 
-/// Resolves and publishes a model by its name alone. Unlike [`find`], never treats `name` as a path
-/// or a repository, so a server can call it with untrusted input.
+/// Resolves a model by its name alone, and publishes it to the cluster if necessary. Unlike
+/// [`find`], never treats `name` as a path or a repository, so a server can call it with untrusted
+/// input.
 ///
 /// # Errors
 /// [`Refusal::UnknownModel`] if no model has that name. Publishing can fail too.
@@ -198,14 +207,16 @@ fn find_named(
         saved_probes::warn_if_different(&model);
         return import::refresh_labels(client, model).map(Some);
     }
+    // A local copy must not bring back a model that a user has removed.
     if removed(client)?.contains(name) {
         return Ok(None);
     }
     publish_named(client, name)
 }
 
-/// Publishes the probe `name` that this user has saved, or else the model in the node's model
-/// directory. It replaces a published model of that name. Returns `None` if there is neither.
+/// Publishes to the cluster the linear probe `name` that this user has saved, or else the model in
+/// the node's model directory. It replaces a published model of that name. Returns `None` if there
+/// is neither.
 ///
 /// # Errors
 /// The model is incomplete, fails its warm-up, or cannot be stored.
@@ -229,8 +240,8 @@ fn available(client: &mut Client) -> Result<Vec<ModelName>, ClientError> {
     Ok(names.into_iter().collect())
 }
 
-/// Unpublishes a model, and deletes this user's saved copy if it is a probe. Returns whether there
-/// was such a copy.
+/// Removes a model from the cluster, and deletes this user's saved copy if it is a linear probe.
+/// Returns whether there was such a copy.
 ///
 /// # Errors
 /// There is no such model, the copy cannot be deleted, or the request fails.
@@ -247,8 +258,9 @@ pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError
     Ok(was_saved)
 }
 
-/// Returns the names of removed models, which must not be republished implicitly from a stale local
-/// manifest. Built-in models are exempt: they are always published again on demand.
+/// Returns the names that `models remove` has removed from the cluster. A leftover local copy must
+/// not bring such a model back. Built-in models are exempt: they are always published again on
+/// demand.
 ///
 /// # Errors
 /// The request fails.
@@ -257,7 +269,7 @@ pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> 
     Ok(names.into_iter().filter(|name| !name.is_builtin()).collect())
 }
 
-/// Downloads and parses the manifest of a published model.
+/// Downloads and parses the TOML manifest that describes a model in the cluster.
 ///
 /// # Errors
 /// The manifest has no readable replica, or is invalid.
@@ -327,14 +339,15 @@ pub(crate) fn with_stored_file<T>(
     })
 }
 
-/// What publishing does if another model has the name.
+/// What to do if a new model's name already belongs to another model in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IfTaken {
     Replace,
     Refuse,
 }
 
-/// Stores a model's files, warms it up on this client's node, and publishes it if that succeeds.
+/// Stores a model's files, warms it up on this client's node, and makes it available to jobs if
+/// that succeeds.
 fn publish(
     client: &mut Client,
     manifest: &Manifest,
@@ -417,7 +430,7 @@ pub enum RegistryError {
          SigLIP model such as google/siglip-base-patch16-224"
     )]
     NoZeroShot(ModelName),
-    /// The model to remove is neither published nor saved locally.
+    /// The model to remove is neither in the cluster nor saved locally.
     #[error("there is no model {0} to remove: `models` lists them")]
     NothingToRemove(ModelName),
     /// The manifest of a published, saved or built-in model is invalid.

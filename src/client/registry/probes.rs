@@ -1,4 +1,8 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
+//!
+//! To *publish* a model is to store it in the cluster, under a name that jobs can use. The head is
+//! part of the *manifest*, the TOML file that describes the model, so a probe shares the weights
+//! file of its backbone.
 
 use dlc_import::ImportError;
 use dlc_model::linear::LinearHead;
@@ -58,7 +62,8 @@ pub(super) fn find_embedding_model(
     Ok(model)
 }
 
-/// Returns whether a published model, or a probe that this user has saved, has this name.
+/// Returns whether a model in the cluster, or a linear probe that this user has saved, has this
+/// name.
 ///
 /// # Errors
 /// The request fails.
@@ -67,7 +72,8 @@ pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientErr
     Ok(is_saved || super::published(client)?.iter().any(|entry| entry.model.name == *name))
 }
 
-/// Publishes `backbone` with a new `head` for these `labels` as `name`, and saves it for this user.
+/// Stores `backbone` with a new `head` for these `labels` in the cluster, as the model `name`. Also
+/// saves the head in this user's data directory.
 ///
 /// `trained_on` tells users where the examples were.
 ///
@@ -111,7 +117,7 @@ fn reference(published: &PublishedModel) -> &str {
     }
 }
 
-/// Why a probe cannot be trained.
+/// Why a linear probe cannot be trained.
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
     /// The default backbone cannot be downloaded, for this reason.
@@ -120,7 +126,7 @@ enum ProbeError {
          this default backbone"
     )]
     NoDefaultBackbone(String),
-    /// A new probe would replace a model that is not a probe.
+    /// A new linear probe would replace a model that is not a probe.
     #[error(
         "cannot train {0}: the name belongs to a model that `train` did not create: choose \
          another name, or run `models remove` first"

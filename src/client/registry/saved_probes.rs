@@ -1,5 +1,8 @@
 //! The linear probes that this user has trained. Their manifests stay in the user's data directory,
 //! so that they can be published again wherever they are missing.
+//!
+//! A probe's *manifest* is a TOML file with its head, its labels and the name of its backbone. To
+//! *publish* a probe is to store it in a cluster, so that jobs can use it.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,7 +29,8 @@ fn file(name: &ModelName) -> Option<PathBuf> {
     Some(directory()?.join(name.file("toml")))
 }
 
-/// Saves the manifest of a probe. A failure only prints a notice.
+/// Saves a linear probe's manifest, which contains its head, in the user's data directory. A
+/// failure only prints a notice.
 pub(crate) fn save(manifest: &Manifest) {
     let name = &manifest.name;
     let write = |directory: PathBuf| {
@@ -53,7 +57,7 @@ fn writable_directory() -> Result<PathBuf, ClientError> {
     }
 }
 
-/// Deletes the saved manifest. Returns whether there was one.
+/// Deletes this user's saved copy of the linear probe `name`. Returns whether there was one.
 ///
 /// # Errors
 /// The file cannot be deleted.
@@ -69,7 +73,7 @@ pub(crate) fn delete(name: &ModelName) -> Result<bool, ClientError> {
     }
 }
 
-/// Lists the names of the saved probes.
+/// Lists the names of the linear probes that this user has trained and saved.
 pub fn names() -> Vec<ModelName> {
     let Some(directory) = directory() else { return Vec::new() };
     let Ok(entries) = std::fs::read_dir(directory) else { return Vec::new() };
@@ -77,7 +81,7 @@ pub fn names() -> Vec<ModelName> {
     files.filter_map(|file| ModelName::new(file.to_str()?.strip_suffix(".toml")?).ok()).collect()
 }
 
-/// Publishes the probe `name` if this user has trained it.
+/// Publishes the linear probe `name` to the cluster, if this user has trained it.
 ///
 /// # Errors
 /// The probe's manifest is invalid, its backbone has changed or is missing, or publishing fails.
@@ -92,6 +96,7 @@ pub(crate) fn publish(
     let Some(weights) = find_weights(client, &manifest)? else {
         return Err(SavedProbeError::BackboneChanged(name.clone()).into());
     };
+    // The weights are a new export of the same checkpoint, so refer to them from now on.
     if manifest.weights_digest() != Some(weights.blob.digest) {
         manifest.digest = Some(weights.blob.digest.to_string());
         save(&manifest);
@@ -101,8 +106,8 @@ pub(crate) fn publish(
     super::publish(client, &manifest, weights, origin, IfTaken::Replace).map(Some)
 }
 
-/// Warns if a published probe differs from this user's saved probe of the same name, as happens
-/// after training again on another cluster or a private node.
+/// Warns if a linear probe in the cluster differs from this user's saved probe of the same name, as
+/// happens after training again on another cluster or without a cluster.
 pub(super) fn warn_if_different(PublishedModel { model, manifest, .. }: &PublishedModel) {
     let name = &model.name;
     if let ModelOrigin::LinearProbe { .. } = model.origin
@@ -116,7 +121,8 @@ pub(super) fn warn_if_different(PublishedModel { model, manifest, .. }: &Publish
     }
 }
 
-/// Locates the weights that `probe` was trained on, and publishes its backbone if necessary.
+/// Locates the weights that `probe` was trained on, and stores its backbone in the cluster if
+/// necessary.
 fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedBlob>, ClientError> {
     let matches = |weights: &LocatedBlob| Some(weights.blob.digest) == probe.weights_digest();
     if let Some(weights) = published(client)?.into_iter().map(|entry| entry.weights).find(matches) {
@@ -140,10 +146,10 @@ fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedB
     Ok((is_same_checkpoint || matches(&found.weights)).then_some(found.weights))
 }
 
-/// Why a probe cannot be saved, published again or deleted.
+/// Why a linear probe cannot be saved locally, restored to a cluster or deleted.
 #[derive(Debug, thiserror::Error)]
 enum SavedProbeError {
-    /// The weights on which this saved probe was trained are no longer available.
+    /// The weights on which this saved linear probe was trained are no longer available.
     #[error(
         "cannot publish {0}, because the weights of its backbone have changed: train {0} again"
     )]
@@ -154,7 +160,7 @@ enum SavedProbeError {
          directory"
     )]
     NoDataDirectory,
-    /// The directory for the manifests of probes is not writable.
+    /// The directory for the user's linear probes is not writable.
     #[error(
         "cannot save trained models ({path}: {cause}): set XDG_DATA_HOME to a writable directory"
     )]
@@ -164,7 +170,7 @@ enum SavedProbeError {
         /// The underlying error.
         cause: io::Error,
     },
-    /// The saved manifest of a probe could not be deleted.
+    /// The saved copy of a linear probe could not be deleted.
     #[error("cannot delete {path}: {cause}")]
     DeleteProbe {
         /// The file or directory.

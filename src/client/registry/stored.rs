@@ -2,6 +2,10 @@
 //!
 //! These files are content-addressed, so models with the same weights share them. The cluster
 //! deletes them once nothing needs them: see [`dlc_protocol::publication`].
+//!
+//! A *manifest* is the TOML file that describes a model. A *publication* is the time between the
+//! start of an upload and the registration of the model or job that uses the files. The cluster
+//! does not delete the files during that time.
 
 use std::sync::Arc;
 
@@ -13,12 +17,13 @@ use dlc_protocol::types::{Digest, FileName};
 use crate::transfer::Content;
 use crate::{Client, ClientError, transfer};
 
-/// A manifest, weights, or the zero-shot labels of a job.
+/// A file to store in SDFS under its digest: a model's manifest or weights, or a job's zero-shot
+/// labels or list of inputs.
 #[derive(Clone)]
 pub(super) enum ModelContent {
     /// Bytes that SDFS may lack.
     New { name: FileName, bytes: Arc<Vec<u8>>, digest: Digest },
-    /// A file of a published model.
+    /// A file of a model that the cluster already has.
     Stored(LocatedBlob),
 }
 
@@ -61,7 +66,7 @@ impl ModelContent {
 }
 
 /// Runs `work` while the cluster protects the SDFS `files` from garbage collection. Afterwards, the
-/// files remain only if a published model or an unfinished job needs them.
+/// files remain only if one of the cluster's models or an unfinished job needs them.
 pub(super) fn during_publication<T>(
     client: &mut Client,
     files: Vec<FileName>,
@@ -70,7 +75,7 @@ pub(super) fn during_publication<T>(
     let id = client.next_request_id();
     client.change(PublicationCommand::Begin { id, files })?;
     let result = work(client);
-    // If this fails, the publication expires.
+    // If this fails, the protection ends after a timeout.
     let _ = client.change(PublicationCommand::End(id));
     result
 }

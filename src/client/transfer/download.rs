@@ -1,4 +1,7 @@
 //! Downloads file versions: locates their replicas, then reads them with [`Puller`].
+//!
+//! The *catalog* is the list of SDFS files, which Raft replicates to every node. A *blob* is the
+//! content of one file version, and a *located* blob comes with the nodes that have its replicas.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,12 +20,12 @@ use indicatif::ProgressBar;
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
-/// Attempts to locate and read a file. Replicas move, so a later lookup may return better holders.
+/// Attempts to locate and read a file. Replicas move, so a later lookup may return other nodes.
 pub(crate) const LOCATE_ATTEMPTS_MAX: u32 = 3;
 /// Delay between attempts to locate and read a file.
 pub(crate) const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Which catalog a lookup reads.
+/// Which copy of the SDFS file catalog a lookup reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
     /// The coordinator's catalog, which has every acknowledged version.
@@ -83,7 +86,8 @@ pub fn get(
     }
 }
 
-/// Reads a located version into memory. This works even if the file has since been deleted.
+/// Reads a file version into memory, from the nodes that `file` names. This works even if the file
+/// has since been deleted.
 ///
 /// # Errors
 /// No reachable node has an intact replica.
@@ -120,9 +124,9 @@ enum Commit {
     Immediate { completed: ProgressBar },
 }
 
-/// A [`PullSink`] that writes each blob to a local file atomically.
+/// A [`PullSink`] that writes each downloaded file version to a local file atomically.
 struct FileSink {
-    /// The local file for each blob.
+    /// The local file for each file version.
     targets: Vec<AtomicFile>,
     commit: Commit,
     current_file: Option<File>,
@@ -184,10 +188,10 @@ impl PullSink for FileSink {
 /// Why a download has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
-    /// No reachable node has an intact replica of a located file.
+    /// No reachable node has an intact replica of this file.
     #[error("no live node has an intact replica of {0:?}: start the stopped nodes and try again")]
     NoIntactReplica(FileName),
-    /// A version stayed unreadable although it was located several times.
+    /// A version stayed unreadable although its replicas were looked up several times.
     #[error(
         "every replica of {name:?} version {} is corrupt or unreachable. Corrupt replicas are \
          repaired as long as an intact one exists: try again later, start the stopped nodes, or \

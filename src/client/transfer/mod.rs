@@ -1,7 +1,7 @@
 //! Transfers file contents between this client and the nodes.
 //!
-//! The state machine [`Upload`](dlc_sdfs::upload::Upload) chooses the targets of an upload and
-//! handles their failures; the `upload` module drives it with threads, sockets and local files.
+//! The state machine [`Upload`](dlc_sdfs::upload::Upload) chooses the nodes that receive an upload
+//! and handles their failures; the `upload` module drives it with threads, sockets and local files.
 //! The `download` module tries one replica after another. The server side is the node service in
 //! `dlc-daemon`.
 

@@ -2,6 +2,9 @@
 //!
 //! Each replication chain gets a thread that streams the files to the head of the chain, and
 //! reports events to the thread that runs the state machine.
+//!
+//! The *targets* are the nodes that are to store the replicas. They form a *chain*, in which each
+//! node forwards the bytes to the next. A *blob* is the content of one file version.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -27,6 +30,7 @@ use indicatif::ProgressBar;
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
+/// How long to wait for an event if the state machine has set no timeout.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Capacity of the event channel. Transfer threads block while it is full.
 const EVENTS_MAX: usize = 1024;
@@ -204,7 +208,8 @@ pub fn put(
     }
 }
 
-/// Appends the last error of a target if the upload failed for lack of replicas.
+/// Appends the last error of a receiving node to `refusal`, if the upload failed for lack of
+/// replicas.
 fn with_target_error(refusal: Refusal, target_error: Option<String>) -> ClientError {
     match (&refusal, target_error) {
         (Refusal::TooFewReplicas { .. }, Some(last_error)) => {
@@ -217,9 +222,9 @@ fn with_target_error(refusal: Refusal, target_error: Option<String>) -> ClientEr
 enum Event {
     /// The transfer is still running. Its thread learns from a failed send that the upload is over.
     Heartbeat,
-    /// A target failed with this error.
+    /// A node that was to store a replica failed with this error.
     TargetFailed(String),
-    /// The transfer finished, with the targets' replies and the digests of the files sent.
+    /// The transfer finished, with the receiving nodes' replies and the digests of the files sent.
     Finished { transfer: Transfer, replies: Vec<TargetAck>, digests: Vec<Digest> },
     /// A local file cannot be read, which aborts the whole upload.
     ReadFailed(UploadError),
@@ -235,7 +240,8 @@ struct TransferTask {
 }
 
 impl TransferTask {
-    /// Pushes the files down the chain, and waits until the targets have stored them durably.
+    /// Pushes the files down the chain of receiving nodes, and waits until those nodes have stored
+    /// them durably.
     fn run(self, dialer: &Dialer, bar: &ProgressBar) {
         let targets = &self.transfer.targets;
         let files = &self.transfer.files;

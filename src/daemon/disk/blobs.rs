@@ -1,13 +1,14 @@
-//! The local blob store. Each blob is a self-describing file that ends in a trailer:
+//! The local blob store. A *blob* is the immutable content of one version of an SDFS file. Each
+//! blob is stored as a self-describing file that ends in a trailer:
 //!
 //! ```text
 //! content, trailer, crc32(trailer): u32, length(trailer): u32, MAGIC
 //! ```
 //!
 //! The trailer holds the blob id, the SDFS name, and the length and BLAKE3 digest of the content,
-//! so the catalog can be rebuilt from the files alone. A file gets its final name only after it is
-//! synced, so the names alone tell a starting node which blobs it holds. Opening a blob validates
-//! its trailer, and reading the whole content verifies the digest.
+//! so the cluster's catalog of files can be rebuilt from the files alone. A file gets its final
+//! name only after it is synced, so the names alone tell a starting node which blobs it holds.
+//! Opening a blob validates its trailer, and reading the whole content verifies the digest.
 //!
 //! The store also reserves disk space for uploads and quarantines corrupt replicas. SDFS decides
 //! which blobs to keep, and repairs lost ones.
@@ -27,7 +28,7 @@ use parking_lot::Mutex;
 use super::durable::{private_file, sync_directory};
 use super::error::{DiskError, io_error};
 
-/// Uploads always leave this many bytes free, so that the log stays writable.
+/// Uploads always leave this many bytes free, so that the Raft log stays writable.
 pub(crate) const FREE_BYTES_MIN: u64 = 64 << 20;
 /// Number of inodes that uploads always leave free.
 const FREE_INODES_MIN: u64 = 32;
@@ -35,10 +36,12 @@ const FREE_INODES_MIN: u64 = 32;
 const WRITE_BACK_BYTES: u64 = 1 << 20;
 /// The last bytes of every blob file. They end with the version of the trailer.
 const MAGIC: [u8; 8] = *b"DLCBLOB1";
+/// Size of what follows the trailer: its CRC, its length and `MAGIC`.
 const FOOTER_BYTES: u64 = 16;
 /// Maximum trailer size, in bytes. The SDFS name in a trailer takes up to 1,024 bytes.
 const TRAILER_BYTES_MAX: u64 = 2048;
-/// Number of subdirectories of `blobs/`. A blob's counter selects its subdirectory, or *shard*.
+/// Number of subdirectories of `blobs/`. The counter in a blob's id selects its subdirectory, or
+/// *shard*.
 const SHARDS: u64 = 256;
 /// Maximum number of corrupt files kept for inspection.
 const QUARANTINE_MAX: usize = 100;
@@ -54,7 +57,7 @@ pub struct BlobStore {
     next_temporary_id: AtomicU64,
     /// For each shard (subdirectory of `blobs/`), whether this process has created and synced it.
     shard_created: Vec<AtomicBool>,
-    /// Bytes that uploads must leave free for the log.
+    /// Bytes that uploads must leave free for the Raft log.
     log_reserve: AtomicU64,
     /// Bytes reserved for uploads but not yet written.
     reserved: Mutex<u64>,
@@ -107,7 +110,8 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Returns the trailers of all readable blobs in the subdirectory `shard`, sorted by id.
+    /// Returns the id, name, size and digest of all readable blobs in the subdirectory `shard`,
+    /// sorted by id.
     pub(crate) fn survey(&self, shard: u8) -> Vec<Blob> {
         let shard = self.blobs_dir.join(shard_name(shard.into()));
         let paths = list_directory(&shard).unwrap_or_default();
@@ -117,7 +121,7 @@ impl BlobStore {
         blobs
     }
 
-    /// Sets how many bytes uploads must leave free for the log.
+    /// Sets how many bytes uploads must leave free for the Raft log.
     pub(crate) fn set_log_reserve(&self, bytes: u64) {
         self.log_reserve.store(bytes, Ordering::Relaxed);
     }
@@ -213,7 +217,7 @@ impl BlobStore {
     }
 
     /// Reads `blob`, which must have the given length and digest. Cheaper than [`BlobStore::read`]
-    /// for small blobs, because it skips the trailer.
+    /// for small blobs, because it skips the metadata at the end of the file.
     ///
     /// # Errors
     ///
@@ -241,7 +245,7 @@ impl BlobStore {
     }
 
     /// Removes these blobs, ignoring missing ones. The removals are not synced: if a crash brings a
-    /// blob back, the next sweep removes it again.
+    /// blob back, the node finds that SDFS does not list it, and removes it again.
     pub(crate) fn remove(&self, blobs: &[BlobId]) -> Result<(), DiskError> {
         for blob in blobs {
             let path = self.path(*blob);
@@ -312,7 +316,7 @@ impl BlobStore {
         self.blobs_dir.join(directory).join(blob.to_string())
     }
 
-    /// Creates the shard directory of `blob` and makes it durable.
+    /// Creates the subdirectory of `blobs/` in which `blob` belongs, and makes it durable.
     fn create_shard(&self, blob: BlobId) -> Result<(), DiskError> {
         let shard_created = &self.shard_created[(blob.counter % SHARDS) as usize];
         if shard_created.load(Ordering::Acquire) {
@@ -341,7 +345,8 @@ impl BlobStore {
         Ok((file, trailer))
     }
 
-    /// Reads and validates the trailer of `file`, which is at `path` and has `size` bytes.
+    /// Reads and validates the metadata at the end of `file`, which is at `path` and has `size`
+    /// bytes.
     pub(crate) fn check_trailer(
         &self,
         path: &Path,
@@ -634,6 +639,7 @@ impl BlobReader<'_> {
     /// If the digest is verified and does not match, the final read returns
     /// [`DiskError::Corrupt`].
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> Result<usize, DiskError> {
+        // An empty blob continues below, so that its digest is verified too.
         if self.remaining == 0 && self.trailer.bytes > 0 {
             return Ok(0);
         }

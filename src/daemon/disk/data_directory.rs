@@ -1,5 +1,8 @@
 //! The data directory's lock, and the node identity that persists across restarts.
 //!
+//! The identity includes the node's name, its SWIM incarnation number, and a random *storage id*.
+//! That id tells a node that has lost its disk from the earlier node of the same name.
+//!
 //! A directory belongs to one node name, and is used by one process at a time. A node can restart
 //! on a full disk and save its identity later.
 
@@ -45,7 +48,7 @@ struct IdentityFile {
 pub struct DataDirectory {
     path: PathBuf,
     identity: Identity,
-    /// Whether the identity has changed since it was last saved.
+    /// Whether the content of `identity.json` has changed since it was last saved.
     unsaved: bool,
     /// The listen address, until it has been saved.
     address: Option<SocketAddr>,
@@ -60,8 +63,8 @@ pub struct DataDirectory {
 pub(crate) enum Users {
     /// Any node may open the directory. Two nodes at once would corrupt it, so `flock` is required.
     Any,
-    /// Only the temporary node of one `dlc` command knows the directory's random name, so a lease
-    /// file suffices on a file system without `flock`.
+    /// Only the temporary node of one `dlc` command knows the directory's random name, so a lock
+    /// file that expires suffices on a file system without `flock`.
     OneCommand,
 }
 
@@ -71,9 +74,9 @@ pub fn last_address(path: &Path) -> Option<SocketAddr> {
     fs::read_to_string(path.join(ADDRESS_FILE)).ok()?.parse().ok()
 }
 
-/// Gives the data directory `path` a new name and storage id, because the live node at `holder`
-/// uses its current identity. The replicas and the log are kept. From that log, the cluster learns
-/// about files that it never had.
+/// Gives the data directory `path` a new name and storage id, because the live node at `holder` has
+/// the same name or runs on a copy of the directory. The replicas and the Raft log are kept, so
+/// that the cluster can adopt the files that only this log lists.
 ///
 /// # Errors
 ///
@@ -101,7 +104,8 @@ fn has_numeric_suffix(name: &NodeId, base: &NodeId) -> bool {
     number.is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
-/// Returns the identity with which a process starts in the locked directory `path`.
+/// Returns the name, ids and incarnation with which a process starts in the locked directory
+/// `path`.
 fn next_identity(
     path: &Path,
     node: &NodeId,
@@ -208,12 +212,12 @@ impl DataDirectory {
         &self.path
     }
 
-    /// The current identity, including unsaved changes.
+    /// The node's name, ids, incarnation and known members, including unsaved changes.
     pub(crate) fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Raises the incarnation. Lower values are ignored.
+    /// Raises the node's SWIM incarnation number. Lower values are ignored.
     pub(crate) fn set_incarnation(&mut self, incarnation: Incarnation) {
         if self.identity.incarnation < incarnation {
             self.identity.incarnation = incarnation;
@@ -262,14 +266,15 @@ impl DataDirectory {
         self.history = Some(history);
     }
 
-    /// Reads the saved history. Returns an empty string on failure, since nothing depends on it.
+    /// Reads the saved event history, which the `why` command prints. Returns an empty string on
+    /// failure, since nothing depends on it.
     pub(crate) fn history(&self) -> String {
         let saved = fs::read(self.path.join(HISTORY_FILE)).unwrap_or_default();
         String::from_utf8_lossy(&saved).into()
     }
 
-    /// Writes the history if it has changed. Nothing depends on it, so a failure is only logged. On
-    /// a full disk, the next call tries again.
+    /// Writes the event history if it has changed. Nothing depends on it, so a failure is only
+    /// logged. On a full disk, the next call tries again.
     pub(crate) fn save_history(&mut self) {
         let Some(history) = self.history.take() else {
             return;
@@ -281,7 +286,7 @@ impl DataDirectory {
         }
     }
 
-    /// Makes the identity and the address durable.
+    /// Writes and syncs `identity.json` and the listen address, if they have changed.
     ///
     /// # Errors
     ///
@@ -329,7 +334,7 @@ fn lock(path: &Path, users: Users) -> Result<FileLock, DiskError> {
     }
 }
 
-/// Reads the identity. Returns `None` if the directory is new.
+/// Reads `identity.json`. Returns `None` if the directory is new.
 fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
     let format = read_text(&path.join("format"))?;
     let invalid = |cause| DiskError::Identity { path: path.join("identity.json"), cause };

@@ -1,4 +1,7 @@
 //! The errors of the data directory.
+//!
+//! The directory holds the Raft log, the *identity file* with the node's name and ids, and the
+//! node's blobs. A *blob* is the immutable content of one version of an SDFS file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -118,7 +121,7 @@ pub enum DiskError {
         /// What is wrong with the log.
         damage: LogDamage,
     },
-    /// The content of this log file is unknown, so it accepts no more writes.
+    /// A failed write has left the content of this log file unknown, so it accepts no more writes.
     #[error("{0}: an earlier write to the log failed: restart this node")]
     LogPoisoned(PathBuf),
     /// A write does not fit into one frame of this log file.

@@ -145,6 +145,7 @@ impl Journal {
             self.file = file;
             self.state_bytes = state_bytes(&write.snapshot);
         }
+        // A snapshot has replaced the file, and the new file has no preallocated space.
         if crossed_step || write.snapshot.is_some() {
             self.preallocate();
         }

@@ -21,6 +21,9 @@
 //! A failed fsync is never retried, because the kernel may have dropped the dirty pages. The data
 //! is treated as lost (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC
 //! 2020).
+//!
+//! A *blob* is the immutable content of one version of an SDFS file. Its id consists of a Raft term
+//! and a counter.
 
 mod blobs;
 mod data_directory;

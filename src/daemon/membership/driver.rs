@@ -1,7 +1,8 @@
 //! Drives a node's membership state machine on the `ping` thread.
 //!
-//! Membership events and views go to the `node` thread. The incarnation and the members' addresses
-//! go to the `disk` thread to be persisted.
+//! A *view* is the failure detector's current list of members. Membership events and views go to
+//! the `node` thread. The incarnation and the members' addresses go to the `disk` thread to be
+//! persisted.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -38,9 +39,10 @@ const MEMBERS_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct MembershipChannels {
     /// Join and leave progress, to `node`.
     pub(crate) events: Sender<NodeEvent>,
-    /// The latest view, to `node`.
+    /// The latest list of members, to the `node` thread.
     pub(crate) views: Sender<View>,
-    /// The receiving end of `views`, used to replace a view that `node` has not read yet.
+    /// The receiving end of `views`, used to replace a list of members that `node` has not read
+    /// yet.
     pub(crate) unread_views: Receiver<View>,
     pub(crate) disk: Sender<DiskCommand>,
 }
@@ -49,7 +51,7 @@ pub(crate) struct MembershipDriver {
     membership: Membership,
     shared: Arc<Shared>,
     channels: MembershipChannels,
-    /// Whether the view has changed since it was last sent.
+    /// Whether the list of members has changed since it was last sent to the `node` thread.
     view_changed: bool,
     joining: Option<JoinProgress>,
     /// Events for the `node` thread that have not yet fit into its channel.
@@ -74,9 +76,9 @@ pub(crate) struct MembershipDriver {
 /// A join in progress.
 struct JoinProgress {
     since: Time,
-    /// The status last sent to `node`.
+    /// What the join is waiting for, as last sent to the `node` thread.
     sent: String,
-    /// The status last logged.
+    /// What the join is waiting for, as last logged.
     logged: String,
 }
 
@@ -183,7 +185,8 @@ impl MembershipDriver {
         }
     }
 
-    /// Sends the view to `node`, coalescing all changes of one loop iteration.
+    /// Sends the list of members to the `node` thread, coalescing all changes of one loop
+    /// iteration.
     fn send_view(&mut self) {
         if !std::mem::take(&mut self.view_changed) {
             return;

@@ -44,6 +44,7 @@ impl MembershipHandler for IntroducerDriver {
         let PingCommand::Request { request, is_local, reply } = command else {
             return;
         };
+        // Once the hosting node has a cluster, the introducer must not start a second cluster.
         if self.host.as_ref().is_some_and(|host| host.cluster.read().is_some()) {
             self.introducer.handle_host_has_cluster();
         }
@@ -140,7 +141,7 @@ fn start(
     let (shared, exit_reasons) = Shared::new(me, bound.listen, None, keyring);
     let (ping, commands) = PingHandle::new()?;
     let (stop, stopped) = bounded(0);
-    // An introducer never initiates an exchange.
+    // An introducer never sends a TCP request, so this channel needs no receiver.
     let (exchanges, _) = bounded::<Exchange>(0);
     let thread = PingThread {
         handler: IntroducerDriver { introducer: Introducer::new(seed, shared.clock.now()), host },

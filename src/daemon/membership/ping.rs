@@ -34,6 +34,7 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 /// The action that the thread takes for one output of the state machine.
 pub(crate) enum Step {
     Transmit(SocketAddr, Datagram),
+    /// Has a `dial-N` thread send a membership request over TCP, and report the reply.
     Exchange(Exchange),
     /// No action is needed: [`MembershipHandler::poll_step`] has handled the output itself.
     Handled,

@@ -39,6 +39,7 @@ pub(crate) fn discover(
 /// cluster. Then it is the source address of the default route.
 pub fn external_ip(advertised: IpAddr) -> Option<IpAddr> {
     if advertised.is_loopback() || advertised.is_unspecified() {
+        // Any port would do, because only the route is looked up. Port 9 is "discard".
         let mut addresses = DISTANT_ADDRESSES.map(|ip| SocketAddr::new(ip, 9)).into_iter();
         addresses.find_map(source_ip_for)
     } else {

@@ -1,10 +1,11 @@
-//! The `bandwidth` thread: detects whether this machine is behind a slow link. Such a machine must
-//! be reported, and then at most double the median latency of others' `put`s (guarantee P17).
+//! The `bandwidth` thread: detects whether this machine is behind a slow link. SDFS then avoids the
+//! machine for new replicas, so that it at most doubles the median latency of other machines'
+//! `put`s.
 //!
 //! A slow transfer does not reveal which end is the bottleneck, and a node that receives no files
 //! would never notice that its link has recovered. The node therefore measures actively,
 //! downloading samples from several random machines in parallel. It does so only while it keeps
-//! receiving blobs, or while it is marked slow.
+//! receiving SDFS replicas, or while it is marked slow.
 //!
 //! A busy processor must not look like a slow link, at either end:
 //!
@@ -36,11 +37,14 @@ use crate::storage::incoming::ActiveUploads;
 const RATE_MIN: f64 = (1 << 20) as f64;
 /// Size of the test data for one measurement. A [`Channel`] sends this much in one system call.
 const SAMPLE_BYTES: usize = CHUNK_MAX;
-/// Maximum time to wait for a sample. The rate is then computed from the bytes received so far.
+/// Maximum time to wait for the test data. The rate is then computed from the bytes received so
+/// far.
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
+/// Timeout of each read of test data, and the most time that one read adds to a measurement.
 const TICK: Duration = Duration::from_millis(25);
+/// Maximum number of members from which one measurement downloads test data.
 const SENDERS_MAX: usize = 3;
-/// Timeout for connecting to the sender of a sample. It is generous, because queueing on a
+/// Timeout for connecting to the sender of the test data. It is generous, because queueing on a
 /// saturated link delays packets by seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for incoming blobs. Transfers count as sustained if writes are pending
@@ -87,15 +91,15 @@ impl BandwidthMonitor {
                 // Fails only during shutdown.
                 let _ = self.messages.send(NodeEvent::SlowLink(is_slow));
                 if is_slow {
-                    // The senders fail over to the next nodes in their chains.
+                    // The senders fail over to the next nodes in their replication chains.
                     self.uploads.abort_remote();
                 }
             }
         }
     }
 
-    /// The total rate of samples from other machines, in bytes per second, or `None` if none
-    /// responds.
+    /// Downloads test data from other machines, and returns the total rate in bytes per second, or
+    /// `None` if none responds.
     fn measure(&self, rng: &mut Rng) -> Option<f64> {
         let request = NodeRequest::Members.into();
         let request = |reply| DriverRequest::Request { request: Box::new(request), reply };
@@ -123,12 +127,12 @@ impl BandwidthMonitor {
     }
 }
 
-/// Requests a sample, and returns the rate at which it arrives, in bytes per second.
+/// Requests test data, and returns the rate at which it arrives, in bytes per second.
 fn receive_sample(from: SocketAddr, shared: &Shared) -> Result<f64, WireError> {
     let keyring = &shared.keyring;
     let mut channel = dial(from, Purpose::MemberBlobs, keyring, CONNECT_TIMEOUT, CONNECT_TIMEOUT)?;
     send_message(&mut channel, &BlobRequest::BandwidthTest)?;
-    // Count the ciphertext, because a whole record may take longer than the measurement.
+    // Count the ciphertext, because a whole encrypted record may take longer than the measurement.
     let stream = &**channel.stream();
     // Wait for the first byte.
     stream.peek(&mut [0])?;
@@ -136,8 +140,8 @@ fn receive_sample(from: SocketAddr, shared: &Shared) -> Result<f64, WireError> {
     Ok(measure_rate(stream, || shared.clock.now())?)
 }
 
-/// Reads a sample from `stream`, whose reads time out after [`TICK`], and returns its rate in bytes
-/// per second.
+/// Reads the test data from `stream`, whose reads time out after [`TICK`], and returns its rate in
+/// bytes per second.
 fn measure_rate(mut stream: impl Read, now: impl Fn() -> Time) -> io::Result<f64> {
     let mut buffer = vec![0; SAMPLE_BYTES];
     let mut bytes = 0;

@@ -30,7 +30,7 @@ pub(crate) trait Service: Send + Sync + 'static {
     fn serve(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), WireError>;
 }
 
-/// A connection whose `Hello` has been read.
+/// An authenticated connection whose first message, which states its purpose, has been read.
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
     pub(crate) from: SocketAddr,

@@ -1,4 +1,6 @@
 //! The `dial-N` threads: send membership requests over TCP and pass the replies to `ping`.
+//!
+//! An *exchange* is one such request with its reply. `ping` is the failure detector's thread.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +20,7 @@ use crate::system::random_bytes;
 
 /// Number of `dial-N` threads. Once this many hosts are unreachable, other requests are delayed.
 pub(crate) const DIAL_THREADS: usize = 4;
-/// Capacity of the pool's request channel.
+/// Capacity of the request channel that the `dial-N` threads share.
 pub(crate) const EXCHANGES_MAX: usize = 64;
 // The sum of these two timeouts is shorter than the state machine's own timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
@@ -48,8 +50,9 @@ fn send_request(
     read_message(&mut channel)
 }
 
-/// Performs a membership request, and translates the result for the state machine. A probe of a new
-/// node also tests whether that node is reachable over UDP.
+/// Performs a membership request, and translates the result for the state machine. If the request
+/// checks that a new node is alive, this function also tests whether that node is reachable over
+/// UDP.
 pub(crate) fn exchange(
     to: SocketAddr,
     request: &MembershipRequest,
@@ -60,6 +63,7 @@ pub(crate) fn exchange(
             let udp_reachable = !is_new || is_udp_reachable(to, keyring);
             Ok(MembershipReply::Present { digest, gets_datagrams: udp_reachable })
         }
+        // The key file may yet be corrected, so the join keeps waiting, and shows the reason.
         (Err(WireError::KeyRefused(key)), MembershipRequest::Join(_)) => {
             let key = key.display().to_string();
             Ok(MembershipReply::Wait(WaitReason::KeyMismatch(key)))

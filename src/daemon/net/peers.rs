@@ -125,6 +125,7 @@ impl PeerThread {
                             self.report_closed();
                         }
                     }
+                    // A connection that broke at once does not reset the backoff.
                     if self.shared.clock.now().since(connected_at) > BACKOFF_MAX {
                         backoff = BACKOFF_MIN;
                     }
@@ -176,6 +177,7 @@ impl PeerThread {
 
     fn send_messages(&self, channel: &mut Channel) -> CloseReason {
         loop {
+            // A key rotation may have revoked the key of this connection.
             if !self.shared.keyring.contains(channel.key()) {
                 return CloseReason::Closed;
             }

@@ -56,6 +56,7 @@ impl WaitingRoom {
         if self.ready.is_empty() {
             self.close_expired(handshakes);
             for number in self.wait()? {
+                // An event that belongs to no waiting connection comes from the listener.
                 match self.waiting.remove(&number) {
                     Some(arrival) => self.release(arrival, handshakes),
                     None => self.accept(handshakes)?,

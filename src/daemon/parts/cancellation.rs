@@ -1,9 +1,9 @@
 //! Stops the Parquet encoder of a job that was cancelled.
 //!
 //! A cancelled job still saves its finished rows, so that the next run need not compute them again.
-//! But an untrusted dataset can make rows very slow to encode, so that work has a time limit. A
-//! `part` thread that reaches the limit loses its rows, and a `writer` thread leaves the table as
-//! if the process had been killed.
+//! But an untrusted dataset can make rows very slow to encode, so that work has a time limit. At
+//! the limit, a thread that encodes one Parquet file loses its rows, and the thread that manages
+//! the job's output table leaves the table as if the process had been killed.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ const GRACE_TIME: Duration = Duration::from_secs(4);
 #[error("the job was cancelled")]
 pub(super) struct Cancelled;
 
-/// Tells a thread that its job was cancelled, even in the middle of a step. Clones share the
+/// Tells a thread that its job was cancelled, even while it encodes a file. Clones share the
 /// signal.
 #[derive(Clone, Default)]
 pub(super) struct Cancellation {
     is_requested: Arc<AtomicBool>,
-    /// The CPU time that the thread had used when it noticed the request.
+    /// The CPU time that the thread had used when it noticed the cancellation.
     noticed_at: OnceCell<Duration>,
 }
 
@@ -35,7 +35,7 @@ impl Cancellation {
         self.is_requested.store(true, Ordering::Relaxed);
     }
 
-    /// Fails once the calling thread has used [`GRACE_TIME`] since it noticed the request.
+    /// Fails once the calling thread has used [`GRACE_TIME`] since it noticed the cancellation.
     pub(super) fn check(&self) -> Result<(), Cancelled> {
         if !self.is_requested.load(Ordering::Relaxed) {
             return Ok(());

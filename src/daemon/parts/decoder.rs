@@ -14,11 +14,12 @@ use dlc_sandbox::{
 };
 use serde::{Deserialize, Serialize};
 
+/// The command-line argument that makes a sandbox process serve as this Parquet decoder.
 const WORKLOAD: &str = "part";
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 const CPU_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Why a Parquet part could not be decoded.
+/// Why a Parquet file of a result table could not be decoded.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub(super) enum DecodeFailure {
     #[error(transparent)]
@@ -36,8 +37,9 @@ pub(super) fn decode(output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Decod
     Ok(decode_large(&rows).map_err(|_| SandboxError::MalformedMessage)?)
 }
 
-/// Serves decode requests and exits, if this process was started as the sandbox for Parquet parts.
-/// Otherwise returns immediately. The `main` of a node must call this function first.
+/// Serves decode requests and exits, if this process was started as the sandbox that decodes the
+/// Parquet files of result tables. Otherwise returns immediately. The `main` of a node must call
+/// this function first.
 pub fn run_if_sandboxed() {
     if std::env::args_os().skip(1).eq([SANDBOX_FLAG, WORKLOAD]) {
         exit_after(serve());

@@ -13,7 +13,8 @@ use super::cancellation::Cancellation;
 #[derive(Default)]
 pub(super) struct PartEncoder {
     pub(super) cancellation: Cancellation,
-    /// The model's class names, to be recorded in the parts of a table written with `--out DIR/`.
+    /// The model's class names, to be recorded in the Parquet files of a table written with `--out
+    /// DIR/`.
     pub(super) labels: Option<Arc<[String]>>,
 }
 

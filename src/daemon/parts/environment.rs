@@ -1,5 +1,5 @@
-//! Provides the I/O of a table's writer ([`dlc_sink::Writer`]): access to the output directory,
-//! reads from SDFS, and Parquet encoding and decoding.
+//! Provides the I/O of [`dlc_sink::Writer`], the state machine that manages a job's output table:
+//! access to the output directory, reads from SDFS, and Parquet encoding and decoding.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
@@ -26,6 +26,7 @@ impl Environment for NodeEnvironment {
         &*self.storage
     }
 
+    /// Reads the metadata files of any tables in the directories above the output directory.
     fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)> {
         self.writable.read_outer_manifests(&self.root)
     }

@@ -1,8 +1,10 @@
-//! The `job-files` thread: stores the coordinator's files for each job in SDFS, and reads pages
-//! back.
+//! The `job-files` thread: stores the coordinator's files for each job in SDFS, and reads the lists
+//! of inputs back.
 //!
 //! These files hold *pages* (batches of a job's input listing), the result rows that passed through
-//! the Raft log, and the job's summary.
+//! the Raft log, and the job's summary. Rows are stored as a *part*, one Parquet file of the job's
+//! table, unless they are *deferred*: set aside until the end of the run, because they depend on
+//! earlier results.
 
 use std::sync::Arc;
 
@@ -68,6 +70,7 @@ impl JobFileThread {
     }
 
     fn encode(&mut self, upload: &JobFileUpload) -> Option<Vec<u8>> {
+        // Class names are recorded in the summary, and in the parts of a job with `--out DIR/`.
         let needs_labels = match &upload.file.content {
             JobFileContent::Summary(_) => true,
             JobFileContent::Part(_) => upload.format.table.is_some(),

@@ -1,7 +1,7 @@
 //! Reads the class names of a job's model, which are recorded in tables and used for accuracy.
 //!
-//! A model can have 100,000 classes, which would be too many for the log. So each node reads the
-//! model's manifest, or the job's zero-shot labels, from SDFS once.
+//! A model can have 100,000 classes, which would be too many for the Raft log. So each node reads
+//! the model's manifest (its TOML description), or the job's zero-shot labels, from SDFS once.
 
 use std::sync::Arc;
 

@@ -1,14 +1,14 @@
 //! The threads that store the result rows of jobs.
 //!
 //! A *part* is one Parquet file of a job's table, and a *destination* is the directory or bucket of
-//! `--out DIR/`. Nodes *stage* parts there under temporary names. The one node that holds the
-//! table's lease, the *writer*, renames them into the table.
+//! `--out DIR/`. Nodes *stage* parts there under temporary names. The one node that has the right
+//! to change the table's files, the *writer*, renames them into the table.
 //!
 //! | module | runs on | does |
 //! |---|---|---|
 //! | [`part_threads`] | every worker | encodes its own rows, and stages or uploads the part |
-//! | [`writer_threads`] | the holder of a table's lease | renames the parts, and closes the table |
-//! | [`job_files`] | the coordinator | stores pages, logged rows and summaries in SDFS |
+//! | [`writer_threads`] | the writer | renames the parts, and closes the table |
+//! | [`job_files`] | the coordinator | stores input listings, summaries and the Raft log's rows |
 
 mod cancellation;
 mod decoder;

@@ -1,6 +1,9 @@
 //! The `part` threads. Each encodes result rows that this node has computed as one Parquet file (a
 //! *part*), and stores it in SDFS or in the job's output directory.
 //!
+//! The coordinator's `PartOrder` says which part to write, and where. The `Scrubber` gives access
+//! to this node's SDFS replicas, and reports damaged replicas.
+//!
 //! Any access to an output directory can hang, so these threads are never joined. The state machine
 //! limits their number: see [`dlc_scheduler::row_store`].
 
@@ -22,7 +25,8 @@ use super::encoder::PartEncoder;
 use super::uploader::Uploader;
 use crate::storage::scrub::Scrubber;
 
-/// Starts and cancels `part` threads on behalf of the `node` thread. No method blocks.
+/// Starts and cancels the threads that write result rows as Parquet files, on behalf of the `node`
+/// thread. No method blocks.
 pub(crate) struct PartThreads {
     writable: Writable,
     scrubber: Scrubber,
@@ -41,7 +45,8 @@ impl PartThreads {
         PartThreads { writable, scrubber, results, running: Vec::new() }
     }
 
-    /// Starts a thread that writes `rows` as a part. Returns a failure event if it cannot start.
+    /// Starts a thread that writes `rows` as one Parquet file. Returns a failure event if it cannot
+    /// start.
     pub(crate) fn start(&mut self, order: PartOrder, rows: Vec<Row>) -> Option<NodeEvent> {
         self.running.retain(|part| !part.thread.is_finished());
         let PartOrder { job, id, .. } = order;
@@ -75,8 +80,8 @@ impl PartThreads {
         }
     }
 
-    /// Limits the remaining CPU time for encoding the parts of the cancelled `job`. The limit also
-    /// applies to parts that the coordinator has abandoned because they took too long.
+    /// Limits the remaining CPU time for encoding the Parquet files of the cancelled `job`. The
+    /// limit also applies to files that the coordinator has abandoned because they took too long.
     pub(crate) fn limit(&self, job: JobId) {
         for part in self.running.iter().filter(|part| part.job == job) {
             part.cancellation.request();
@@ -94,6 +99,7 @@ struct PartThread {
 impl PartThread {
     fn write(mut self, rows: Vec<Row>) -> Result<LoggedPart, PartFailure> {
         let order = &self.order;
+        // Only the parts of a job with `--out DIR/` record the model's class names.
         if order.format.table.is_some()
             && let Some(file) = &order.labels
         {
@@ -118,6 +124,8 @@ impl PartThread {
         Ok(LoggedPart { accuracy, ..order.record(&rows, file, kind) })
     }
 
+    /// Writes `content` to the output directory under a temporary name. The node that manages the
+    /// job's table later renames the file into the table.
     fn stage(
         &self,
         area: &StagingArea,

@@ -7,7 +7,7 @@ use dlc_protocol::parts::{DestinationFile, PartName};
 use dlc_sink::{StorageError, list_parts, recorded_commits};
 use dlc_source::Writable;
 
-/// Lists the Parquet parts of the table in the directory `root`. May block.
+/// Lists the Parquet files of the table in the directory `root`. May block.
 pub(crate) fn list(writable: &Writable, root: &str) -> Reply {
     let parts = writable.destination(root).and_then(|storage| list_parts(&*storage));
     parts.map_or_else(|error| refuse(root, &error), Reply::Parts)
@@ -19,7 +19,8 @@ pub(crate) fn commits(writable: &Writable, root: &str) -> Reply {
     commits.map_or_else(|error| refuse(root, &error), Reply::TableCommits)
 }
 
-/// Reads up to [`PART_CHUNK_MAX`] bytes at `offset` of the part `name` in `root`. May block.
+/// Reads up to [`PART_CHUNK_MAX`] bytes at `offset` of the Parquet file `name` in `root`. May
+/// block.
 pub(crate) fn read(writable: &Writable, root: &str, name: PartName, offset: u64) -> Reply {
     let range = ByteRange { offset: offset.min(i64::MAX as u64), length: PART_CHUNK_MAX };
     let storage = writable.destination(root);

@@ -1,4 +1,6 @@
-//! Uploads and reads the SDFS files of jobs, for the `job-files` and `part` threads.
+//! Uploads and reads the SDFS files of jobs: their input listings, result rows and summaries.
+//!
+//! The `Scrubber` gives access to this node's SDFS replicas, and reports damaged replicas.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,8 +48,8 @@ impl Uploader {
         Uploader { dialer, reader: ReplicaReader::new(scrubber) }
     }
 
-    /// Uploads `content` to the targets of `placement`. The result lists the nodes that have stored
-    /// a replica, which may be none.
+    /// Uploads `content` to the nodes that the coordinator has chosen in `placement`. The result
+    /// lists the nodes that have stored a replica, which may be none.
     pub(super) fn upload(
         &self,
         name: FileName,
@@ -79,6 +81,7 @@ impl Uploader {
         rows: &[Row],
     ) -> Accuracy {
         let mut accuracy = classification::accuracy(output, rows);
+        // Also record which of the true labels are among the model's classes.
         if accuracy.labelled > 0
             && let Some(labels) = labels.and_then(|file| self.read_labels(output, file))
         {

@@ -1,6 +1,10 @@
 //! The `writer` threads. Each drives the [`Writer`] of one job, which maintains the table in the
 //! job's output directory while this node holds the lease on that table.
 //!
+//! The *lease* is the exclusive right to change the table's files. *Orders* are a writer's complete
+//! current instructions, so only the newest orders matter. Their goal is `Abandon` if the job was
+//! cancelled or has failed, and their *generation* numbers the job's successive writers.
+//!
 //! Any access to an output directory can hang, so these threads are never joined. A stopped thread
 //! exits when its access returns, and the lease keeps it from doing harm until then.
 
@@ -23,18 +27,19 @@ use crate::clock::Clock;
 use crate::storage::reader::{ReadError, ReplicaReader};
 use crate::storage::scrub::Scrubber;
 
-/// How long a writer waits before it tries again to read the labels of its model.
+/// Delay before another attempt to read the class names of a job's model from SDFS.
 const LABEL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The channel to one `writer` thread, in which new orders replace unread orders. Dropping the
-/// mailbox stops the thread.
+/// The channel to the thread that manages one job's output table. New instructions replace unread
+/// instructions. Dropping the mailbox stops the thread.
 struct Mailbox {
     sender: Sender<WriterOrders>,
     unread: Receiver<WriterOrders>,
     cancellation: Cancellation,
 }
 
-/// Starts, instructs and stops `writer` threads on behalf of the `node` thread. No method blocks.
+/// Starts, instructs and stops the threads that manage the output tables of jobs, on behalf of the
+/// `node` thread. No method blocks.
 pub(crate) struct WriterThreads {
     writable: Writable,
     scrubber: Scrubber,
@@ -47,8 +52,8 @@ impl WriterThreads {
         WriterThreads { writable, scrubber, results, mailboxes: BTreeMap::new() }
     }
 
-    /// Passes `orders` to their job's `writer` thread, which is started if necessary. Returns a
-    /// failure event if the thread cannot start.
+    /// Passes new instructions to the thread that manages a job's output table, and starts that
+    /// thread if necessary. Returns a failure event if the thread cannot start.
     pub(crate) fn send(&mut self, orders: WriterOrders) -> Option<NodeEvent> {
         let WriterOrders { job, generation, .. } = orders;
         if !self.mailboxes.contains_key(&job)
@@ -143,7 +148,8 @@ impl WriterThread {
         Ok(())
     }
 
-    /// Lets the writer take one step, and returns the time until its next step is due.
+    /// Does the next step of work on the output table, which changes at most one file. Returns the
+    /// time until the following step is due.
     fn step(&mut self) -> Duration {
         let due = self.writer.step(self.clock.now(), &mut self.environment);
         if let Some(report) = self.writer.poll_report(self.clock.now()) {

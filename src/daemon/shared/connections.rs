@@ -28,7 +28,7 @@ pub(crate) enum Pool {
     Clients,
     /// The message streams of members, and membership requests.
     Peers,
-    /// Members' reads of blobs, and the uploads that they forward.
+    /// Members' reads of SDFS replicas, and the uploads that they forward.
     MemberTransfers,
 }
 

@@ -1,4 +1,4 @@
-//! Records when this node runs inference, so that repairs can yield to it.
+//! Records when this node runs inference, so that the re-replication of SDFS files can yield to it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -35,11 +35,12 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
     pub(crate) history: History,
     pub(crate) inference: InferenceActivity,
+    /// The images that still had tiles or crops left when their task ended.
     pub(crate) unfinished: UnfinishedImages,
     pub(crate) connections: Connections,
     /// The class names of recently used models, by the digest of their manifest or label file.
     pub(crate) labels: SmallLru<Digest, Option<Arc<[String]>>, CACHED_LABEL_LISTS>,
-    /// This node's name and storage id. Unused by an introducer.
+    /// This node's name, and the random id of its data directory. Unused by an introducer.
     pub(crate) me: ServerId,
     /// The address that this process advertises to others.
     pub(crate) advertised_addr: RwLock<SocketAddr>,

@@ -14,12 +14,13 @@ use dlc_protocol::task::{Task, TaskInput};
 use dlc_protocol::types::{JobId, Time};
 use parking_lot::Mutex;
 
-/// How long unfinished images are kept. The next task normally follows within seconds, so after
-/// this time the job has probably ended or is paused.
+/// How long an image with unprocessed tiles or crops stays in memory. The next task normally
+/// follows within seconds, so after this time the job has probably ended or is paused.
 const LIFETIME: Duration = Duration::from_secs(120);
 
-/// The properties of a task that a later task must share to resume its images. Comparing job ids is
-/// not enough, because an id can be reused after the `rebuild` command.
+/// The properties of a task that a later task must share to continue with the remaining tiles or
+/// crops of its images. Comparing job ids is not enough, because an id can be reused after the
+/// `rebuild` command.
 pub(crate) struct Resumption {
     model: ModelKey,
     output: OutputSpec,
@@ -50,7 +51,7 @@ struct Entry {
     expiry: Time,
 }
 
-/// The unfinished images of the last task of each job.
+/// The images that still had tiles or crops left when the last task of each job ended.
 #[derive(Default)]
 pub(crate) struct UnfinishedImages(Mutex<BTreeMap<JobId, Entry>>);
 
@@ -66,8 +67,8 @@ impl UnfinishedImages {
         self.0.lock().insert(job, entry);
     }
 
-    /// Returns the unfinished images that `assignment` resumes, by input index, and removes their
-    /// inputs from `assignment`. The job's other images are dropped.
+    /// Returns the partly processed images that `assignment` resumes, by input index, and removes
+    /// their inputs from `assignment`. The job's other images are dropped.
     pub(crate) fn resume(&self, assignment: &mut Task) -> BTreeMap<u32, Prepared> {
         let entry = self.0.lock().remove(&assignment.job);
         // Drop the images of ended jobs now, because this task may need their memory.

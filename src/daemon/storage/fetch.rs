@@ -1,8 +1,11 @@
 //! The `fetch-N` threads: replicate blobs from other nodes to the local disk.
 //!
+//! A *blob* is the immutable content of one version of an SDFS file.
+//!
 //! There are two pools. One repairs under-replicated files, and is throttled while this node runs
 //! inference. The other fetches new files, for which clients are waiting. SDFS decides which blobs
-//! to fetch. A blob without holders is a lost model file, which the model directory may have.
+//! to fetch. If a request names no node to fetch from, the blob is a model file that has lost all
+//! its replicas. This node's model directory (`--models`) may still have a copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +22,9 @@ use crate::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
 use crate::shared::Shared;
 use crate::worker::local_models::LocalModels;
 
-/// Number of threads in each pool.
+/// Number of threads in each of the two pools that fetch replicas: for repairs, and for new files.
 pub(crate) const POOL_THREADS: usize = 2;
-/// Capacity of each pool's request channel.
+/// Capacity of the request channel of each pool of `fetch-N` threads.
 pub(crate) const REQUESTS_MAX: usize = 64;
 /// Interval of the progress reports to the state machine.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,5 +1,7 @@
 //! Receives an upload: writes its blobs to disk and verifies them against the sender's digests.
 //!
+//! A *blob* is the immutable content of one version of an SDFS file.
+//!
 //! The blobs can be read while they arrive, so that forwarding to other nodes is pipelined.
 
 use std::collections::BTreeMap;
@@ -20,7 +22,8 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
 
-/// How long to wait for a superseded upload to end. Bounded, because its disk write may hang.
+/// How long to wait for an aborted upload to end, once a retry of the same files has arrived.
+/// Bounded, because its disk write may hang.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The uploads in progress, keyed by their first blob.

@@ -1,4 +1,6 @@
 //! Reads whole files into memory, from a local or a remote replica, and verifies their digests.
+//!
+//! The `Scrubber` gives access to this node's SDFS replicas, and reports damaged replicas.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -50,6 +52,7 @@ impl ReplicaReader {
         bytes_max: u64,
     ) -> Result<Vec<u8>, ReadError> {
         match read_local(&self.scrubber, file, bytes_max) {
+            // A file that exceeds the limit would be too large on any node.
             Err(error) if file.blob.bytes <= bytes_max => {
                 let mut contents = self.read_remote(std::slice::from_ref(file), vec![error]);
                 contents.pop().expect("one result per file")

@@ -1,8 +1,10 @@
 //! Scrubbing: verifies local replicas, and reports lost ones to the state machine for repair.
 //!
+//! A replica is stored as a *blob* file, in one of the subdirectories that are called *shards*.
+//!
 //! A node starts without opening its replicas, so the `scrub` thread first checks all their
-//! trailers. It then verifies every replica once per period, spreading the reads evenly over it.
-//! The `fsck` command verifies them all at full speed.
+//! *trailers*, the metadata at the end of each file. It then verifies every replica once per
+//! period, spreading the reads evenly over it. The `fsck` command verifies them all at full speed.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -30,6 +32,7 @@ pub(crate) enum Verdict {
     Failed(DiskError),
 }
 
+/// Gives access to this node's SDFS replicas, verifies them, and reports lost replicas for repair.
 #[derive(Clone)]
 pub(crate) struct Scrubber {
     pub(crate) blobs: Arc<BlobStore>,
@@ -138,7 +141,7 @@ impl Scrubber {
     /// Verifies every replica once per `period`, until shutdown.
     ///
     /// The caller picks `first_shard` at random, so that a node that restarts often still covers
-    /// all shards.
+    /// all subdirectories of the blob store.
     pub(crate) fn run(self, period: Duration, first_shard: u8) {
         let slot = period / u32::from(BLOB_SHARDS);
         let mut shard = first_shard;
@@ -150,7 +153,7 @@ impl Scrubber {
         }
     }
 
-    /// Verifies the replicas of one shard, pacing the reads over `slot`.
+    /// Verifies the replicas in one subdirectory of the blob store, pacing the reads over `slot`.
     fn scrub_shard(&self, shard: u8, started: Time, slot: Duration) -> Result<(), Stopping> {
         let replicas = self.shard_replicas(shard).unwrap_or_default().replicas;
         let total: u64 = replicas.iter().map(|(_, bytes)| bytes).sum();

@@ -1,6 +1,9 @@
 //! The `log` and `disk` threads, which write and sync so that the `node` thread never blocks on
 //! disk I/O. Uploads bypass them: the `connection-N` threads write those (see `incoming`).
 //!
+//! `log` writes the Raft log. `disk` saves the node's *identity* (its name, ids, incarnation and
+//! known members) and the event history, and removes *blobs*, the files of SDFS replicas.
+//!
 //! Both execute their commands in order. If the disk is full, writes of the log and of the node's
 //! identity are retried until there is space. Any other error in those writes terminates the
 //! process, because a failed fsync may have lost data.

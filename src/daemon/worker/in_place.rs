@@ -8,6 +8,10 @@
 //! A *chunk* is one file or a few small files. Each chunk passes through the stages on its own, so
 //! reading overlaps with decoding and inference. A task does not wait long for a stalled read. The
 //! read continues, and a later task gets its result.
+//!
+//! A *shard* is a file with many inputs, such as a tar archive. A job's *root* is its input
+//! location, where this node must first verify that it sees the same data as the other nodes. If an
+//! input is *postponed*, the coordinator assigns it again without counting a failure.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,25 +28,26 @@ use dlc_util::compute_threads;
 use super::inputs::{InputKey, check_file_size, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
-/// Minimum memory budget for the files and pixels of all running chunks, in bytes. A chunk that
-/// runs alone may exceed the budget.
+/// Minimum memory budget for the files and pixels that are being read or decoded, in bytes. A group
+/// of files that runs alone may exceed the budget.
 const RUNNING_BYTES_MIN: u64 = 48 << 20;
-/// Memory budget of the running chunks per compute thread, in bytes.
+/// Memory budget for the files that are being read or decoded, per compute thread, in bytes.
 const RUNNING_BYTES_PER_THREAD: u64 = 16 << 20;
-/// Maximum number of running chunks per I/O thread. Two keep a thread reading while its previous
-/// chunk is decoded. More would delay a new task, which waits behind the running chunks.
+/// Maximum number of chunks (groups of files that are read together) in progress per I/O thread.
+/// Two keep a thread reading while its previous chunk is decoded. More would delay a new task,
+/// which waits behind the running chunks.
 const RUNNING_CHUNKS_PER_THREAD: usize = 2;
-/// Maximum total size of the files in a chunk, in bytes. A larger file gets its own chunk.
+/// Maximum total size of the files that are read together, in bytes. A larger file is read alone.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
-/// Maximum number of inputs in a chunk of images that are in memory already.
+/// Maximum number of images that are decoded as one group if their files are in memory already.
 const MEMORY_CHUNK_INPUTS_MAX: usize = 8;
-/// Maximum number of inputs in a chunk that is read from one shard (such as a tar archive).
+/// Maximum number of inputs that are read together from one shard (such as a tar archive).
 const SHARD_CHUNK_INPUTS_MAX: usize = 64;
 const SHARD_CHUNK_BYTES_MAX: u64 = 16 << 20;
 /// The size that is assumed for a file of unknown size, such as an entry of a list of paths.
 const UNKNOWN_BYTES: u64 = 512 << 10;
-/// How long a read may make no progress before its input is postponed, so that the task still
-/// finishes on time.
+/// How long a read may make no progress before its input is handed back to the coordinator, so that
+/// the task still finishes on time.
 const POSTPONE_AFTER: Duration = Duration::from_secs(8);
 /// How long a read may make no progress before its input is reported as unavailable.
 const FAIL_AFTER: Duration = Duration::from_secs(50);
@@ -51,7 +56,8 @@ const FAIL_AFTER: Duration = Duration::from_secs(50);
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
     pub(crate) input: SharedFile,
-    /// The encoded image, if the node has already read it together with its shard.
+    /// The encoded image, if the node has already read it while listing its archive or Parquet
+    /// file.
     pub(crate) image: Option<EncodedImage>,
     pub(crate) spec: Arc<DecodeSpec>,
 }
@@ -65,7 +71,7 @@ pub(crate) struct FinishedRead {
 /// The location against which an input's [`Locator`] is resolved.
 #[derive(Clone, PartialEq)]
 enum Origin {
-    /// The root of the job's dataset, in any format.
+    /// The directory, bucket prefix or file that the job has as its dataset.
     Job(VerifiedRoot),
     /// A complete path or URL from a list file, which needs no root.
     Address(Arc<str>),
@@ -98,7 +104,7 @@ impl Origin {
 struct LocatedFile {
     origin: Origin,
     locator: Locator,
-    /// The image, if the node has read it together with its shard.
+    /// The image, if the node has read it while listing its archive or Parquet file.
     image: Option<EncodedImage>,
     /// The downloaded image, if the input is a URL. URLs are downloaded before their task starts.
     downloaded: Option<Arc<Body>>,
@@ -109,10 +115,11 @@ struct QueuedRead {
     key: InputKey,
     file: LocatedFile,
     spec: Arc<DecodeSpec>,
-    /// Whether this read is retried in a chunk of its own, because its previous chunk stalled.
+    /// Whether this read is retried alone, because it stalled when it was grouped with other files.
     is_alone: bool,
 }
 
+/// A group of files that are being read or decoded together.
 struct RunningChunk {
     reads: Arc<[QueuedRead]>,
     bytes: u64,
@@ -270,7 +277,8 @@ impl InPlaceReader {
         }
     }
 
-    /// Takes the next chunk from the queue, if the limits on running chunks and memory allow it.
+    /// Takes the next group of files to read together from the queue, if the limits on concurrency
+    /// and memory allow it.
     fn next_chunk(&mut self) -> Option<Arc<[QueuedRead]>> {
         let first = self.queue.front()?;
         let io_threads = self.sources.shares.threads(first.file.origin.path());
@@ -399,7 +407,7 @@ fn locate_file(
     Ok(file)
 }
 
-/// Reads the files of a chunk, which have the same origin. This may block forever.
+/// Reads a group of files, which all have the same `Origin`. This may block forever.
 fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Outcome>> {
     let mut in_memory = Vec::with_capacity(reads.len());
     let mut to_read = Vec::new();
@@ -421,6 +429,7 @@ fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>,
         } else if let Some(result) = from_storage.next() {
             contents.push(match result {
                 Ok(image) => Ok(image),
+                // Neither a retry nor another node could read this file.
                 Err(error) if sources.shares.is_final(&error) => {
                     Err(Outcome::Unreadable(error.to_string()))
                 }

@@ -1,8 +1,11 @@
-//! The `infer` thread: runs each task as one [`Pass`] of the predictor, and reports its result.
+//! The `infer` thread: runs each task as one [`Pass`] of the model over the task's images, and
+//! reports its result.
 //!
-//! A node runs only one task at a time (guarantee P8): this thread is sequential, and the state
-//! machine accepts no second task. Retries are left to the coordinator, which can choose another
-//! node.
+//! A *runner* is a sandboxed subprocess that executes a model. An *outcome* is an image's result
+//! row, or the reason why it has none.
+//!
+//! A node runs only one task at a time: this thread is sequential, and the state machine accepts no
+//! second task. Retries are left to the coordinator, which can choose another node.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -24,10 +27,10 @@ use crate::shared::{Resumption, Shared};
 /// Maximum time that a task spends on tiles and crops. The task then leaves its images unfinished,
 /// so that the node can serve other jobs, and does not look hung.
 const TIME_SLICE: Duration = Duration::from_secs(2);
-/// How often an idle node looks for unfinished images to drop.
+/// How often an idle node drops the partly processed images that no task has continued in time.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(30);
 
-/// A task for the `infer` thread. Its decoded images arrive through the feed of `pass`.
+/// A task for the `infer` thread. Its decoded images arrive through the queue `pass.feed`.
 pub(crate) struct InferenceTask {
     pub(crate) id: AssignmentId,
     pub(crate) job: JobId,
@@ -36,8 +39,9 @@ pub(crate) struct InferenceTask {
     /// When this node received the task.
     pub(crate) assigned_at: Time,
     /// How long the task waited for files from other nodes. The `preprocess` thread sets this value
-    /// before it closes the feed.
+    /// before it closes the queue of decoded images.
     pub(crate) waited: Arc<OnceLock<Duration>>,
+    /// What a later task must match to continue this task's images. `None` without tiles or crops.
     pub(crate) resumption: Option<Resumption>,
 }
 
@@ -57,8 +61,9 @@ impl InferenceTask {
         shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
 
         for batch in failed_batches {
-            // The inputs of an excused batch get no outcome, so the coordinator assigns them again.
-            // An input with an error is retried on its own, and only its second error is final.
+            // A batch is excused if the death of its runner does not count against it. Its inputs
+            // get no outcome, so the coordinator assigns them again. An input with an error is
+            // retried on its own, and only its second error is final.
             if !deaths.excuse(self.job.0, &batch) {
                 outcomes
                     .extend(batch.indices.iter().map(|index| (*index, error_row(&batch.error))));

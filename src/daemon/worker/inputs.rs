@@ -1,5 +1,8 @@
 //! Reads a task's inputs from SDFS, and decodes them on the compute threads. Inputs in a shared
 //! directory or bucket are left to [`in_place`](super::in_place).
+//!
+//! A *stored* input is an SDFS file, whose content is a *blob*. A *shared* input lies in a *share*,
+//! a location that the node may read directly (`--share`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,8 +77,8 @@ pub(crate) struct InputKey {
 /// An input, with the information that is needed to read it.
 pub(crate) enum LocatedInput {
     Stored(LocatedBlob),
-    /// A file in a shared directory or bucket, with its image if that was read along with its
-    /// shard.
+    /// A file in a shared directory or bucket, with its image if that was read while listing its
+    /// archive or Parquet file.
     Shared(SharedFile, Option<EncodedImage>),
 }
 
@@ -128,7 +131,7 @@ pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -
 }
 
 /// Reads and decodes `inputs`, and returns the results by position. Once `should_continue` returns
-/// `false`, the stored files that are not yet read are left out.
+/// `false`, the SDFS files that are not yet read are left out.
 pub(crate) fn read_and_decode(
     reader: &mut ReplicaReader,
     inputs: &[LocatedInput],

@@ -41,6 +41,7 @@ impl LabelSets {
         reader: &mut ReplicaReader,
         assignment: &Task,
     ) -> Result<Option<Arc<LabelSet>>, LabelSetError> {
+        // `parameters` names the SDFS file with the job's zero-shot labels and their linear head.
         let Some(file) = &assignment.output.parameters else {
             return Ok(None);
         };

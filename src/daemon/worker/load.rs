@@ -1,7 +1,7 @@
 //! The `load` thread: loads and unloads models, so that this does not delay inference tasks.
 //!
 //! `dlc_inference` implements [`BackendLoader`], and `bin/node.rs` injects it. This crate's tests
-//! use a stub, so they start no runner processes.
+//! use a stub, so they start no subprocesses for models.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -147,6 +147,7 @@ impl LoadThread {
             .map_err(|error| unavailable(&error))?;
         LoadedModel::load(&mut *self.loader, manifest, &weights).map_err(|error| {
             let reason = format!("model {}: {error}", files.name);
+            // The model is not at fault if another process has killed its subprocess.
             match error {
                 BackendError::KilledInWarmUp => LoadFailure::Unavailable(reason),
                 _ => LoadFailure::Refused(reason),

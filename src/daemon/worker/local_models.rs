@@ -1,6 +1,9 @@
 //! Serves this node's model directory to clients, so that they can publish its models, and
 //! to SDFS, which restores lost files from it.
 //!
+//! To *publish* a model is to store its weights and its *manifest*, the TOML file that describes
+//! it, in SDFS, so that jobs can use the model.
+//!
 //! Requests carry a plain file name, never a path, so a client cannot read outside the directory.
 //! The Python wheel ships without the pretrained weights, which are [fetched](fetch) when a client
 //! first asks for them.
@@ -15,7 +18,7 @@ use dlc_protocol::client::{LocalModel, Refusal, Reply};
 use dlc_protocol::types::{Blob, Digest, ModelFile, ModelName};
 use dlc_util::fetch::{self, Component, Fetch};
 
-/// Why a model in the directory cannot be published.
+/// Why a model in the `--models` directory cannot be uploaded to the cluster.
 #[derive(Debug, thiserror::Error)]
 enum LocalModelError {
     #[error(transparent)]
@@ -33,7 +36,7 @@ const WEIGHTS_ADVICE: &str = "run `make models`, or copy the weights there";
 pub(crate) struct LocalModels(pub PathBuf);
 
 impl LocalModels {
-    /// Lists all models, including those that cannot be published, each with the reason.
+    /// Lists all models, including those whose files are missing or invalid, each with the reason.
     pub(crate) fn list(&self) -> Reply {
         match list_models(&self.0) {
             Ok(models) => Reply::LocalModels(models),
@@ -102,6 +105,7 @@ fn read_chunk(path: &Path, offset: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Returns the download that provides `file`, if the Python wheel ships without that file.
 fn component_of(file: &Path) -> Option<Component> {
     match file.file_name()?.to_str()? {
         "imagenet.safetensors" => Some(Component::Resnet50),
@@ -139,6 +143,7 @@ fn check_files(path: &Path) -> Result<(), LocalModelError> {
     match std::fs::metadata(&weights) {
         Ok(metadata) if metadata.is_file() && metadata.len() > 0 => Ok(()),
         Ok(_) => Err(LocalModelError::EmptyWeights(weights)),
+        // The wheel downloads these weights when a client first reads them.
         Err(_) if fetch::wheel_python().and(component_of(&weights)).is_some() => Ok(()),
         Err(cause) => Err(LocalModelError::UnreadableWeights { path: weights, cause }),
     }

@@ -71,7 +71,7 @@ impl Prefetcher {
         self.decoded.take(key)
     }
 
-    /// Drops the queued inputs that a task reads itself.
+    /// Drops the queued inputs that the current task reads itself, so that they are not read twice.
     pub(crate) fn cancel(&mut self, is_read: impl Fn(&InputKey) -> bool) {
         self.pending.retain(|queued| !is_read(&queued.preparation.key(queued.input.id())));
     }

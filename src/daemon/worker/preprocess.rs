@@ -9,6 +9,10 @@
 //!
 //! The task's inputs go first, and each stage stops while the next one is full. An image that
 //! cannot be read or decoded is reported with the reason, and the rest of its task still runs.
+//!
+//! A *share* is a directory or bucket prefix that the node may read (`--share`). The
+//! `InPlaceReader` reads from shares in the background. An *outcome* is an image's result row, or
+//! the reason why it has none.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -60,7 +64,7 @@ struct OpenTask {
     /// The job-wide index of each input that is not decoded yet. If two inputs have the same key,
     /// the earlier input gets no outcome, and the coordinator assigns it again.
     awaited: BTreeMap<InputKey, u32>,
-    /// The awaited inputs whose reads have not begun.
+    /// The task's inputs whose reads have not begun.
     unread: VecDeque<LocatedInput>,
     /// When the task's first read began.
     first_read: Option<Time>,
@@ -72,7 +76,8 @@ struct OpenTask {
 }
 
 impl OpenTask {
-    /// Pushes the prefetched `inputs` to the feed, and queues the other inputs for reading.
+    /// Pushes the prefetched `inputs` to the model's queue, and queues the other inputs for
+    /// reading.
     fn add(
         &mut self,
         inputs: &[TaskInput],
@@ -108,9 +113,10 @@ pub(crate) struct PreprocessThread {
     prefetcher: Prefetcher,
     in_place: InPlaceReader,
     task: Option<OpenTask>,
-    /// The feed of the most recent task. The images that it still holds reduce the prefetch budget.
+    /// The most recent task's queue of decoded images. The images that it still holds reduce the
+    /// prefetch budget.
     feed: Option<Arc<Feed>>,
-    /// The channel on which a feed signals that it may have room for more images.
+    /// The channel on which the model's queue signals that it may have room for more images.
     drained: (Sender<()>, Receiver<()>),
 }
 
@@ -185,7 +191,7 @@ impl PreprocessThread {
         let AssignedTask { mut assignment, assigned_at, stop } = task;
         decoder::set_isolated(assignment.isolates_decoder);
         let Some(loaded) = self.models.get(&assignment.model, assigned_at) else {
-            // The model's runner has just exited, or the model was evicted.
+            // The model's subprocess has just exited, or the model was evicted.
             let reason = format!("model {} is not loaded on this node", assignment.model.name);
             return self.postpone(&assignment, &reason);
         };
@@ -243,11 +249,12 @@ impl PreprocessThread {
     }
 
     /// Begins the next batch of reads for the current task. Returns `false` if there is no task,
-    /// its earlier reads are still queued, or its feed is full.
+    /// its earlier reads are still queued, or its queue of decoded images is full.
     fn read_for_task(&mut self) -> bool {
         let now = self.shared.clock.now();
         let Some(task) = &mut self.task else { return false };
         let is_queued = self.in_place.next_key().is_some_and(|key| task.awaited.contains_key(key));
+        // Reads that were queued before the task's first read must not delay the task.
         if task.first_read.is_some() && is_queued || task.feed.room() == 0 {
             return false;
         }
@@ -272,7 +279,8 @@ impl PreprocessThread {
     }
 
     /// Prefetches the next batch of upcoming inputs, and returns whether there was a batch. SDFS
-    /// files are read at once, until a task arrives. Reads from shares are only queued.
+    /// files are read at once, until a task arrives. Reads from shared directories and buckets are
+    /// only queued.
     fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
         let now = self.shared.clock.now();
         // Prefetches come with a task, so there are none before the first feed.
@@ -280,6 +288,7 @@ impl PreprocessThread {
         let Some((preparation, inputs)) = self.prefetcher.next_batch(now, feed.room()) else {
             return false;
         };
+        // If the model is not loaded, the batch is dropped, and its task reads the inputs later.
         let Some(loaded) = self.models.get(&preparation.model, now) else {
             return true;
         };
@@ -295,7 +304,8 @@ impl PreprocessThread {
         true
     }
 
-    /// Delivers the decoded inputs, and returns requests for the inputs to be read from shares.
+    /// Delivers the decoded inputs, and returns requests for the inputs to be read from shared
+    /// directories or buckets.
     fn deliver_decoded(
         &mut self,
         inputs: &[LocatedInput],

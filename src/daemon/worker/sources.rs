@@ -1,6 +1,9 @@
 //! The `sources` thread: checks and lists the input directories and buckets of jobs, and passes
 //! their URLs to the [`Downloader`].
 //!
+//! A listing proceeds in *pages* of files, each of which starts at a *cursor*. A *shard* is a file
+//! with many inputs, such as a tar archive.
+//!
 //! A job's *root* is its input location, which lies in a *share* (a location given by `--share`).
 //! The same path may lead to different data on different machines, so each node first verifies the
 //! root against *witnesses*: sample files from the first page of the listing.
@@ -30,7 +33,7 @@ use crate::storage::scrub::Scrubber;
 
 /// Capacity of the channel to this thread.
 pub(crate) const COMMANDS_MAX: usize = 64;
-/// How often a waiting thread checks whether the share has stalled.
+/// How often a waiting thread checks whether a directory or bucket has stalled.
 pub(crate) const STALL_POLL_PERIOD: Duration = Duration::from_millis(200);
 /// Time without a command after which a job is assumed to have ended, and its state is dropped.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
@@ -48,8 +51,8 @@ pub(crate) enum SourceCommand {
 pub(crate) enum NodeFault {
     #[error(transparent)]
     Root(#[from] RootError),
-    /// Listing failed at `cursor`. Later checks repeat that listing, because the root itself may
-    /// look healthy while its attributes are cached.
+    /// Listing failed at `cursor`. Later checks repeat that listing, because the input directory
+    /// itself may look healthy while its attributes are cached.
     #[error("{cause}")]
     Listing { cursor: Cursor, cause: RootError },
     #[error("has not verified the directory yet")]
@@ -67,7 +70,8 @@ impl NodeFault {
     }
 }
 
-/// This node's shares, and the state of each job's input directory. Clones share that state.
+/// The locations that this node may read (`--share`), and the state of each job's input directory.
+/// Clones share that state.
 #[derive(Clone, Default)]
 pub(crate) struct JobSources {
     pub(crate) shares: Shares,
@@ -75,8 +79,8 @@ pub(crate) struct JobSources {
     jobs: Arc<Mutex<BTreeMap<JobId, Arc<JobSource>>>>,
 }
 
-/// A job's verified input directory. Tasks may read from it as long as `path` still leads to the
-/// directory that `id` identifies.
+/// A job's input directory, which this node has compared with sample files of the job's listing.
+/// Tasks may read from it as long as `path` still leads to the directory that `id` identifies.
 #[derive(Clone, PartialEq)]
 pub(crate) struct VerifiedRoot {
     pub(crate) path: Arc<str>,
@@ -161,12 +165,14 @@ struct JobSource {
 struct SourceState {
     renewed: Option<Instant>,
     selection: Arc<Selection>,
-    /// The content of [`Selection::uploaded`], once this node was asked to list it.
+    /// The list of inputs that the client has uploaded to SDFS, once this node was asked to list
+    /// it.
     uploaded: Option<Arc<Vec<u8>>>,
     verified: Option<Verified>,
     /// Why the last listing failed, until a check succeeds.
     fault: Option<NodeFault>,
-    /// The background listing of the root's next page, started before that page is requested.
+    /// The background listing of the input directory's next files, started before they are
+    /// requested.
     ahead: Option<ReadAhead>,
     decompressors: Decompressors,
 }
@@ -177,7 +183,8 @@ struct SourceState {
 struct Verified {
     id: Option<RootId>,
     witnesses: Vec<Witness>,
-    /// Whether the directory is known to match. Otherwise no witness matched or contradicted it.
+    /// Whether the directory is known to match. Otherwise no sample file matched or contradicted
+    /// it.
     is_confirmed: bool,
 }
 
@@ -205,7 +212,8 @@ impl JobSource {
         Ok(access)
     }
 
-    /// Verifies the directory against the job's witnesses, or fingerprints it if there are none.
+    /// Verifies the directory against sample files of the job's listing. If there are none yet,
+    /// hashes its first entries, which shows which nodes see the same directory.
     fn examine(&self, listed: &listing::Source) -> Result<Access, RootError> {
         if listed.selection.uploaded.is_some() {
             // An uploaded list comes from SDFS, so it is the same on all nodes.
@@ -214,6 +222,7 @@ impl JobSource {
             if listed.witnesses.is_some() {
                 return Ok(Access::Ready);
             }
+            // No page is listed yet. Any fingerprint will do, as long as all nodes agree on it.
             return Ok(Access::Listable(Digest::of(b"")));
         }
         let source = self.open(listed)?;
@@ -241,7 +250,8 @@ impl JobSource {
     fn list_root(&self, request: &ListRequest) -> Result<ListedPage, NodeFault> {
         let ListRequest { source, cursor, .. } = request;
         if let Some(inputs) = &request.lost_inputs {
-            // List a lost page again. The coordinator checks that the result matches the lost page.
+            // The stored copy of this page is lost, so list it again. The coordinator checks that
+            // the result matches the lost page.
             return Ok(Listing::new(self.open(source)?, cursor.clone())?.repeat_page(inputs.len())?);
         }
         let failed = |cause| NodeFault::Listing { cursor: cursor.clone(), cause };
@@ -259,6 +269,7 @@ impl JobSource {
         if source.witnesses.is_some() {
             self.check_verified(id)?;
         }
+        // Only the first page has a survey. Its witnesses come from this very directory.
         if let Some(survey) = &page.findings.survey {
             let witnesses = survey.witnesses.clone();
             self.state.lock().verified = Some(Verified { id, witnesses, is_confirmed: true });
@@ -276,9 +287,12 @@ impl JobSource {
         let witnesses = request.source.witnesses.as_deref().unwrap_or_default();
         let source = source.resuming(&self.state.lock().decompressors);
         let mut listed = list_shard(&source, &request.cursor, witnesses)?;
+        // If no retry can help, the coordinator may accept the shard's error row at once.
         if listed.error.as_ref().is_some_and(|error| self.shares.is_final(error)) {
             listed.page.failure = None;
         }
+        // Record the size and revision of the files that a list names, so that a rerun sees
+        // changes.
         revise_entries(&self.shares, &mut listed.page);
         Ok(listed)
     }
@@ -306,8 +320,8 @@ pub(crate) struct SourcesThread {
 }
 
 impl SourcesThread {
-    /// Runs until `commands` is closed. The state machine has at most one check and a few pages in
-    /// progress per job.
+    /// Runs until `commands` is closed. The state machine has at most one directory check and a few
+    /// listing requests in progress per job.
     pub(crate) fn run(self, commands: Receiver<SourceCommand>) {
         let mut running: Vec<RunningCommand> = Vec::new();
         let mut polled = Instant::now();
@@ -387,6 +401,7 @@ impl SourcesThread {
             let content = content.map_err(|error| NodeFault::Uploaded(error.to_string()))?;
             directory.state.lock().uploaded = Some(content.into());
         }
+        // This cursor walks the directory. Any other cursor lists the contents of a shard.
         if request.id == CursorId::ROOT {
             return Ok(Listed { page: directory.list_root(request)?, images: Vec::new() });
         }

@@ -20,7 +20,8 @@ pub fn overview_headline(summary: &ResultSummary, overview: &Overview) -> String
     )
 }
 
-/// Says what an overview leaves out.
+/// Returns warnings about what the counts of detections in `overview` leave out: error rows, and
+/// the inputs that an incomplete job has not reached.
 pub fn overview_warnings(summary: &ResultSummary, overview: &Overview) -> Vec<String> {
     let mut warnings = Vec::from_iter(incomplete_warning(summary));
     warnings.extend(describe(&overview.errors, "Not shown", "error row", ""));
@@ -40,7 +41,8 @@ pub fn headline(comparison: &Comparison) -> String {
     }
 }
 
-/// Returns the lines below the headline.
+/// Returns the lines that follow the mAP: the AP by IoU threshold and by object size, and the
+/// numbers of evaluated images and boxes.
 pub fn details(comparison: &Comparison) -> Vec<String> {
     let Metrics { map50, map75, small, medium, large, .. } = comparison.metrics;
     let [map50, map75, small, medium, large] = [map50, map75, small, medium, large].map(ratio);

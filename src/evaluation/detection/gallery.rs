@@ -5,7 +5,7 @@ use dlc_model::postprocess::detection::{BoxDetail, Detection, Detections};
 use super::annotations::Annotations;
 use super::matching::{AREA_RANGES, Matcher, Rectangle, TrueBox, Verdict, iou_threshold};
 
-/// The number of images in a gallery.
+/// The maximum number of images that a report draws.
 const IMAGES_MAX: usize = 48;
 /// Maximum number of detections that are drawn per image. The same limit applies to true boxes.
 const BOXES_MAX: usize = 300;
@@ -40,7 +40,8 @@ pub struct DrawnBox {
     pub rectangle: Rectangle,
     /// The mask, the keypoints or the corners of a detection.
     pub detail: Option<BoxDetail>,
-    /// The label and the confidence that the model of `--each-box` has given the box.
+    /// The label and the confidence from the classifier that `--each-box` has run on the box's
+    /// crop.
     pub crop: Option<(String, f32)>,
 }
 
@@ -102,6 +103,7 @@ impl DrawnImage {
             let detections: Vec<&mut DrawnBox> =
                 self.boxes.iter_mut().filter(|drawn| class_of(drawn) == Some(class)).collect();
             let matcher = Matcher::new(&of_class, detections.iter().map(|drawn| drawn.rectangle));
+            // Match at an IoU of 0.5, over objects of all sizes.
             let verdicts = matcher.judge(iou_threshold(0), &AREA_RANGES[0]);
             for (drawn, verdict) in detections.into_iter().zip(verdicts) {
                 drawn.kind = match verdict {

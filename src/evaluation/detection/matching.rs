@@ -76,7 +76,7 @@ impl TrueBox {
     }
 }
 
-/// How a detection counts.
+/// Whether a detection is a true positive, a false positive, or left out of the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// The detection matches the true box with this index.
@@ -114,7 +114,8 @@ impl<'a> Matcher<'a> {
         Matcher { truths, detections: detections.map(find_candidates).collect() }
     }
 
-    /// Returns the verdict of each detection, by greedy matching.
+    /// Classifies each detection as a true positive, a false positive or ignored, by greedy
+    /// matching.
     ///
     /// In order of confidence, each detection takes the unmatched true box that it overlaps most,
     /// and the last box in a tie. Boxes that count for `areas` are preferred to all others. A crowd

@@ -34,7 +34,7 @@ pub const THRESHOLD_MAX: f32 = 0.05;
 /// boxes of such a job are noise.
 const CONFIDENT: f32 = 0.5;
 
-/// Counts the rows or images of one kind.
+/// A count of the rows or images that have the same problem, with one example for a warning.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tally {
     /// The number of rows or images.
@@ -106,11 +106,11 @@ pub struct Comparison {
     pub images: u64,
     /// The number of detections in the evaluated images.
     pub detections: u64,
-    /// The means over the classes.
+    /// The average precisions, averaged over the classes.
     pub metrics: Metrics,
     /// The results of each class that has true boxes, sorted by name.
     pub classes: Vec<ClassPrecision>,
-    /// What was left out, or may be wrong.
+    /// The rows, images and labels on which the job and the annotations disagree.
     pub mismatches: Mismatches,
     /// The images with the most mistakes.
     pub gallery: Gallery,
@@ -286,6 +286,7 @@ impl<'a> Evaluator<'a> {
         for (label, accumulator) in self.annotations.classes.iter().zip(self.classes) {
             let support = accumulator.support();
             let precisions = accumulator.finish();
+            // The first range of areas covers all sizes, and the first IoU threshold is 0.50.
             if let Some(all) = &precisions[0] {
                 let label = label.clone();
                 classes.push(ClassPrecision { label, support, ap: average(all), ap50: all[0] });
@@ -313,6 +314,7 @@ impl Metrics {
         };
         Metrics {
             map: mean(all, average),
+            // The precisions are for the IoU thresholds 0.50, 0.55, … 0.95.
             map50: mean(all, |precisions| precisions[0]),
             map75: mean(all, |precisions| precisions[5]),
             small: mean(small, average),

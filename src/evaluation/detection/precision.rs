@@ -36,7 +36,7 @@ pub(super) type Precisions = [f64; IOU_THRESHOLDS];
 #[derive(Clone, Default)]
 pub(super) struct ClassAccumulator {
     detections: Vec<JudgedBox>,
-    /// The number of required true boxes in each range of areas.
+    /// For each of COCO's ranges of object sizes, the number of true boxes without crowd regions.
     support: [u64; AREA_RANGES.len()],
 }
 

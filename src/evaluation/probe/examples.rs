@@ -1,4 +1,4 @@
-//! The labelled images from which a probe learns.
+//! The labelled images from which a linear probe learns.
 //!
 //! The classes are the same true labels that any job over the dataset gets, so `evaluate` later
 //! compares the same names.
@@ -12,7 +12,7 @@ use dlc_util::terminal::counted;
 /// Minimum number of training images per class.
 const IMAGES_MIN: u64 = 5;
 
-/// Why a probe cannot be trained on a dataset.
+/// Why a linear probe cannot be trained on a dataset.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot train on {dataset}: {problem}")]
 pub struct ExamplesError {

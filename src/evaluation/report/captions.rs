@@ -8,7 +8,7 @@ const FRAME_HEIGHT: f64 = 480.0;
 /// The width of a caption's character, in CSS pixels.
 const CHARACTER_WIDTH: f64 = 8.0;
 const LINE_HEIGHT: f64 = 16.0;
-/// A box is small if one of its sides is shorter than this many lines.
+/// A box with a side shorter than this many lines of text is small, and no caption may cover it.
 const SMALL_LINES: f64 = 3.0;
 
 /// Returns for each box the area of its caption in the image's pixels, or `None` if there is no
@@ -35,6 +35,7 @@ pub(super) fn place_captions(image: &DrawnImage) -> Vec<Option<Rectangle>> {
             let is_apart = |other| area.intersection(other) < scale * scale;
             (0.0..=image_height - height).contains(&area.y) && taken.iter().all(is_apart)
         };
+        // Try inside the top edge, above the box, below the box, and inside the bottom edge.
         let tops = [own.y, own.y - height, bottom, bottom - height];
         let area = tops.map(|y| Rectangle { x, y, width, height }).into_iter().find(is_free)?;
         taken.push(area);

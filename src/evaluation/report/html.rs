@@ -13,14 +13,14 @@ use crate::job::EndedJob;
 
 /// The first bytes of every report. They identify a file as a report that may be overwritten.
 pub const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc evaluate` -->";
-/// The longer side of a card's image, in pixels.
+/// The longer side of a thumbnail in a report's grid of images, in pixels.
 const CARD_SIDE: u32 = 256;
 const STYLE: &str = include_str!("style.css");
 /// The Content Security Policy of a report. Even if escaping failed, the browser would run no
 /// script and make no request.
 const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:";
 
-/// Wraps `body` into the whole file.
+/// Returns a complete HTML document with the job's title, the style sheet and `body`.
 pub(super) fn page(summary: &ResultSummary, body: &str) -> String {
     let ResultSummary { job, spec: JobSpec { model, dataset, .. }, .. } = summary;
     let title = escape(&format!("Job {job}: {} on {dataset}", model.name));

@@ -56,7 +56,8 @@ fn class_row(class: &Class) -> String {
     table_row(&class.label, &cells)
 }
 
-/// Returns the indexes of the matrix's classes: the weakest, and those that they are mistaken for.
+/// Returns the indexes of the classes that the confusion matrix shows: the classes with the lowest
+/// recall, and the classes that they are mistaken for.
 fn matrix_classes(evaluation: &Evaluation) -> Vec<usize> {
     let weakest = evaluation.weakest_first().into_iter();
     let labels = weakest.flat_map(|class| [Some(&class.label), class.confused_with.as_ref()]);

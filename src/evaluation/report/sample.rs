@@ -37,6 +37,7 @@ pub(super) fn render<J: EndedJob>(
                 errors.push(format!("{}: {error}", redact(&row.file)));
             }
         } else if (sample.len() as u64) < position * IMAGES_MAX / summary.rows.max(position) {
+            // The sample has fallen behind an even spread of `IMAGES_MAX` rows over the table.
             sample.push(row);
         }
         Ok(())

@@ -1,4 +1,8 @@
 //! The latest rows of a job, reduced to what a gallery shows.
+//!
+//! The gallery is the grid of images on a job's page in the dashboard. Each *tile* of it shows one
+//! row. Filters and label counts apply to a *sample* of the latest rows, which may have more rows
+//! than are shown.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,9 +17,9 @@ use dlc_protocol::types::{Digest, JobId};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// The number of rows in a response.
+/// Maximum number of rows that the dashboard's gallery shows at once.
 const TILES: usize = 24;
-/// The number of labels in a response.
+/// Maximum number of labels whose counts are sent to the dashboard.
 const LABELS_MAX: usize = 1_000;
 /// Maximum number of boxes per row. The most confident boxes are kept.
 const BOXES_MAX: usize = 30;
@@ -139,10 +143,13 @@ fn sample_size(output: &OutputSpec) -> usize {
     match output.kind {
         // Such a row can have megabytes.
         OutputKind::Detection if output.has_embedding || output.tiling.is_some() => TILES,
+        // Each box also has a mask, keypoints or corners.
         OutputKind::Detection if output.box_field.is_some() => 100,
         OutputKind::Embedding | OutputKind::Raw => TILES,
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => TILES,
+        // Rows with only labels are the smallest.
         OutputKind::Classification | OutputKind::MultiLabel if !output.has_embedding => 10_000,
+        // These rows have an embedding, or plain boxes.
         OutputKind::Classification | OutputKind::MultiLabel | OutputKind::Detection => 2_000,
     }
 }

@@ -5,7 +5,7 @@ use dlc_protocol::stages::Stage;
 
 use super::{declare, gauge};
 
-/// Maximum number of ended jobs that keep their series.
+/// Maximum number of ended jobs whose time series `/metrics` still exports.
 const ENDED_JOBS_MAX: usize = 20;
 const STAGE_TIME: &str = "dlc_job_stage_seconds_total";
 const TASK_DURATION: &str = "dlc_job_task_duration_seconds";

@@ -1,9 +1,11 @@
 //! Why a detector is refused, with the settings by which a user can resolve the ambiguity.
+//!
+//! A layout is the output format of one family of detectors.
 
 /// Why the outputs of a detector cannot be decoded. The message follows a list of the outputs.
 #[derive(Debug, thiserror::Error)]
 pub enum DetectorError {
-    /// The outputs fit no layout.
+    /// The outputs fit no known family of detectors.
     #[error(
         "They are not clearly the outputs of DETR, RT-DETR, RF-DETR, D-FINE, YOLO or torchvision. \
          Check that any labels belong to this model. The page bin/docs/reference/models.md \
@@ -12,8 +14,8 @@ pub enum DetectorError {
         how_to_declare(&[("layout", "end-to-end")])
     )]
     UnknownLayout,
-    /// Several outputs could have the same role. Holds one possible assignment, as pairs of a role
-    /// and an output name.
+    /// Several outputs could have the same role, such as holding the boxes. Holds one possible
+    /// assignment, as pairs of a role and an output name.
     #[error("Several of them could have the same role in a detector, so name each role: {}", how_to_declare(.0))]
     Roles(Vec<(&'static str, String)>),
     /// Nothing shows how the logits become confidences.
@@ -26,7 +28,7 @@ pub enum DetectorError {
     LastClass {
         /// The name of the output.
         logits: String,
-        /// The layout that the message shows as its example.
+        /// The most likely value of the setting `layout`, which the message shows as its example.
         likeliest: &'static str,
     },
     /// The boxes may come from TensorFlow, which has another order of the coordinates.
@@ -38,7 +40,7 @@ pub enum DetectorError {
     AxisOrder {
         /// The name of the output.
         boxes: String,
-        /// The layout that the model has if x comes first.
+        /// The value of the setting `layout` that is right if x comes first.
         layout: &'static str,
     },
     /// A pose model does not record the shape of its keypoints.

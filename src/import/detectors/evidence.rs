@@ -1,4 +1,7 @@
 //! The inputs and the result of recognizing a detector's layout.
+//!
+//! A layout is the output format of one family of detectors. An output's role says what it holds,
+//! such as scores, boxes or an embedding.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +14,8 @@ use crate::exporters::ExportMetadata;
 /// The bound on the magnitude of a normalized box coordinate. It exceeds 1, because boxes may reach
 /// beyond the image's edges.
 const FRACTION_MAX: f32 = 4.0;
-/// The maximum number of outputs that are considered for one role. All combinations are tried, and
-/// an untrusted file can have thousands of outputs.
+/// The maximum number of outputs that are considered for one role in a detector, such as holding
+/// the boxes. All combinations are tried, and an untrusted file can have thousands of outputs.
 const CANDIDATES_MAX: usize = 32;
 
 /// What a user or a library has declared about a detector, in `NAME.toml` or in Python.
@@ -53,7 +56,8 @@ pub(super) struct ObservedOutput {
 }
 
 impl<'a> Evidence<'a> {
-    /// Creates the evidence with the output shapes that `graph` declares, and no values yet.
+    /// Collects what is known about a model before it has run. The outputs have the shapes that
+    /// `graph` declares, and no values yet.
     pub(crate) fn new(
         graph: &'a GraphInfo,
         metadata: &'a ExportMetadata,
@@ -75,8 +79,8 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Returns the outputs that may have a role: the output that the user has `named` for that
-    /// role, or else all outputs that are `suitable`.
+    /// Returns the outputs that may have a certain role in a detector, such as holding the boxes:
+    /// the output that the user has `named` for that role, or else all outputs that are `suitable`.
     pub(super) fn candidates(
         &self,
         named: &Option<String>,
@@ -118,7 +122,7 @@ impl ObservedOutput {
     }
 }
 
-/// A detector, and the roles of its outputs.
+/// A recognized detector: how it is decoded, and which outputs hold its boxes, scores and classes.
 pub(crate) struct Found {
     pub(crate) detector: Detector,
     pub(super) roles: Vec<(String, Role)>,
@@ -130,8 +134,8 @@ impl Found {
         Found { detector, roles: roles.collect() }
     }
 
-    /// Gives `outputs` their roles, and clears their activations, because the detector's layout
-    /// determines the activation.
+    /// Marks which of the `outputs` hold the boxes, the scores and so on. Clears their activations,
+    /// because the detector's layout determines the activation.
     pub(crate) fn assign_roles(&self, outputs: &mut [Output]) {
         for output in outputs {
             let own = self.roles.iter().find(|(name, _)| *name == output.name);

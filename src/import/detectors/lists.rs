@@ -1,4 +1,8 @@
 //! Recognizes the detectors that return a list each of boxes, confidences and classes.
+//!
+//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
+//! and any outputs for a test image. A layout is the output format of one family of detectors. In a
+//! shape, -1 is an unknown size.
 
 use dlc_model::manifest::{Layout, Role};
 
@@ -24,7 +28,8 @@ pub(super) fn is_likely(evidence: &Evidence) -> bool {
         .any(|lists| matches!(lists.boxes.shape[..], [_, 4]) || lists.boxes.is_named_like("box"))
 }
 
-/// Returns the detector, or `None` if no three outputs have its shapes and values.
+/// Returns how to decode the detector, or `None` if no three outputs look like lists of boxes,
+/// confidences and classes.
 pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> {
     let mut all = find_lists(evidence);
     prefer(&mut all, |lists| lists.classes.is_integer);
@@ -38,7 +43,8 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
         ));
     }
 
-    // Boxes that were rounded, or clipped to a size of 1 x 1, have only zeros and ones.
+    // Values that are all zeros and ones do not count as fractions of the image. They may be pixels
+    // that were rounded, or clipped to the image size of 1 x 1 that dlc passes.
     let has_fractions = boxes.may_be_fractions() && !boxes.may_be_whole_numbers();
     let graph = evidence.graph;
     // TensorFlow puts y before x, which no test image without objects can show.

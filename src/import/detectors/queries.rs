@@ -4,6 +4,9 @@
 //! image, and the logits show how the model says so. DETR has a last class "no object", which then
 //! wins the softmax. Its successors judge each class with a sigmoid, so all their logits are then
 //! negative.
+//!
+//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
+//! and any outputs for a test image. A layout is the output format of one family of detectors.
 
 use dlc_model::manifest::{Detector, Layout, Role};
 
@@ -15,10 +18,11 @@ use crate::roles::prefer;
 /// Each `model_type` that is decoded like RT-DETR, but keeps fewer pairs of query and class.
 const FEWER_PAIRS: [&str; 3] = ["conditional_detr", "deformable_detr", "dab-detr"];
 const FEWER_PAIRS_MAX: u32 = 100;
-/// The minimum number of queries whose values count as evidence.
+/// The minimum number of DETR queries that is needed to infer anything from their values for the
+/// test image.
 const QUERIES_MIN: usize = 5;
-/// The margin by which a logit must exceed the other logits, or lie below zero, to count as
-/// evidence.
+/// The margin by which a logit must exceed the other logits, or lie below zero, to show how a DETR
+/// query reports that it has found nothing.
 const LOGIT_MARGIN: f32 = 1.0;
 /// The normalized position beyond which a box that fits in the image has a size smaller than its
 /// center coordinate. Boxes there distinguish the center-and-size format from corners.
@@ -47,7 +51,8 @@ pub(super) fn is_likely(evidence: &Evidence) -> bool {
             && evidence.outputs.iter().any(|output| output.is_named_like("box"))
 }
 
-/// Returns the detector, or `None` if no two outputs have its shapes and values.
+/// Returns how to decode the detector, or `None` if no two outputs look like the boxes and the
+/// logits of a DETR-like model.
 pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> {
     let metadata = evidence.metadata;
     let mut pairs = find_pairs(evidence);
@@ -81,7 +86,7 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
     Ok(Some(Found::new(detector, &[(logits, Role::Scores), (boxes, Role::Boxes)])))
 }
 
-/// Returns the layout that transformers or RF-DETR has recorded.
+/// Returns the detector's output format, if metadata from transformers or RF-DETR names its family.
 pub(super) fn declared_layout(metadata: &ExportMetadata) -> Option<Layout> {
     if metadata.rf_detr.is_object() {
         return Some(Layout::RfDetr);
@@ -190,7 +195,8 @@ impl Pair<'_> {
         lead_of_first > LOGIT_MARGIN
     }
 
-    /// Returns the layout on which the labels and the logits agree.
+    /// Returns the variant of DETR that fits both the number of labels and the logits for the test
+    /// image, or `None` if that is unclear.
     fn infer_layout(&self, metadata: &ExportMetadata) -> Option<Layout> {
         let lacks_labels = metadata.labels(None).is_none();
         let labels_each_logit = self.has_labels(metadata, 0);

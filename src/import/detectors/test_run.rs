@@ -1,4 +1,7 @@
 //! Runs an ONNX file once, in a sandbox, to see how the outputs of a possible detector behave.
+//!
+//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
+//! and any outputs for a test image. This module adds those outputs.
 
 use std::error::Error;
 
@@ -19,14 +22,16 @@ const DEFAULT_SIDE: u64 = 640;
 /// this process must hold it in memory.
 const INPUT_VALUES_MAX: u64 = 100_000_000;
 
-/// The part of a [`RawRunner`]'s signature that is needed here.
+/// The names of a model's outputs, which the sandboxed process reports after it has loaded the
+/// model.
 #[derive(Deserialize)]
 struct Signature {
     outputs: Vec<String>,
 }
 
-/// Adds the shapes and the values of the outputs for a test image to `evidence`, if they can
-/// matter. The calling program must start with [`dlc_inference::run_if_sandboxed`].
+/// Adds the shapes and the values of the outputs for a test image to `evidence`, if they can help
+/// to recognize a detector. The calling program must start with
+/// [`dlc_inference::run_if_sandboxed`].
 pub(crate) fn observe(evidence: &mut Evidence, file: &[u8]) {
     if !is_needed(evidence) {
         return;
@@ -50,6 +55,7 @@ pub(crate) fn observe(evidence: &mut Evidence, file: &[u8]) {
 /// Returns whether a test run could help to recognize a detector. Other models skip the run,
 /// because loading a model takes seconds.
 fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
+    // The metadata of Ultralytics suffices, except that its RT-DETR has two output formats.
     if yolo::is_ultralytics(graph) {
         return is_ultralytics_detr(graph);
     }
@@ -61,6 +67,7 @@ fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
     }
     let may_be_boxes = |output: &ObservedOutput| matches!(output.shape[..], [] | [4] | [_, 4 | -1]);
     let matrices = outputs.iter().filter(|output| matches!(output.shape[..], [] | [_, _]));
+    // A detector has three lists (boxes, scores, classes), or two matrices (boxes, logits).
     outputs.iter().any(may_be_boxes) && (outputs.len() >= 3 || matrices.count() == 2)
 }
 

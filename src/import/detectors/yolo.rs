@@ -1,4 +1,9 @@
 //! Recognizes the detectors that return their boxes and classes in one matrix, as YOLO does.
+//!
+//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
+//! and any outputs for a test image. A layout is the output format of one family of detectors. A
+//! head is what a model appends to each box: mask coefficients, keypoints or an angle. An
+//! end-to-end export returns final boxes, which need no non-maximum suppression.
 
 use dlc_model::manifest::{Detector, Layout, Role, YoloHead};
 use dlc_model::onnx::GraphInfo;
@@ -26,14 +31,15 @@ pub(super) fn is_likely(evidence: &Evidence) -> bool {
     if graph.metadata.contains_key("stride") {
         return true;
     }
-    // Tokens are a matrix too, but they do not fit the labels or the number of anchors by chance.
+    // A transformer's tokens are a matrix too, but they do not fit the labels or the number of
+    // anchors by chance. YOLOv8 has one anchor per grid cell, and YOLOv5 has three.
     let has_anchors = cell_counts(graph).iter().any(|cells| columns == *cells || rows == 3 * cells);
     let has_labels = evidence.metadata.labels(None).is_some();
     let Ok(Some(found)) = find(evidence) else { return false };
     found.detector.layout != Layout::EndToEnd && (has_labels || has_anchors)
 }
 
-/// Returns the detector, or `None` if the outputs fit no layout of YOLO.
+/// Returns how to decode the detector, or `None` if the outputs fit no known version of YOLO.
 pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> {
     let Some((boxes, shape)) = find_matrix(evidence) else { return Ok(None) };
     let head = find_head(evidence, shape)?;
@@ -63,7 +69,7 @@ fn find_matrix<'a>(evidence: &'a Evidence) -> Option<(&'a ObservedOutput, [i64; 
     Some((matrix, matrix.shape[..].try_into().ok()?))
 }
 
-/// Returns the only output that consists of planes.
+/// Returns the only output with three dimensions, which may hold the mask prototypes.
 fn find_prototypes<'a>(evidence: &'a Evidence) -> Option<&'a ObservedOutput> {
     let [planes] = evidence.candidates(&None, |output| output.shape.len() == 3)[..] else {
         return None;
@@ -111,10 +117,11 @@ fn cell_counts(graph: &GraphInfo) -> Vec<i64> {
     vec![cells[..3].iter().sum(), cells.iter().sum()]
 }
 
-/// Returns the only layout that fits a matrix whose boxes end with this many `appended` values. A
-/// size of -1 is not declared.
+/// Returns the only YOLO output format that fits a matrix whose boxes end with this many `appended`
+/// values, such as mask coefficients. A size of -1 is unknown.
 fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -> Option<Layout> {
     let Evidence { graph, metadata, .. } = evidence;
+    // A final box has four coordinates, a confidence and a class.
     let has_final_boxes = columns == 6 + appended;
     if is_ultralytics_detr(graph) {
         return infer_ultralytics_detr(evidence, columns);
@@ -123,7 +130,7 @@ fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -
     if is_end_to_end && (has_final_boxes || columns == -1) {
         return Some(Layout::EndToEnd);
     }
-    // YOLOX has one row per cell, whose box is an offset from that cell.
+    // YOLOX has one row per cell, whose box is an offset from that cell. dlc cannot decode that.
     let cells = cell_counts(graph);
     if !is_ultralytics(graph) && cells.contains(&rows) && rows > columns {
         return None;

@@ -1,4 +1,5 @@
-//! Directories in the user's cache that are either complete or ignored.
+//! Caches downloads, exported models and Python environments. Each entry is a directory in the
+//! user's cache, which is either complete or ignored.
 //!
 //! An entry is built in place, under a lock, because a Python environment cannot be moved. It
 //! becomes complete when its inventory, which lists the sizes of its files, is renamed into it. An
@@ -19,7 +20,7 @@ use super::error::ExportError;
 /// The directory in dlc's cache that has one subdirectory per kind of entry.
 const ROOT: &str = "export";
 const INVENTORY: &str = ".complete";
-/// The name of the file that holds one digest over all files in an entry's inventory.
+/// The name of the file that holds one digest over all top-level files of a cached directory.
 const DIGEST: &str = ".digest";
 const LOCK_POLL_PERIOD: Duration = Duration::from_millis(100);
 const KEY_DIGITS: usize = 12;
@@ -44,7 +45,8 @@ pub(crate) fn record_use(digest: Digest) -> bool {
 pub(super) struct Entry(PathBuf);
 
 impl Entry {
-    /// Names the entry whose contents are determined by `name` and `key`.
+    /// Returns the cache directory whose contents are determined by `name` and `key`, without
+    /// building it. `kind` is its parent directory, such as `exports`.
     pub(super) fn new(kind: &str, name: &str, key: &[&str]) -> Result<Entry, ExportError> {
         let digest = Digest::of(format!("{name}\0{}", key.join("\0")).as_bytes()).to_string();
         let name: String = name.chars().take(NAME_CHARS_MAX).collect();
@@ -108,14 +110,14 @@ impl Entry {
         result.inspect_err(|_| self.remove())
     }
 
-    /// Deletes the entry, ignoring errors. The inventory goes first, so that any remains count as
-    /// incomplete.
+    /// Deletes the entry, ignoring errors. The file that marks it as complete goes first, so that
+    /// any remains count as incomplete.
     pub(super) fn remove(&self) {
         let _ = fs::remove_file(self.0.join(INVENTORY));
         let _ = fs::remove_dir_all(&self.0);
     }
 
-    /// Marks the entry as complete by writing its digest and its inventory. Both cover only
+    /// Marks the entry as complete by writing a digest and a list of its files. Both cover only
     /// top-level files, because a Python environment has tens of thousands of files.
     fn write_inventory(&self) -> io::Result<()> {
         let mut files = Vec::new();

@@ -1,5 +1,7 @@
 //! Downloads and checks the checkpoints that transformers, timm, open_clip and PEFT save. Checks
 //! that need no Python run here, before the weights are downloaded or an environment is created.
+//!
+//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX.
 
 mod identity;
 mod library;
@@ -36,8 +38,8 @@ const TOKENIZER_FILES: [&str; 9] = [
     "vocab.txt",
     "merges.txt",
 ];
-/// The maximum number of tensors that are listed for matching against the shipped graphs, which all
-/// have far fewer.
+/// The maximum number of tensors that are listed for matching against the ONNX graphs that ship
+/// with dlc, which all have far fewer.
 const LISTED_TENSORS_MAX: usize = 10_000;
 /// The subdirectory in which the exporter gets a PEFT adapter, so that transformers does not apply
 /// the adapter automatically.
@@ -47,7 +49,7 @@ const ADAPTER_DIRECTORY: &str = "adapter";
 pub(super) struct Checkpoint {
     /// The directory that the user has named, or that has the download.
     pub(super) directory: ModelDirectory,
-    /// The canonical path for each name.
+    /// The canonical path of each file of the checkpoint, by file name.
     files: BTreeMap<String, PathBuf>,
     /// The other models, such as a text tower or a backbone, whose configuration the checkpoint
     /// needs.

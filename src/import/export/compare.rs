@@ -1,5 +1,8 @@
 //! Compares dlc's results with the results of the original Python model. Each comparison returns
 //! how close they are, or a [`Mismatch`] beyond its tolerance. NaN is beyond every tolerance.
+//!
+//! A level is one step of an 8-bit pixel value. A map is a result with one class, opacity or depth
+//! per pixel.
 
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::detection::{DEFAULT_THRESHOLD, Detection};
@@ -16,17 +19,18 @@ const NEGLIGIBLE_LENGTH: f64 = 1e-15;
 const CONFIDENCE_DIFFERENCE_MAX: f64 = 0.02;
 const COSINE_MIN: f64 = 0.999;
 const BOX_PIXELS_MAX: f64 = 4.0;
-/// The fraction of the boxes that may differ at a threshold of 0, where rounding decides between
-/// equal scores.
+/// The fraction of the boxes that may differ at a confidence threshold of 0, where rounding decides
+/// between equal scores.
 const UNMATCHED_SHARE_MAX: f64 = 0.05;
 /// The exporter stores at most this many values of an output, which are evenly spaced.
 const STORED_VALUES_MAX: usize = 1 << 20;
 /// Two opacities or depths are the same if they differ by no more than this share of their range.
 const MAP_DIFFERENCE_MAX: f32 = 0.02;
-/// The fraction of a map's pixels that may differ for the same input, because near ties of two
-/// classes flip.
+/// The fraction of the pixels in a mask or a depth map that may differ from Python's for the same
+/// input, because near ties of two classes flip.
 pub(super) const TIED_PIXELS_MAX: f64 = 0.002;
-/// The fraction of a map's pixels that may differ if the input tensors differ by rounding.
+/// The fraction of the pixels in a mask or a depth map that may differ from Python's if the input
+/// tensors differ by rounding.
 pub(super) const ROUNDED_PIXELS_MAX: f64 = 0.02;
 
 /// A class of a classifier, or a box of a detector.
@@ -108,7 +112,8 @@ pub(super) fn embedding(actual: &[f32], expected: &[f32]) -> Result<f64, Mismatc
     if cosine >= COSINE_MIN { Ok(cosine) } else { Err(Mismatch::Embedding(cosine)) }
 }
 
-/// Returns the share of the pixels in which two maps of the task `kind` differ.
+/// Returns the fraction of the pixels in which two masks or depth maps differ. Fails if it exceeds
+/// `share_max`.
 pub(super) fn map(
     kind: OutputKind,
     actual: &[f32],
@@ -154,7 +159,7 @@ pub(super) struct BoxMatch {
     /// The largest difference of a coordinate between matched boxes, in pixels.
     pub(super) pixels: f64,
     pub(super) confidence: f64,
-    /// The number of boxes that were compared, on both sides together.
+    /// The number of boxes that were compared, from dlc and from Python together.
     total: usize,
     unmatched: usize,
 }
@@ -194,7 +199,8 @@ impl BoxMatch {
     }
 }
 
-/// Returns the differences in pixels and in confidence, if both are within their tolerances.
+/// Returns how much two boxes differ in pixels and in confidence, if they have the same label and
+/// both differences are within their tolerances.
 fn distance(one: &Prediction, other: &Prediction) -> Option<(f64, f64)> {
     let differences = [0, 1, 2, 3].map(|index| (one.corners[index] - other.corners[index]).abs());
     let confidence = (one.confidence - other.confidence).abs();
@@ -257,9 +263,9 @@ pub enum Mismatch {
     /// Some boxes have no counterpart.
     #[error("{unmatched} of {total} boxes differ")]
     Boxes {
-        /// The number of boxes, on either side, that the other side lacks.
+        /// The number of boxes that only dlc or only Python has found.
         unmatched: usize,
-        /// The number of compared boxes on both sides together.
+        /// The number of compared boxes from dlc and from Python together.
         total: usize,
     },
     /// The per-pixel maps differ. Holds the fraction of the pixels that differ.

@@ -1,5 +1,8 @@
 //! Decides which files and environment variables the exporter gets in its
 //! [sandbox](dlc_sandbox::ExporterProfile).
+//!
+//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX. It is
+//! confined because the checkpoint is untrusted.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,7 +40,8 @@ pub(super) struct Installation {
 }
 
 impl Installation {
-    /// Reads the report in `directory`.
+    /// Reads the description of a Python installation that `dlc_export/installation.py` has written
+    /// into `directory`.
     pub(super) fn read(directory: &Path) -> Result<Installation, ExportError> {
         let path = directory.join(INSTALLATION_FILE);
         let bytes = fs::read(&path).map_err(ExportError::io(&path))?;
@@ -86,7 +90,8 @@ impl Interpreter {
     }
 }
 
-/// Tells the user if the exporter will be able to reach other files.
+/// Warns if the sandbox is off or lacks Landlock, so that an export could reach the user's other
+/// files.
 pub(super) fn warn_if_incomplete() {
     if dlc_sandbox::is_off() {
         progress::notice(

@@ -1,6 +1,12 @@
 //! Reads what the exporter has found out about a model, and turns that into a manifest.
 //!
 //! Nothing is derived from processor files here. `dlc_export/reference.py` writes the description.
+//!
+//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX. A
+//! manifest is the TOML file that describes a model's preprocessing, outputs and labels. An
+//! output's role says what it holds, such as scores, boxes or an embedding. A layout is the output
+//! format of one family of detectors. A shipped graph is the ONNX graph of a popular model, without
+//! weights, that is embedded in dlc so that the model needs no Python.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,15 +27,16 @@ use crate::roles;
 use crate::tasks::{TaskError, UnclearTask, check_unsorted};
 
 const DESCRIPTION_FILE: &str = "description.json";
-/// Size limit of the files of all samples together, which the verification holds in memory. It
-/// suffices for an input of 2,048 x 2,048 pixels.
+/// Size limit of the test images and of Python's results for them, all together, which the
+/// verification holds in memory. It suffices for an input of 2,048 x 2,048 pixels.
 const SAMPLE_BYTES_MAX: u64 = 512 << 20;
 const SAMPLES_MAX: usize = 32;
 
 /// By the name of an output, its values for each test image, or only for the first.
 pub(super) type ObservedOutputs = BTreeMap<String, Vec<Vec<f32>>>;
 
-/// What the exporter has measured, and what the user or the model's library has declared.
+/// The contents of `description.json`: what the Python exporter has measured about a model, and
+/// what the user or the model's library has declared.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Description {
@@ -53,8 +60,8 @@ pub(super) struct Description {
     model_type: Option<String>,
     #[serde(default)]
     pub(super) labels: Vec<String>,
-    /// The outputs, with their observed shapes. The graph decides a missing activation. Only the
-    /// descriptions of earlier exporters have roles.
+    /// The outputs, with their observed shapes. A missing activation is inferred later. The field
+    /// `role` is set only in files that earlier releases have written.
     pub(super) outputs: Vec<Output>,
     #[serde(default)]
     detector: DetectorSettings,
@@ -65,7 +72,8 @@ pub(super) struct Description {
     pub(super) samples: Vec<Sample>,
 }
 
-/// One test image in the original pipeline. Its tensors are files of little-endian floats.
+/// One test image, with what the original Python model has computed for it. Its tensors are files
+/// of little-endian floats.
 #[derive(Deserialize)]
 pub(super) struct Sample {
     /// The name of the image file.
@@ -128,7 +136,8 @@ impl Description {
         self.brief() == self.summary
     }
 
-    /// Reads the values from which the meaning of the outputs is inferred.
+    /// Reads Python's outputs for the test images, from which the meaning of each output is
+    /// inferred.
     pub(super) fn read_outputs(
         &self,
         directory: &ModelDirectory,
@@ -148,7 +157,8 @@ impl Description {
         Ok(observed)
     }
 
-    /// Adapts an ONNX `file` for the runners. `revision` is the checkpoint's commit or digest.
+    /// Builds the manifest of an exported ONNX `file`, and rewrites the file to take the input
+    /// format that nodes use. `revision` is the checkpoint's commit or digest.
     pub(super) fn prepare(
         &self,
         file: Vec<u8>,
@@ -235,6 +245,7 @@ impl Description {
         }
         // The exports of Ultralytics and RF-DETR bring their own labels.
         let may_be_detector = evidence.metadata.labels(None).is_some() && self.output.is_none();
+        // An error also means a detector, but with an unclear layout. `assign_roles` reports it.
         if may_be_detector && !matches!(detectors::recognize(evidence), Ok(None)) {
             return OutputKind::Detection;
         }
@@ -293,7 +304,8 @@ impl Description {
         labels
     }
 
-    /// Replaces what `graph` has inferred from declared shapes by what was observed.
+    /// Replaces what `graph` has inferred from declared shapes by what the Python exporter has
+    /// observed when it ran the model.
     fn correct(&self, graph: &mut GraphInfo) {
         let InputSpec { channels, height, width, .. } = self.input;
         let side = |pixels: u32| Some(pixels.into()).filter(|_| !self.input.has_variable_size());

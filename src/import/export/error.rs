@@ -1,4 +1,6 @@
 //! Why an export has failed. [`crate::ImportError`] adds the model's name to these messages.
+//!
+//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX.
 
 use std::io;
 use std::path::PathBuf;
@@ -84,7 +86,7 @@ pub enum ExportError {
     /// The checkpoint was written while the exporter read it.
     #[error("its files changed during the export: run the command again when they are complete")]
     ChangedMeanwhile,
-    /// The directory of a published model no longer has the files that were exported.
+    /// The directory of a model that the cluster stores no longer has the files that were exported.
     #[error(
         "the directory is missing, or has changed since the model was published: run `models \
          remove NAME`, and name the model by its path again"
@@ -141,7 +143,7 @@ pub enum ExportError {
     /// The exported graph does not run.
     #[error("the exported model does not run in ONNX Runtime: {0}")]
     Runtime(#[from] BackendError),
-    /// The verification has failed.
+    /// dlc's result for a test image differs too much from the original Python model's.
     #[error(
         "dlc would not give the results of the original model, because {mismatch} for the test \
          image {image}: choose another model, or export it to ONNX yourself"

@@ -21,7 +21,8 @@ const OUTPUT_FILE: &str = "embeddings.json";
 /// dimensions.
 const OUTPUT_BYTES_MAX: u64 = 256 << 20;
 
-/// The exporter's result. A logit is `scale * cosine + bias`.
+/// The label embeddings that the text tower has computed in Python. A logit is
+/// `scale * cosine + bias`.
 #[derive(Deserialize)]
 struct TextEmbeddings {
     /// One unit vector per label.

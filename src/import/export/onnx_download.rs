@@ -94,7 +94,8 @@ fn download(repository: Repository, directory: &Path) -> Result<(), ExportError>
 /// Lists the files of external data that `graph` names, and that a model may read.
 fn list_weights_files(graph: &[u8]) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    // The import reports a malformed graph, and any file that is left out here.
+    // Errors are ignored here. Reading the downloaded model later reports a malformed graph, and
+    // any file that this list leaves out.
     let _ = onnx::inline_external_data::<onnx::OnnxError>(graph, &mut |external| {
         let name = external.file.trim_start_matches("./");
         if is_plain_path(name)

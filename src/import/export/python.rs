@@ -1,4 +1,5 @@
-//! Runs the exporter, a Python package that is embedded in this program.
+//! Runs the exporter, a Python package that is embedded in this program. It converts a checkpoint
+//! to ONNX, or embeds zero-shot labels.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};
@@ -105,7 +106,7 @@ pub(super) fn run(
     exporter.run(&interpreter, task)
 }
 
-/// The exporter in its work directory.
+/// The state for running the Python package `dlc_export` on one checkpoint.
 struct Exporter<'a> {
     clock: &'a mut StepClock,
     checkpoint: &'a Checkpoint,
@@ -115,8 +116,8 @@ struct Exporter<'a> {
 
 impl Exporter<'_> {
     /// Chooses the Python for the exporter: `DLC_PYTHON`, or else the first Python with the
-    /// required packages (the wheel's, then from the `PATH`), or else the Python of the pinned
-    /// environment.
+    /// required packages (the wheel's, then from the `PATH`), or else the Python of an environment
+    /// that dlc installs in the user's cache.
     fn choose_interpreter(&mut self) -> Result<Interpreter, ExportError> {
         if let Some(program) = std::env::var_os("DLC_PYTHON").filter(|program| !program.is_empty())
         {
@@ -130,7 +131,8 @@ impl Exporter<'_> {
                 .inspect(Command::new(program))
                 .and_then(|interpreter| self.run(&interpreter, Task::Check).map(|()| interpreter));
             match checked {
-                // This Python is missing, too old or broken, or it lacks a package.
+                // This Python is missing, too old or broken, or it lacks a package. Try the next
+                // Python.
                 Err(
                     ExportError::Spawn { .. }
                     | ExportError::Failed { .. }

@@ -5,9 +5,9 @@
 //! determines the graph is the same: the [`settings`] of the model and of its processor, and the
 //! names, shapes and types of its tensors. The checkpoint may have its own [`classes`].
 //!
-//! The result has the manifest and the identity that an export would have, so a result table that
-//! was started with either can be continued with the other. `make graphs` writes the archive with
-//! `dlc_export.shipping`.
+//! The result has the manifest and the identifying digests that an export would have, so a result
+//! table that was started with either can be continued with the other. `make graphs` writes the
+//! archive with `dlc_export.shipping`.
 
 mod classes;
 mod settings;
@@ -39,8 +39,8 @@ use crate::preprocessor::read_processor_file;
 /// The archive of the shipped graphs. For each model, it has `NAME.json` with a [`ShippedGraph`],
 /// and then `NAME.onnx`.
 const ARCHIVE: &[u8] = include_bytes!("../../../models/graphs.tar.gz");
-/// The maximum size of a classification head that is bound to a shipped graph. An untrusted
-/// checkpoint chooses this size, and a larger head is left to the exporter.
+/// The maximum size of a classification head with which a checkpoint can use a graph that ships
+/// with dlc. An untrusted checkpoint chooses this size, and a larger head is left to the exporter.
 const SCORES_MAX: u64 = 100_000;
 
 /// An ONNX graph without weights that ships with dlc, and the requirements for a checkpoint to use
@@ -71,7 +71,7 @@ struct ExpectedTensor {
     is_optional: bool,
 }
 
-/// Why a checkpoint does not fit a graph.
+/// Why a checkpoint cannot use a certain ONNX graph that ships with dlc.
 #[derive(Debug, PartialEq, thiserror::Error)]
 enum Difference {
     #[error("its setting {0:?} is different or unknown")]
@@ -82,7 +82,8 @@ enum Difference {
     Classes,
 }
 
-/// Returns a text that changes with each change to the graphs.
+/// Returns a text that changes with each change to the ONNX graphs that ship with dlc, for use in
+/// cache keys.
 pub(super) fn version() -> String {
     Digest::of(ARCHIVE).to_string()
 }
@@ -101,7 +102,8 @@ fn unpack() -> io::Result<Vec<ShippedGraph>> {
     Ok(graphs)
 }
 
-/// Returns the graph that `checkpoint` fits, with the checkpoint's classes, and the tensors for it.
+/// Finds an ONNX graph that ships with dlc and fits `checkpoint`. Returns it with the checkpoint's
+/// labels and tensors, or `None` if the checkpoint must be exported in Python.
 pub(super) fn find(
     checkpoint: &Checkpoint,
 ) -> Result<Option<(ShippedGraph, Tensors)>, ExportError> {
@@ -125,7 +127,8 @@ pub(super) fn find(
 }
 
 impl ShippedGraph {
-    /// Compares a checkpoint with the graph, and gives the description the checkpoint's classes.
+    /// Checks that a checkpoint's settings and tensors fit the graph, and copies the checkpoint's
+    /// labels and task into `self.description`.
     fn fit(
         &mut self,
         config: &Value,

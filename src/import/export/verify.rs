@@ -12,6 +12,10 @@
 //!
 //! The checks decode JPEG files in full. The effect of reduced decoding is only reported, because a
 //! job can turn it off.
+//!
+//! A runner is the sandboxed subprocess in which a model runs. The predictor is the code that turns
+//! image files into result rows. A map is a result with one class, opacity or depth per pixel.
+//! Reduced decoding saves time by decoding a large JPEG at a lower resolution.
 
 use std::fmt;
 use std::path::Path;
@@ -33,8 +37,9 @@ use super::description::{Sample, read, read_floats};
 use super::error::ExportError;
 use crate::directory::ModelDirectory;
 
-/// The number of test images per tolerated outlier in the file-to-row check. Trained models can
-/// exceed a limit on a dark image, whose rounding errors are large relative to its contrast.
+/// The number of test images per tolerated outlier when dlc's final results are compared with
+/// Python's. Trained models can exceed a limit on a dark image, whose rounding errors are large
+/// relative to its contrast.
 const IMAGES_PER_OUTLIER: usize = 4;
 /// The number of test images per request for a model with per-pixel outputs. The maps of all test
 /// images could take gigabytes.
@@ -93,9 +98,10 @@ pub(super) struct Agreement {
     cosine_distance: Option<f64>,
     /// How many boxes were compared, and their largest distance in pixels.
     boxes: Option<(usize, f64)>,
-    /// The share of a map's pixels that differ.
+    /// The fraction of the pixels that differ in a mask or a depth map.
     map: Option<f64>,
-    /// The test images that have exceeded a limit.
+    /// The test images that differ from Python by more than a tolerance, but are few enough to be
+    /// accepted.
     outliers: Vec<(String, Mismatch)>,
 }
 
@@ -216,8 +222,8 @@ fn record_max(largest: &mut Option<f64>, value: f64) {
     *largest = Some(largest.unwrap_or(0.0).max(value));
 }
 
-/// Runs the ONNX `file` on the test images in `directory`. The calling program must start with
-/// [`dlc_inference::run_if_sandboxed`].
+/// Runs the ONNX `file` on the test images in `directory`, and fails unless the results match
+/// Python's `samples`. The calling program must start with [`dlc_inference::run_if_sandboxed`].
 pub(super) fn verify(
     manifest: &Manifest,
     file: &[u8],
@@ -291,9 +297,9 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Makes the file-to-row check expect only the class token, if the model's embedding consists
-    /// of tokens. Python may have stored only some values, so the token comes from our verified
-    /// `outputs`.
+    /// Makes the later comparison of result rows expect only the class token, if the model's
+    /// embedding consists of tokens. Python may have stored only some values, so the token comes
+    /// from our verified `outputs`.
     fn expect_class_tokens(&mut self, outputs: &[NamedTensors]) {
         let Some(embedding) = self.manifest.output(Role::Embedding) else { return };
         for (original, tensors) in self.originals.iter_mut().zip(outputs) {
@@ -396,7 +402,7 @@ impl Verifier<'_> {
         Ok(rows.into_iter().map(|row| row.outcome).collect())
     }
 
-    /// Compares each original with our result for it.
+    /// Compares Python's result for each test image with dlc's, and fails at the first mismatch.
     fn compare<T>(
         &mut self,
         results: &[T],
@@ -409,7 +415,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Compares each original with our row for it, and records a few outliers instead of failing.
+    /// Compares Python's result for each test image with dlc's row, and records a few outliers
+    /// instead of failing.
     fn compare_most(
         &mut self,
         rows: &[Outcome],

@@ -23,7 +23,8 @@ pub(crate) struct CachedSnapshot {
 }
 
 impl CachedSnapshot {
-    /// Looks up a branch, a tag or a commit of the repository `id`. Old repositories have no owner.
+    /// Looks up a branch, a tag or a commit of the repository `id`. Returns `None` if the local
+    /// cache lacks it. `id` is `OWNER/NAME`, or only `NAME` for an old repository.
     pub(crate) fn find(id: &str, revision: &str) -> Option<CachedSnapshot> {
         if revision.split('/').any(|part| part.is_empty() || part.starts_with('.')) {
             return None;

@@ -1,4 +1,4 @@
-//! The digests by which the hub names the contents of files.
+//! The digests by which the Hugging Face Hub names the contents of files.
 
 use std::fs::File;
 use std::io::{self, Read as _};

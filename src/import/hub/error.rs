@@ -94,7 +94,7 @@ pub enum HubError {
     /// A file in the cache of the Hugging Face libraries must not or cannot be read.
     #[error("the Hugging Face cache has {path}, but {cause}")]
     RefusedCache {
-        /// The file in its snapshot.
+        /// The path of the file in the cache.
         path: PathBuf,
         /// The underlying error.
         cause: ModelFileError,

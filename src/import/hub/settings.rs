@@ -1,4 +1,5 @@
-//! The user's settings for the hub, from the same variables and files as in `huggingface_hub`.
+//! The user's settings for the Hugging Face Hub, from the same variables and files as in
+//! `huggingface_hub`.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The image processor classes of `transformers` that we reproduce, with their defaults.
 //!
-//! `tests/reference/processors.py` compares every row with the class itself.
+//! `tests/reference/processors.py` compares every entry of `CLASSES` with the class itself.
 
 use dlc_model::manifest::Filter::{self, Bicubic, Bilinear};
 
@@ -27,7 +27,8 @@ const OPENAI: Statistics = Statistics {
 /// The statistics that map pixel values to the range from -1 to 1.
 const SYMMETRIC: Statistics = Statistics { mean: [0.5; 3], std: [0.5; 3] };
 
-/// How a class deviates from the generic steps: resize, center crop, rescale, normalize.
+/// How an image processor class of `transformers` deviates from the generic steps: resize, center
+/// crop, rescale, normalize.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
     Generic,
@@ -35,7 +36,8 @@ pub(super) enum Family {
     ConvNext,
     /// Never crops. An integer `size` is the shorter side, and `max_size` bounds the longer side.
     Detr,
-    /// Can keep the aspect ratio, round the size, and pad. We reproduce none of these.
+    /// Can keep the aspect ratio, round the size, and pad. dlc refuses these three options of DPT's
+    /// processor.
     Dpt,
     /// Subtracts 1 with `rescale_offset`, and divides by `image_std` again with `include_top`.
     EfficientNet,
@@ -125,7 +127,7 @@ pub(super) static CLASSES: [Class; 25] = [
     class("Yolos", DETR_SIZE, Bilinear, IMAGENET).family(Family::Yolos),
 ];
 
-/// Returns a generic class that normalizes and does not crop.
+/// Returns an image processor class that normalizes and does not crop.
 const fn class(name: &'static str, size: Size, resample: Filter, statistics: Statistics) -> Class {
     Class {
         name,

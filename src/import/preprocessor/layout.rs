@@ -5,7 +5,7 @@ use dlc_model::manifest::{Fit, InputSpec, Resize};
 /// The height and width of a graph's input, with `None` for a dynamic side.
 pub(super) type GraphSides = [Option<u32>; 2];
 
-/// The size of the tensor, and the steps that lead to it.
+/// The size of a model's input tensor, and how an image is resized and cropped to reach it.
 pub(super) struct Layout {
     /// The tensor's `[height, width]`. For [`Fit::Variable`], the shorter and the longer side.
     pub(super) sides: [u32; 2],
@@ -62,7 +62,7 @@ impl Layout {
         }
     }
 
-    /// Describes the steps for the user. `input` is the result of this layout.
+    /// Describes the resize and the crop for the user. `input` is the result of this layout.
     pub(super) fn describe(&self, input: &InputSpec) -> String {
         let [height, width] = self.sides;
         let filter = format!("{:?}", input.filter).to_lowercase();

@@ -1,9 +1,12 @@
 //! Derives a model's image preprocessing (resize, crop, normalization) from exporter metadata.
 //!
-//! This is only for ONNX files that come without Python, where nothing can be measured.
+//! This is only for ONNX files that come without Python code, so that dlc cannot run the original
+//! preprocessing to observe it. A source is one place with settings, such as a JSON file, the ONNX
+//! metadata or a guess.
 //!
-//! The setting names are those of Hugging Face `transformers` and timm. A processor file that
-//! names its class gives the tensor of `transformers`, or is refused.
+//! The setting names are those of Hugging Face `transformers` and timm. A processor file that names
+//! its class, such as `ViTImageProcessor`, gives the same tensor as in `transformers`, or is
+//! refused.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -35,7 +38,8 @@ const HUGGING_FACE_CONFIG: &str = "preprocessor_config.json";
 /// The configuration file of a processor for images and text.
 const PROCESSOR_CONFIG: &str = "processor_config.json";
 
-/// Groups of related settings. All settings of a group are taken from the same source.
+/// The settings that determine the input size. They are all taken from the same file or other
+/// source of metadata.
 const SIZE_KEYS: [&str; 5] = ["size", "crop_size", "input_size", "crop_pct", "letterbox"];
 const FILTER_KEYS: [&str; 2] = ["resample", "interpolation"];
 const COLOR_KEYS: [&str; 8] = [
@@ -102,8 +106,8 @@ pub(crate) struct Preprocessing {
 
 impl Preprocessing {
     /// Derives the preprocessing from `sources`, which are in order of precedence. The size, the
-    /// filter and the colors each come from the first source that has any setting for them, or
-    /// that names a class.
+    /// filter and the colors each come from the first source that has any setting for them, or that
+    /// names an image processor class of `transformers`.
     ///
     /// `graph` is the model's input shape in NCHW order, with `None` for dynamic dimensions. Fixed
     /// dimensions override the settings.
@@ -154,7 +158,7 @@ impl Preprocessing {
     }
 }
 
-/// Returns the number of channels, and the sides.
+/// Splits an NCHW input shape into the number of channels, and the height and width.
 fn split_shape(graph: &[Option<u64>]) -> Result<(u32, GraphSides), InputError> {
     let [_, channels, height, width] = *graph else {
         return Err(InputError::Rank(graph.len()));
@@ -169,7 +173,7 @@ fn split_shape(graph: &[Option<u64>]) -> Result<(u32, GraphSides), InputError> {
     Ok((channels, [height, width].map(|side| side.map(saturate))))
 }
 
-/// Fails if a source skips the resize, or pads to a fixed size.
+/// Fails if the `settings` skip the resize, or pad to a fixed size.
 fn check_steps(settings: &Settings) -> Result<(), PreprocessingError> {
     if !settings.flag("do_resize", true)? {
         return Err(settings.refuse("do_resize", "true"));

@@ -1,4 +1,8 @@
 //! Reads the settings of one source, and refuses names and values that it does not understand.
+//!
+//! A source is one place with image preprocessing settings, such as `preprocessor_config.json` or
+//! the metadata of an ONNX file. Its class is the image processor of `transformers` that it names,
+//! if any, such as `ViTImageProcessor`.
 
 use dlc_model::manifest::Filter;
 use serde_json::Value;
@@ -6,9 +10,9 @@ use serde_json::Value;
 use super::classes::{CLASSES, Class, Family};
 use super::{HUGGING_FACE_CONFIG, PROCESSOR_CONFIG, Sourced};
 
-/// The settings that name the class, in order of precedence.
+/// The settings that name the image processor class, in order of precedence.
 const CLASS_KEYS: [&str; 2] = ["image_processor_type", "feature_extractor_type"];
-/// The settings of every processor file.
+/// The settings that the configuration of any Hugging Face image processor may have.
 const COMMON_KEYS: [&str; 13] = [
     "do_resize",
     "size",
@@ -24,7 +28,7 @@ const COMMON_KEYS: [&str; 13] = [
     "do_pad",
     "pad_size",
 ];
-/// The further settings of a processor file without a class.
+/// The further settings that are allowed in a configuration that names no image processor class.
 const CLASSLESS_KEYS: [&str; 8] = [
     "input_size",
     "crop_pct",
@@ -68,7 +72,7 @@ const PILLOW_FILTERS: [(&str, Filter); 6] = [
 /// The value of a setting such as `size`, in pixels.
 #[derive(Clone, Copy)]
 pub(super) enum Size {
-    /// An integer, whose meaning depends on the class.
+    /// An integer, whose meaning depends on the image processor class.
     Integer(u32),
     /// `height` and `width`, or the last two entries of an array.
     Exact([u32; 2]),
@@ -91,7 +95,8 @@ pub(super) struct Settings<'a> {
 }
 
 impl<'a> Settings<'a> {
-    /// Looks up the class of a source, and checks the names of its settings.
+    /// Looks up the image processor class that the settings name. Fails on an unknown class, or on
+    /// an unknown setting in a Hugging Face processor's file.
     pub(super) fn new(
         Sourced { value: values, source }: &'a Sourced<Value>,
     ) -> Result<Settings<'a>, PreprocessingError> {
@@ -186,7 +191,8 @@ impl<'a> Settings<'a> {
         }
     }
 
-    /// Reads a Boolean. `null` is false for a class, and otherwise the same as an absent setting.
+    /// Reads a Boolean. `null` is false if the settings name an image processor class, as in
+    /// `transformers`, and otherwise the same as an absent setting.
     pub(super) fn flag(
         &self,
         key: &'static str,
@@ -259,7 +265,8 @@ impl<'a> Settings<'a> {
         }
     }
 
-    /// Reads the resampling filter from `resample`, or without a class also from `interpolation`.
+    /// Reads the resampling filter from `resample`, or also from `interpolation` if the settings
+    /// name no image processor class.
     pub(super) fn filter(&self) -> Result<Filter, PreprocessingError> {
         let by_number = |value: &Value| Some(PILLOW_FILTERS.get(value.as_u64()? as usize)?.1);
         let by_name = |value: &Value| {
@@ -274,6 +281,7 @@ impl<'a> Settings<'a> {
             (None, None) => self.read("interpolation", None, names, by_name)?.unwrap_or_default(),
         };
         match (self.class.map(|class| class.family), filter) {
+            // RF-DETR resizes without antialiasing, which `Filter::Linear` stands for.
             (Some(Family::RfDetr), Filter::Bilinear) => Ok(Filter::Linear),
             (Some(Family::RfDetr), _) => Err(self.refuse("resample", "2 (bilinear)")),
             (_, filter) => Ok(filter),

@@ -1,4 +1,5 @@
-//! Interprets a processor file that names its class, as `transformers` does.
+//! Interprets a Hugging Face image processor's configuration that names its class, such as
+//! `ViTImageProcessor`, as `transformers` does.
 
 use dlc_model::manifest::{Fit, Resize};
 
@@ -12,7 +13,7 @@ const CONVNEXT_STRETCH_SIDE: u32 = 384;
 const CONVNEXT_CROP_FRACTION: f64 = 0.875;
 const POOLFORMER_CROP_FRACTION: f64 = 0.9;
 const LEVIT_ENLARGEMENT: f64 = 256.0 / 224.0;
-/// The default of `max_size`.
+/// The default of DETR's setting `max_size`, which limits the longer side, in pixels.
 const DETR_LONGER_SIDE: u32 = 1333;
 const YOLOS_PATCH_SIDE: u32 = 16;
 

@@ -1,5 +1,6 @@
-//! Interprets settings that name no processor class: timm's configuration, a handwritten
-//! `preprocessor_config.json`, and the hints that [`super::super::exporters`] collects.
+//! Interprets settings that name no image processor class of `transformers`: timm's configuration,
+//! a handwritten `preprocessor_config.json`, and the hints that [`super::super::exporters`]
+//! collects.
 
 use dlc_model::manifest::{Fit, Resize};
 
@@ -67,7 +68,7 @@ fn read_resize(settings: &Settings, has_crop: bool) -> Result<Option<Resize>, Pr
         Some(Size::Integer(side)) => Some(Resize::Exact([side; 2])),
         Some(Size::Exact(sides)) => Some(Resize::Exact(sides)),
         Some(Size::Shorter(side)) => Some(Resize::Shorter(side)),
-        // The classes round such a size differently.
+        // The processor classes round such a size differently, so it is ambiguous without a class.
         Some(Size::Bounded { .. }) => {
             return Err(settings.refuse(
                 "size",

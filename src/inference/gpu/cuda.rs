@@ -13,7 +13,8 @@ use ort::session::builder::SessionBuilder;
 
 use super::{find_library, load_library};
 
-/// The workload that only initializes the driver. It gets no input, and is not confined.
+/// The argument that makes a subprocess initialize the CUDA driver and exit. That process gets no
+/// input, and is not confined.
 pub(crate) const INIT_WORKLOAD: &str = "cuda-init";
 const DRIVER: &str = "libcuda.so.1";
 const PROVIDER: &str = "libonnxruntime_providers_cuda.so";

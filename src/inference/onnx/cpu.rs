@@ -34,9 +34,9 @@ const SECOND_SESSION_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of input values in one session run: two images of 224 x 224. The activations of a
 /// larger batch leave the processor's cache, and ResNet-18 is 8 % slower with eight.
 const BATCH_VALUES_MAX: usize = 320 << 10;
-/// The expected time that the batch size is chosen not to exceed.
+/// The batch size is limited so that a batch is expected to take at most this long.
 const BATCH_TIME_TARGET: Duration = Duration::from_millis(250);
-/// The expected memory that the batch size is chosen not to exceed.
+/// The batch size is limited so that a batch is expected to need at most this much memory.
 const BATCH_BYTES_TARGET: u64 = 256 << 20;
 /// The time limit of a batch, as a multiple of the time measured during warm-up.
 const TIME_FACTOR: u32 = 8;
@@ -94,6 +94,7 @@ impl CpuModel {
         let limit = TimeLimit::of_thread(warm_up_time(file, input))?;
         let mut model = CpuModel::start(file, input.clone(), normalization)?;
         drop(limit);
+        // This check runs two batches, whereas the warm-up has run one.
         let limit = TimeLimit::of_thread(2 * warm_up_time(file, input))?;
         model.check_batching();
         drop(limit);
@@ -186,7 +187,7 @@ impl CpuModel {
 }
 
 impl Model for CpuModel {
-    /// Splits a round across the threads.
+    /// Splits the images of one request across the compute threads.
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         let batch_size = if self.signature.can_split(outputs)? { self.batch_size } else { 1 };
         // A graph with a fixed batch size takes as long for fewer images, so do not go below that

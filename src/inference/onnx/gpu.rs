@@ -53,6 +53,7 @@ impl GpuModel {
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
         let mut detached = onnx::detach_weights(file)?;
+        // Move the normalization into the graph, so that the GPU gets bytes instead of floats.
         if let Some(affine) = normalization.affine() {
             detached = onnx::take_levels(&detached, &graph, &affine)?;
         }
@@ -83,6 +84,7 @@ impl GpuModel {
             // The first run of each size may compile kernels.
             match self.time_batch(input, size).and_then(|_| self.time_batch(input, size)) {
                 Ok(time) => self.batch_time = time,
+                // A smaller batch has succeeded, so keep its size.
                 Err(BackendError::BatchOutOfMemory) if !self.batch_time.is_zero() => break,
                 Err(error) => return Err(error),
             }
@@ -100,7 +102,7 @@ impl GpuModel {
         Ok(started.elapsed())
     }
 
-    /// Runs a batch on the runner's only compute thread, which starts it as soon as the previous
+    /// Runs a batch on this process's only compute thread, which starts it as soon as the previous
     /// batch has ended. Waking another thread instead would leave the GPU idle.
     fn run_batch(&self, batch: &Batch, names: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         rayon::scope(|_| {
@@ -119,6 +121,7 @@ impl Model for GpuModel {
             let batch = images.batch(tensors.len(), size);
             let size = batch.len();
             match self.run_batch(&self.signature.batch(&images.list[batch])?, outputs) {
+                // The next iteration tries the same images in a smaller batch.
                 Err(BackendError::BatchOutOfMemory) if size > 1 => {
                     self.batch_size.fetch_min(size / 2, Ordering::Relaxed);
                 }

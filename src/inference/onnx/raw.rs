@@ -1,4 +1,4 @@
-//! Runs an ONNX file as it is: on tensors of any shape and type, without a manifest.
+//! Runs an ONNX file as it is: on tensors of any shape and type, without preprocessing.
 
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::onnx;
@@ -16,7 +16,8 @@ use crate::runner::tensors;
 /// Size limit of the outputs of one run, in bytes. The caller holds them in memory.
 const OUTPUT_BYTES_MAX: usize = 1_000_000_000;
 
-/// An unmodified ONNX model in one session, under the time and memory limits of a warm-up.
+/// An unmodified ONNX model in one session. Its time and memory limits come from the sizes of its
+/// file and inputs and from the available memory, and not from measurements.
 pub(crate) struct RawModel {
     session: Session,
     file_bytes: usize,
@@ -34,7 +35,8 @@ impl RawModel {
         Ok(RawModel { session: start_session(file, options)?, file_bytes: file.len() })
     }
 
-    /// Returns the JSON that [`RawRunner::start`](crate::RawRunner::start) describes.
+    /// Returns a JSON object with the name, type and shape of each input, and the names of the
+    /// outputs.
     pub(crate) fn signature(&self) -> Value {
         let describe = |input: &Outlet| {
             let shape = input.dtype().tensor_shape().map(|shape| shape.to_vec());

@@ -1,4 +1,7 @@
 //! One ONNX Runtime session: loading the library, checking the input, and running a batch.
+//!
+//! A *detached* graph is a copy of an ONNX file without its large weights, to which it refers by
+//! their offsets in the original file.
 
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
@@ -65,8 +68,8 @@ pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Sess
     start_detached(&detach_weights(file)?, file, options)
 }
 
-/// Creates a session for `graph`, which must have been [detached](detach_weights) from `file`, and
-/// takes the weights from `file`.
+/// Creates a session for `graph`, a copy of the ONNX `file` that only refers to the large weights
+/// by their offsets in `file`.
 pub(super) fn start_detached(
     graph: &[u8],
     file: &[u8],
@@ -91,8 +94,8 @@ pub(super) fn start_detached(
     start().map_err(|error: ort::Error| BackendError::Rejected(one_line(error.message())))
 }
 
-/// Tells `builder` that the weights of a detached graph are in `file`. The builder must be
-/// committed while `file` is alive, and then copies what its session needs.
+/// Tells `builder` that the graph's external weights are in `file`. The builder must be committed
+/// while `file` is alive, and then copies what its session needs.
 fn lend_weights(builder: &mut SessionBuilder, file: &[u8]) -> ort::Result<()> {
     let name = CString::new(DETACHED_FILE)?;
     // SAFETY: each array has one element. ONNX Runtime copies the name, and only reads the buffer.
@@ -132,6 +135,7 @@ pub(crate) fn count_operators(session: &Session) -> Result<Operators, BackendErr
             for node in (0..node_count).map(|index| *nodes.add(index)) {
                 let mut name = null();
                 check((api.EpAssignedNode_GetName)(node, &mut name))?;
+                // Skip the operators that dlc has added to normalize the pixels.
                 let is_ours = CStr::from_ptr(name).to_bytes().starts_with(LEVELS_PREFIX.as_bytes());
                 count += usize::from(!is_ours);
             }
@@ -154,6 +158,7 @@ pub(super) fn check_input(
         [images, mask] if mask.name() == MASK_NAME => images,
         _ => return Err(SignatureError::InputCount(inputs.len())),
     };
+    // A size of -1 is dynamic.
     let side = |pixels: u32| if input.has_variable_size() { -1 } else { pixels.into() };
     let expected = [-1, input.channels.into(), side(input.height), side(input.width)];
     let shape = match outlet.dtype() {
@@ -170,12 +175,13 @@ pub(super) fn check_input(
     Ok(usize::try_from(shape[0]).ok().filter(|size| *size > 0))
 }
 
-/// Returns whether a graph with these inputs [normalizes](dlc_model::onnx::take_levels) its images.
+/// Returns whether dlc has rewritten the graph with these inputs to take 8-bit pixel values, and to
+/// normalize them itself.
 pub(super) fn takes_levels(inputs: &[Outlet]) -> bool {
     inputs.first().is_some_and(|images| images.name() == LEVELS_PREFIX)
 }
 
-/// Wraps the values of one input.
+/// Converts `values` to an input tensor of ONNX Runtime.
 pub(crate) fn to_input<T: PrimitiveTensorElementType + Debug + Clone + 'static>(
     shape: &[usize],
     values: Vec<T>,

@@ -14,7 +14,8 @@ use ort::value::DynValue;
 use super::session::{check_input, evaluate, takes_levels, to_input};
 use crate::agreement::test_image;
 
-/// The limit of a fixed batch, in input values: 4 GiB.
+/// The maximum number of input values in a batch, which take 4 GiB. It guards against a graph that
+/// declares a huge fixed batch size.
 const VALUES_MAX: usize = 1 << 30;
 
 /// How a graph takes its input and batches its outputs, as found by running it on noise.
@@ -26,7 +27,7 @@ pub(super) struct Signature {
     takes_mask: bool,
     /// The only batch size that the graph accepts, if there is one.
     pub(super) fixed_batch: Option<usize>,
-    /// Whether different images may share a run.
+    /// Whether the model may compute different images in one batch.
     takes_batches: bool,
     /// The number of images in the warm-up.
     pub(super) warm_up_images: usize,
@@ -89,6 +90,7 @@ impl Signature {
             return Err(BackendError::BatchOutOfMemory);
         }
         let mut rng = Rng::new(2);
+        // Noise from -2 to 2, which is about the range of normalized pixels.
         let values = (0..input.len()).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
         let image =
             InputImage::from(InputTensor { height: input.height, width: input.width, values });

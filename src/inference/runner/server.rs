@@ -1,4 +1,6 @@
-//! The request loop of a runner process.
+//! The request loop of a *runner*, the sandboxed process in which a node runs a model.
+//!
+//! A *round* is one request to run the model on many images.
 
 use std::io;
 use std::ops::Range;
@@ -12,10 +14,10 @@ use dlc_util::compute_threads;
 
 use super::{Readiness, Round, RunnerOptions, tensors};
 
-/// The number of threads that a runner leaves for its node, if the system limits threads.
+/// The number of threads that a model's process leaves for its node, if the system limits threads.
 const SPARE_THREADS: usize = 8;
 
-/// The images of one request to a runner.
+/// The images of one request from the node to a model's process.
 #[derive(Clone, Copy)]
 pub struct Images<'a> {
     /// The preprocessed images. Their sizes differ only if the model's input has a variable size.
@@ -49,13 +51,13 @@ pub trait Model: Send + Sync {
     /// Fails if the model has no such output, or if the runtime reports an error.
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError>;
 
-    /// Returns what the runner reports to the node after loading, such as the model's preferred
+    /// Returns what this process reports to the node after loading, such as the model's preferred
     /// number of images per request.
     fn readiness(&self) -> Readiness;
 }
 
-/// Runs a runner's request loop. The first request is the weights file, which `load` turns into a
-/// model. Each later request runs that model on images.
+/// Serves the node's requests in a model's sandboxed process. The first request is the weights
+/// file, which `load` turns into a model. Each later request runs that model on images.
 ///
 /// # Errors
 ///

@@ -1,5 +1,9 @@
 //! The errors of inference backends. They are serializable, so that they keep their type when they
 //! leave a sandbox process.
+//!
+//! A runner is the sandboxed subprocess in which a model runs. The warm-up is the trial run of a
+//! model when it is loaded. A manifest is the TOML file that describes a model's preprocessing,
+//! outputs and labels.
 
 use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
@@ -71,13 +75,14 @@ pub enum BackendError {
     /// reason.
     #[error("its model {0}")]
     UnusableExtra(String),
-    /// One model of a bundle (`--also`) cannot be loaded. Holds that model's name and the cause.
+    /// One of the models that `--also` combines in a job cannot be loaded. Holds that model's name
+    /// and the cause.
     #[error("its model {0} cannot be loaded: {1}")]
     InBundle(String, Box<BackendError>),
-    /// Another process keeps killing the runner. The model is not at fault.
+    /// Another process keeps killing the subprocess that runs the model. The model is not at fault.
     #[error("another process keeps killing its runner while it loads")]
     KilledInWarmUp,
-    /// The model killed its runner during loading or warm-up.
+    /// The model crashed its subprocess during loading or warm-up.
     #[error("{0}: export a smaller model, or one without loops")]
     DiedInWarmUp(SandboxError),
     /// The model passed its warm-up, but failed on real images.
@@ -169,7 +174,7 @@ pub enum SignatureError {
     /// An output of a batch has this shape, which does not begin with the number of images.
     #[error("the model returns the shape {0:?} for a batch: export it with a batch size of 1")]
     OutputShape(Vec<usize>),
-    /// The warm-up has given an error row with this message.
+    /// The trial run after loading the model has given an error row with this message.
     #[error("{0}")]
     WarmUpRow(String),
 }

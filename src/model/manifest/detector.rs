@@ -1,4 +1,6 @@
 //! The table `[detector]` of a manifest: how the outputs of a detector are decoded.
+//!
+//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels.
 
 use std::fmt;
 
@@ -40,7 +42,7 @@ pub enum Layout {
     /// Logits `[queries, C]` of independent classes, and the boxes of DETR (Zhao et al., 2024). A
     /// query can have several classes.
     RtDetr,
-    /// The outputs of RT-DETR, but the logits may end with one unused class, and the boxes are
+    /// The same outputs as RT-DETR, but the logits may end with one unused class, and the boxes are
     /// clipped to the image (Robinson et al., 2025).
     RfDetr,
     /// `[boxes, 6]`: center and size from 0 to 1, confidence, and class. Ultralytics exports
@@ -75,7 +77,7 @@ pub enum YoloHead {
 }
 
 impl YoloHead {
-    /// Returns the field that each box of a row gains.
+    /// Returns the extra field that each box has in the results: a mask, keypoints or corners.
     pub fn field(self) -> BoxField {
         match self {
             YoloHead::Segment => BoxField::Mask,
@@ -84,7 +86,8 @@ impl YoloHead {
         }
     }
 
-    /// Returns the number of appended values, for a model with this many mask `prototypes`.
+    /// Returns the number of values that this head appends to each box, for a model with this many
+    /// mask `prototypes`.
     pub fn value_count(self, prototypes: usize) -> usize {
         match self {
             YoloHead::Segment => prototypes,
@@ -112,7 +115,7 @@ impl Layout {
 }
 
 impl Detector {
-    /// Returns the roles of the outputs that the detector needs.
+    /// Returns the kinds of outputs, such as boxes and scores, that the detector needs.
     pub fn roles(&self) -> &'static [Role] {
         match self.layout {
             Layout::Detr | Layout::RtDetr | Layout::RfDetr => &[Role::Scores, Role::Boxes],
@@ -136,6 +139,8 @@ impl Detector {
             None => 0,
         };
         match self.layout {
+            // Subtract the values that are not classes: DETR's "no object", YOLO's four
+            // coordinates, and YOLOv5's objectness.
             Layout::Detr => size(Role::Scores, 1)?.checked_sub(1),
             Layout::RtDetr | Layout::RfDetr => size(Role::Scores, 1),
             Layout::Yolov5 => size(Role::Boxes, 1)?.checked_sub(5 + appended),

@@ -1,4 +1,8 @@
 //! The errors of reading and validating a manifest.
+//!
+//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A chain
+//! is a detector with a second model that runs on each box (`--each-box`), and a bundle is several
+//! models that run on the same images (`--also`).
 
 use std::io;
 use std::path::PathBuf;
@@ -150,7 +154,7 @@ pub enum FieldError {
          keypoints and then 2 or 3, as in {{ pose = [17, 3] }}"
     )]
     YoloHead,
-    /// The manifest lacks an output or a table that its task needs.
+    /// The manifest lacks an output or a TOML table that its task needs.
     #[error("{task} needs {needs}")]
     Task {
         /// The manifest's task.
@@ -200,10 +204,12 @@ pub enum FieldError {
          FOLDER`"
     )]
     Head,
-    /// A chain does not begin with a detector, or has a third model.
+    /// The manifest has a second model for `--each-box`, but its first model is not a detector, or
+    /// the second model contains further models.
     #[error("a chain is a detector and one more model: create it with `infer --each-box`")]
     Chain,
-    /// A bundle has too many extra models, or one of them consists of several models.
+    /// The manifest has too many extra models for `--also`, or one of them consists of several
+    /// models.
     #[error(
         "a bundle has up to eight single models beside its first: create it with `infer --also`"
     )]

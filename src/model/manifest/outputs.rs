@@ -15,7 +15,8 @@ pub struct Output {
     /// What the output is used for, unless a job selects outputs by name.
     pub role: Option<Role>,
     /// How the output's values become confidences. An output without an activation cannot serve as
-    /// class scores. For a per-pixel map, the model's warm-up determines the activation.
+    /// class scores. For a per-pixel map, a trial run when the model is loaded determines the
+    /// activation.
     pub activation: Option<Activation>,
     /// The output's shape for one image, if the graph declares it. A dynamic dimension is -1.
     pub shape: Option<Vec<i64>>,
@@ -52,7 +53,8 @@ pub enum Activation {
     Sigmoid,
     /// The identity, for scores that are already probabilities.
     None,
-    /// [`Activation::Softmax`], unless the warm-up shows that the scores are a distribution.
+    /// [`Activation::Softmax`], unless a trial run when the model is loaded shows that the scores
+    /// already sum to 1.
     Auto,
 }
 
@@ -108,13 +110,13 @@ impl Output {
     }
 }
 
-/// The text tower of a CLIP-like model. The tower is not published to the cluster: a client runs it
+/// The text tower of a CLIP-like model. The tower is not uploaded to the cluster: a client runs it
 /// from the model's checkpoint.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TextEncoder {
     /// Converts the logits of zero-shot labels to confidences.
     pub activation: Activation,
-    /// The version of the source from which the image tower was exported.
+    /// The commit or the digest of the checkpoint from which the image tower was exported.
     pub revision: String,
 }

@@ -94,7 +94,7 @@ impl ChainBuilder {
         self.reshape(&info.form);
         let element_type = info.image_input.element_type;
         if data_type::is_integer(element_type) {
-            // `Cast` truncates, and `Round` needs opset 11.
+            // Round by hand, because `Cast` truncates, and `Round` needs opset 11.
             self.apply_with("Add", &[1], [0.5].into_iter());
             self.apply("Floor", &[]);
         }
@@ -128,6 +128,7 @@ impl ChainBuilder {
     fn fill_with_ones(&mut self, input: &ValueInfo) {
         let shape = self.add_node("Shape", &[INPUT_NAME], &[]);
         let mut sizes = Vec::new();
+        // A dynamic size is copied from the images, whose axes 0, 2 and 3 are N, H and W.
         for (declared, axis) in input.shape.iter().zip([0, 2, 3]) {
             sizes.push(match declared {
                 Some(size) => self.add_integers(&[*size as i64]),
@@ -146,7 +147,8 @@ impl ChainBuilder {
     }
 }
 
-/// Rewrites an ONNX file to the standard signature. Returns `None` if it already conforms.
+/// Rewrites an ONNX file so that it takes float32 images in NCHW layout, and returns tensors.
+/// Returns `None` if it already conforms.
 ///
 /// # Errors
 ///
@@ -197,7 +199,7 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     replace_inputs(file, &Vec::from_iter(replaced), &added).map(Some)
 }
 
-/// Rewrites a graph of the standard signature to take 8-bit pixel values (*levels*) and to
+/// Rewrites a graph with a float32 NCHW input to take 8-bit pixel values (*levels*) and to
 /// normalize them itself. `affine` has the scale and the shift of each channel. A GPU then receives
 /// a quarter of the bytes.
 ///
@@ -249,7 +251,8 @@ fn node(operator: &str, inputs: &[&[u8]], output: &[u8], attribute: &[u8]) -> Ve
         inputs.iter().flat_map(|input| field(node_proto::INPUT, input)).collect();
     node.extend(field(node_proto::OUTPUT, output));
     if output.starts_with(LEVELS_PREFIX.as_bytes()) {
-        // The name lets a runner distinguish the added nodes from the model's own operators.
+        // The name lets the process that runs the model distinguish the added nodes from the
+        // model's own operators.
         node.extend(field(node_proto::NAME, output));
     }
     node.extend(field(node_proto::OP_TYPE, operator.as_bytes()));

@@ -407,6 +407,7 @@ fn infer_pixel_range<'a>(
         match (node.operator, max_abs(constant)?) {
             // A factor such as 1/255, or a mean such as 127.5, implies values from 0 to 255.
             ("Mul", ..0.05) | ("Div" | "Sub" | "Add", 20.0..) => return Some(PixelRange::Bytes),
+            // A mean such as 0.485 implies values from 0 to 1.
             ("Sub" | "Add", 0.1..=1.0) => return Some(PixelRange::Unit),
             ("Mul" | "Div" | "Sub" | "Add", _) => {}
             _ => return None,
@@ -423,6 +424,7 @@ fn max_abs(tensor: &[u8]) -> Option<f32> {
         get_repeated(tensor, tensor_proto::RAW_DATA).ok()?,
     ]
     .concat();
+    // Four 32-bit floats suffice to see whether there are more values than color channels.
     let bytes: Vec<u8> = parts.into_iter().flatten().copied().take(16).collect();
     // Widen f16 to f32: shift the bits into place, then correct the exponent bias (127 - 15 = 112).
     let widen = |word: &[u8; 2]| {

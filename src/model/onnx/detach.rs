@@ -6,10 +6,11 @@ use super::error::OnnxError;
 use super::protobuf::{Value, encode_integer, field, fields};
 use super::schema::{data_location, entry_proto, graph_proto, model_proto, tensor_proto};
 
-/// The name under which a detached graph refers to the file that it came from.
+/// The external data file name by which a graph without its weights refers to the original ONNX
+/// file, which still has them.
 pub const DETACHED_FILE: &str = "weights";
-/// The minimum size of a detached tensor. Smaller tensors stay in the graph, because shape
-/// inference may need their values.
+/// The minimum size in bytes of a tensor that is turned into external data. Smaller tensors stay in
+/// the graph, because shape inference may need their values.
 const DETACHED_BYTES_MIN: usize = 64 << 10;
 
 /// Returns `file` with each large initializer as external data, at its offset in `file` itself.

@@ -65,6 +65,7 @@ impl<'a> Fields<'a> {
         let start = self.position;
         // ONNX Runtime's parser may drop the high bits of a longer tag, and see another field.
         let tag = self.read_varint().filter(|tag| *tag <= u32::MAX.into())?;
+        // The low three bits are the wire type: varint, 64-bit, length-delimited or 32-bit.
         let value = match tag & 7 {
             0 => Value::Varint(self.read_varint()?),
             1 => self.read_bytes(8)?,

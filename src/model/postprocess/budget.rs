@@ -38,7 +38,8 @@ impl StopSignal {
     }
 }
 
-/// The steps and the memory that are left for one image.
+/// The computation and the memory that the postprocessing of one image may still use. Computation
+/// is counted in steps, each about one comparison.
 pub(super) struct Budget<'a> {
     steps_left: u64,
     bytes_left: usize,

@@ -1,5 +1,9 @@
 //! Rows with the most probable labels, from a model's own scores or from a linear head on its
 //! embeddings.
+//!
+//! An `Outcome` is the result for one image, such as an encoded row or an error message. The model
+//! is untrusted, so the work on each image is charged to a budget of bytes and of steps, where a
+//! step is about one comparison.
 
 use std::collections::HashSet;
 
@@ -132,6 +136,7 @@ impl<'a> Classification<'a> {
                 }
                 let mut confidences = logits.to_vec();
                 activation.apply(&mut confidences);
+                // Errors name the linear head by its key in the manifest, `layer`.
                 let ranking = self.rank("layer", &confidences, &mut Budget::new(stop))?;
                 Ok(row(self.spec, ranking, Some(self.embedding.to_value(embedding))))
             });
@@ -292,6 +297,7 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
         return accuracy;
     }
     for row in rows {
+        // A `Retained` row has no prediction, because the table keeps the result of an earlier run.
         if let Some(truth) = &row.truth
             && row.outcome != Outcome::Retained
         {

@@ -1,4 +1,9 @@
 //! Rows with the boxes and labels of the objects in an image.
+//!
+//! An `Outcome` is the result for one image, such as an encoded row or an error message. A `Plan`
+//! describes how the image was resized, cropped and padded for the model. An upright image has its
+//! EXIF orientation applied. The model is untrusted, so the work on each image is charged to a
+//! budget of bytes and of steps, where a step is about one comparison.
 
 mod bounds;
 mod crops;
@@ -81,7 +86,8 @@ impl Detection {
     }
 }
 
-/// Returns the columns of a detector. `crop` has the columns of the second model.
+/// Returns the columns of a detector. `crop` has the columns of the model that `--each-box` runs on
+/// each box, if any.
 pub(super) fn schema(field: Option<BoxField>, crop: Option<Schema>) -> Schema {
     let mut fields = vec![
         ("label".into(), ColumnType::Text),
@@ -195,7 +201,8 @@ fn unit_square(plan: &Plan, detector: &Detector) -> [f32; 4] {
     [left, top, width - right, height - bottom].map(|pixels| pixels as f32)
 }
 
-/// Gives each of the `boxes` the mask, the keypoints or the corners of its candidate.
+/// Gives each of the `boxes` the mask, the keypoints or the corners that the YOLO model has
+/// predicted with it.
 fn add_details<'a>(
     boxes: impl Iterator<Item = (&'a mut Detection, &'a Candidate)>,
     head: YoloHead,

@@ -1,4 +1,8 @@
 //! Rows with an embedding, and no labels.
+//!
+//! An `Outcome` is the result for one image, such as an encoded row or an error message. The model
+//! is untrusted, so the work on each image is charged to a budget of bytes and of steps, where a
+//! step is about one comparison.
 
 use dlc_image::Geometry;
 use dlc_protocol::job::OutputSpec;
@@ -90,6 +94,7 @@ pub fn row(embedding: Floats) -> Outcome {
 
 /// Returns whether the rows that `spec` describes have the column `embedding`.
 pub fn is_included(spec: &OutputSpec) -> bool {
+    // With `--each-box`, the embeddings belong to the boxes, and not to a column of their own.
     spec.has_embedding && spec.each_box.is_none() || spec.kind == OutputKind::Embedding
 }
 

@@ -3,6 +3,9 @@
 //! ```text
 //! the first model's values │ nulls │ one struct per extra model │ the metadata
 //! ```
+//!
+//! `--also` runs extra models on the same images, and `--metadata` adds facts about each image
+//! file, such as its size.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +18,12 @@ use super::schema;
 
 const METADATA: &str = "metadata";
 const NAME_LENGTH_MAX: usize = 64;
-/// The lowest position of an extra value in a row. Readers look for a label, an embedding or a map
-/// at the earlier positions, whatever the task is.
+/// The lowest position in a row for a value of `--also` or `--metadata`. Readers look for a label,
+/// an embedding or a map at the earlier positions, whatever the task is.
 const FIRST_POSITION_MIN: usize = super::maps::DEPTH_MAX + 1;
 const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
 
-/// Why a table cannot have the requested extra columns.
+/// Why a table cannot have the columns that `--also` or `--metadata` would add.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ColumnError {
     /// The job has this many extra models.
@@ -69,7 +72,7 @@ pub fn check_names(names: &[&str], taken: &[&str]) -> Result<(), ColumnError> {
     Ok(())
 }
 
-/// Checks that no extra column of `spec` has the name of another column.
+/// Checks that no column of `--also` or `--metadata` in `spec` has the name of another column.
 ///
 /// # Errors
 /// As for [`check_names`].
@@ -83,7 +86,7 @@ pub fn check(spec: &OutputSpec) -> Result<(), ColumnError> {
     check_names(&Vec::from_iter(spec.also.iter().map(|column| column.name.as_str())), &taken)
 }
 
-/// Returns the extra columns of the rows that `spec` describes.
+/// Returns the columns that `--also` and `--metadata` add to the rows that `spec` describes.
 pub(super) fn columns(spec: &OutputSpec) -> Vec<Column> {
     let first = first_position(spec);
     let mut columns = Vec::new();
@@ -102,13 +105,14 @@ pub(super) fn columns(spec: &OutputSpec) -> Vec<Column> {
     columns
 }
 
-/// Returns the position of the first extra value in a row. It depends on the number of outputs,
-/// because the task `raw` has one value per output.
+/// Returns the position of the first value of `--also` or `--metadata` in a row. It depends on the
+/// number of outputs, because the task `raw` has one value per output.
 fn first_position(spec: &OutputSpec) -> usize {
     FIRST_POSITION_MIN.max(spec.outputs.len())
 }
 
-/// Returns the first model's `row` with the `values` of all extra columns of `spec`.
+/// Returns the first model's `row` with the `values` of all columns that `--also` and `--metadata`
+/// add in `spec`.
 ///
 /// # Panics
 /// If `row` has more values than `spec` allows.

@@ -3,6 +3,10 @@
 //! A mask has the size of the upright image. The model's values are interpolated to that size one
 //! line at a time, so memory does not grow with classes times pixels. A depth map keeps the model's
 //! resolution, because it hardly compresses.
+//!
+//! Such a result is called a map, and is stored as a PNG. A plane is one channel of the model's
+//! output. The model is untrusted, so the work on each image is charged to a budget of bytes and of
+//! steps, where a step is about one comparison.
 
 mod drawing;
 mod grid;
@@ -26,8 +30,9 @@ use crate::tensor::{Elements, NamedTensors, Tensor};
 
 /// The maximum number of classes, whose indices must fit a 16-bit PNG.
 const CLASSES_MAX: usize = 1 << 16;
-/// The step budget per pixel of a mask. A model with at most 256 classes never exceeds it. A model
-/// with more classes exceeds it only if more than 256 of them compete for the same pixels.
+/// The limit on comparisons of class scores per pixel of a mask. A model with at most 256 classes
+/// never exceeds it. A model with more classes exceeds it only if more than 256 of them compete for
+/// the same pixels.
 const STEPS_PER_PIXEL: usize = 256;
 /// How far values may lie outside the range 0 to 1 and still count as opacities. A cubic resize
 /// overshoots by less, and logits in so narrow a range could not separate a subject from its
@@ -60,8 +65,8 @@ pub(super) fn schema(kind: OutputKind) -> Schema {
     Schema::new(columns)
 }
 
-/// Returns the values of a row's map, in row-major order: class indices, opacities from 0 to 1, or
-/// depths.
+/// Returns the values of a row's mask or depth map, in row-major order: class indices, opacities
+/// from 0 to 1, or depths.
 ///
 /// # Errors
 /// The message of an error row, or a message that the row has no map.
@@ -83,8 +88,8 @@ fn map_of(record: &Record) -> Option<Map> {
     Map::decode(file)
 }
 
-/// Infers the activation that turns a plane's `values` into opacities. Returns `None` if the values
-/// are neither opacities nor logits, but class indices, for example.
+/// Infers the activation that turns the `values` of a single-channel output into opacities. Returns
+/// `None` if the values are neither opacities nor logits, but class indices, for example.
 pub fn activation_of(values: &[f32]) -> Option<Activation> {
     let (min, max) = range_of(values.iter());
     if min >= -OVERSHOOT_MAX && max <= 1.0 + OVERSHOOT_MAX {
@@ -180,6 +185,7 @@ impl<'a> Mapper<'a> {
         mut plane: Array3<f32>,
     ) -> Result<Array3<f32>, OutputError> {
         let values = plane.as_slice_mut().expect("planes are row-major");
+        // The foreground begins at a probability of 0.5, which is a logit of 0.
         let (activation, threshold) = match output.activation {
             Some(Activation::Sigmoid) => (Activation::Sigmoid, 0.0),
             Some(Activation::None) if activation_of(values) == Some(Activation::None) => {

@@ -1,4 +1,8 @@
 //! Rows with one column per output of the model, unchanged.
+//!
+//! An `Outcome` is the result for one image, such as an encoded row or an error message. The model
+//! is untrusted, so the work on each image is charged to a budget of bytes and of steps, where a
+//! step is about one comparison.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +87,8 @@ fn to_value(
     }
 }
 
-/// Charges the budget for the value that [`nest`] builds from an output with this `shape`.
+/// Charges the image's memory budget for the value that [`nest`] builds from an output with this
+/// `shape`.
 fn reserve(
     shape: &[usize],
     output: &SelectedOutput,

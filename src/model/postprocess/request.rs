@@ -1,4 +1,9 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
+//!
+//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. An
+//! output's role says what it holds, such as scores, boxes or an embedding. A chain is a detector
+//! with a second model that runs on each box (`--each-box`), and a bundle is several models that
+//! run on the same images (`--also`).
 
 use dlc_image::Plan;
 use dlc_protocol::job::{BoxField, ExtraColumn, OutputSpec, SelectedOutput, Tiling};
@@ -122,10 +127,11 @@ pub enum RequestError {
     /// The model of `--each-box` has this task, which gives neither labels nor an embedding.
     #[error("runs the task {0}, but --each-box takes a classifier or an embedding model")]
     CropTask(OutputKind),
-    /// The model already has a second model.
+    /// `--each-box` was given for a detector that already runs a second model on its boxes.
     #[error("has a second model already, and there is no third stage: remove --each-box")]
     ThirdStage,
-    /// A chain (`--each-box`) or a bundle (`--also`) would be nested in another chain or bundle.
+    /// A model that already combines several models would become a part of another combination,
+    /// through `--each-box` or `--also`.
     #[error("consists of several models already: name each of those models instead")]
     Composite,
     /// The number of the model's labels differs from the number of classes in the requested output.
@@ -214,8 +220,8 @@ pub fn resolve_for_extra(manifest: &Manifest) -> Result<OutputSpec, RequestError
     resolve_single(&OutputRequest::default(), manifest)
 }
 
-/// Returns the output specification of a model or a chain, without the columns of `--also` and
-/// `--metadata`.
+/// Returns the output specification of a model and of any `--each-box` model, without the columns
+/// of `--also` and `--metadata`.
 fn resolve_first(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
     let Some(second) = &manifest.each_box else { return resolve_single(request, manifest) };
     let [for_detector, for_second] = request.split();

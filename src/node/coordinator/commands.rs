@@ -1,8 +1,9 @@
 //! Serves the client requests that nodes forward to the coordinator.
 //!
-//! A change is proposed once, and acknowledged when it is durable; an upload is proposed only after
-//! its files have enough replicas. A read is served after the leadership has been confirmed
-//! (ReadIndex). Nodes retransmit requests that get no reply, so each may arrive several times.
+//! A change is proposed to the Raft log once, and acknowledged when it is durable; an upload is
+//! proposed only after its files have enough replicas. A read is served after the leadership has
+//! been confirmed (ReadIndex). Nodes retransmit requests that get no reply, so each may arrive
+//! several times.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,7 +111,9 @@ impl Coordinator {
                 if let Change::Job(JobCommand::Submit { spec, .. }) = &mut change
                     && spec.source == SourceSpec::Sdfs
                 {
-                    // Shares are not in the log, so the coordinator decides this for all members.
+                    // The nodes' `--share` paths are not in the log, so the coordinator decides for
+                    // all members whether the dataset is read in place. An uploaded list may name
+                    // inputs in any share.
                     let is_shared = match spec.uploaded {
                         Some(_) => self.scheduler.has_share(ctx.now, |_| true),
                         None => self.is_shared(ctx, &spec.dataset),
@@ -157,7 +160,7 @@ impl Coordinator {
         }
     }
 
-    /// Proposes a change, unless it is already pending or applied.
+    /// Proposes a client's change to the Raft log, unless it is already pending or applied.
     fn handle_change(&mut self, ctx: &mut Context, to: ForwardId, id: RequestId, request: Change) {
         // The reply was lost, or an earlier coordinator has executed the request.
         if let Some((index, outcome)) = ctx.state.cached_outcome(&id).cloned() {
@@ -195,7 +198,7 @@ impl Coordinator {
         self.pending.changes.insert(id, (request, vec![to]));
     }
 
-    /// Proposes an upload whose files now have enough replicas.
+    /// Proposes to the Raft log an upload whose files now have enough replicas.
     pub(super) fn propose_upload(
         &mut self,
         ctx: &mut Context,
@@ -218,12 +221,14 @@ impl Coordinator {
         match change {
             Change::Catalog(Put(files)) => {
                 let names = files.iter().map(|file| &file.blob.name);
-                // Checked again, because a publication may have ended during the upload.
+                // Checked again, because the publishing of a model, which permits its reserved
+                // names, may have ended during the upload.
                 check_not_reserved(names.filter(|name| !is_announced(ctx, name)))?;
                 self.uploads.commit(ctx.now, files)
             }
             Change::Catalog(Delete(names)) => {
-                // A job's pages and parts are deleted only together with its result file.
+                // A job's lists of inputs and files of rows are deleted only together with its
+                // result file.
                 check_not_reserved(
                     names.iter().filter(|name| matches!(name.role(), FileRole::JobPart(_))),
                 )?;
@@ -246,7 +251,8 @@ impl Coordinator {
             }
             Change::Job(Submit { spec, .. }) => {
                 check_job(spec)?;
-                // If a new coordinator cannot tell yet, the job waits and says why.
+                // If a new coordinator cannot tell yet which nodes may write the output table, the
+                // job waits and says why.
                 spec.parts().map_or(Ok(()), |parts| self.find_writers(ctx, &parts.root).map(drop))
             }
             // These commands record facts that only the coordinator has checked. From a client they
@@ -346,7 +352,8 @@ fn send_retry(ctx: &mut Context, ForwardId { server, token }: ForwardId) {
     ctx.send(server, PeerMessage::Retry { token });
 }
 
-/// Proposes a client's change. A job gets its submission time from the coordinator's clock.
+/// Proposes a client's change to the Raft log. A job gets its submission time from the
+/// coordinator's clock.
 fn propose_change(ctx: &mut Context, id: RequestId, mut change: Change) {
     // The time is part of the entry, because applying it must give every member the same state.
     if let Change::Job(JobCommand::Submit { at, .. }) = &mut change {
@@ -385,7 +392,8 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
 }
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
-    // Destinations are compared as text, so another spelling would let two jobs into one directory.
+    // Output directories are compared as text, so another spelling would let two jobs into one
+    // directory.
     if let Some(parts) = spec.parts()
         && (normalize_root(&parts.root).as_ref() != Some(&parts.root) || spec.limit.is_some())
     {

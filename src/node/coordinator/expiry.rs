@@ -1,5 +1,6 @@
 //! Ends the publications of models and the temporary datasets that their clients have abandoned, so
-//! that their files are deleted.
+//! that their files are deleted. A *publication* is a client's upload of a model's files, and a
+//! *temporary dataset* has the inputs that were uploaded for a single job.
 //!
 //! The deadlines are not in the log. A new coordinator restarts them, so an expiry may come late,
 //! but never early.
@@ -14,11 +15,11 @@ use dlc_protocol::types::{FileName, RequestId, Time};
 
 use crate::context::Context;
 
-/// A publication is abandoned once one coordinator has known it for this long, which is enough to
-/// upload 2 GiB at 5 Mbit/s.
+/// A client's upload of a model counts as abandoned once one coordinator has known it for this
+/// long, which is enough to upload 2 GiB at 5 Mbit/s.
 pub(crate) const PUBLICATION_TTL: Duration = Duration::from_secs(3_600);
 
-/// When each publication in progress and each temporary dataset expires.
+/// When each model upload in progress and each temporary dataset expires.
 #[derive(Default)]
 pub(super) struct Deadlines {
     publications: BTreeMap<RequestId, Time>,
@@ -26,14 +27,16 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    /// Proposes the end of whatever has expired, and sets the missing deadlines.
+    /// Proposes to the Raft log to end the expired model uploads and temporary datasets, and gives
+    /// new ones their deadlines.
     pub(super) fn advance(&mut self, ctx: &mut Context) {
         let now = ctx.now;
         for (id, _) in self.publications.extract_if(.., |_, deadline| *deadline <= now) {
             ctx.propose(None, PublicationCommand::End(id));
         }
         for (name, _) in self.datasets.extract_if(.., |_, deadline| *deadline <= now) {
-            // A job that is proposed but not applied yet is safe too, because it pins its inputs.
+            // A job that is proposed but not applied yet is safe too, because it keeps its input
+            // files from being deleted.
             let has_job =
                 ctx.state.jobs.unfinished().any(|job| job.spec.temporary_dataset() == Some(&name));
             if !has_job && !failpoints::is_active(Failpoint::UploadNeverExpires) {

@@ -1,5 +1,5 @@
-//! Stores and loads the files of jobs for the scheduler: pages of inputs, logged rows, and
-//! `JOB.csv`.
+//! Stores and loads the files of jobs for the scheduler: pages of the dataset's listing, files of
+//! the rows that the coordinator has, and `JOB.csv`.
 //!
 //! The coordinator's node uploads a file as a client would, and the file is fully replicated like
 //! any other upload. One log entry then adds it to both the catalog and its job. A file that a
@@ -107,7 +107,7 @@ impl Coordinator {
         self.new_files.insert(CommitOwner::Job(blob), self.planner.add_new_files(&files));
     }
 
-    /// Proposes a file that has enough replicas, or gives up on it.
+    /// Proposes a job's file to the Raft log, or gives up on it if its replication has failed.
     pub(super) fn handle_replicated(
         &mut self,
         ctx: &mut Context,
@@ -125,7 +125,8 @@ impl Coordinator {
         self.job_files.proposed.insert(ctx.raft.last_index(), blob);
     }
 
-    /// Finishes the file whose entry has this `index`, if there is one.
+    /// Tells the scheduler that the file in the log entry `index` is stored, if there is such a
+    /// file.
     pub(super) fn finish_applied_file(&mut self, ctx: &Context, index: Index) {
         if let Some(blob) = self.job_files.proposed.remove(&index) {
             // The job may have refused the file. The scheduler sees that in the job's state.
@@ -140,7 +141,7 @@ impl Coordinator {
         }
     }
 
-    /// Starts reading the page of `job` that begins with input `first`.
+    /// Starts reading the page of the input listing of `job` that begins with input `first`.
     pub(super) fn load_page(&mut self, ctx: &mut Context, job: JobId, first: u32) {
         let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
         let page = listing.and_then(|listing| listing.split_of(first).page);
@@ -153,8 +154,8 @@ impl Coordinator {
         }
     }
 
-    /// Passes a page that was read from SDFS to the scheduler. `files` is `None` if the read
-    /// failed.
+    /// Passes a page of a job's input listing that was read from SDFS to the scheduler. `files` is
+    /// `None` if the read failed.
     pub(crate) fn handle_page(
         &mut self,
         ctx: &Context,
@@ -165,7 +166,7 @@ impl Coordinator {
         self.scheduler.handle_page(ctx.now, &ctx.state.jobs, job, first, files);
     }
 
-    /// Handles a writer's reply to a lookup.
+    /// Handles the reply that says which inputs of a listed page have rows from an earlier run.
     pub(crate) fn handle_lookup_reply(&mut self, reply: LookupReply) {
         self.scheduler.handle_lookup_reply(reply);
     }
@@ -181,7 +182,7 @@ impl Coordinator {
         self.scheduler.handle_shards_read(ctx.now, &ctx.state.jobs, node, job, replies);
     }
 
-    /// Handles a page that a node has listed.
+    /// Handles a page of files that a node has listed in a job's input directory.
     pub(crate) fn handle_listed(
         &mut self,
         ctx: &Context,

@@ -2,7 +2,8 @@
 //!
 //! The coordinator does not know which node has which files there, so it sends a pull command
 //! without holders to every storage node. A node that finds bytes with the right digest stores them
-//! under the same blob id. The planner lists such a last replica, and repairs the file from it.
+//! under the same blob id. The repair planner adds that replica to the catalog, and repairs the
+//! file from it.
 
 use std::time::Duration;
 

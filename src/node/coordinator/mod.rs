@@ -1,5 +1,9 @@
 //! The coordinator: everything that only the Raft leader does.
 //!
+//! A *blob* is the contents of one file version, and a *pull* copies it to another node. A *page*
+//! is a file that lists inputs of a job, and a *part* is a Parquet file of its rows. The *view* is
+//! the current list of members.
+//!
 //! A node has a [`Coordinator`] for as long as it leads one term. All of its state is volatile: a
 //! successor reconstructs it from the log and from the nodes' reports.
 //!
@@ -58,7 +62,7 @@ enum CommitOwner {
     Upload(RequestId),
     /// A job's file that the coordinator itself has uploaded as this blob.
     Job(BlobId),
-    /// A part that a worker has uploaded as this blob.
+    /// A Parquet file of rows that a worker has uploaded as this blob.
     Worker(BlobId),
 }
 
@@ -70,7 +74,7 @@ pub(crate) struct Coordinator {
     is_ready: bool,
     scheduler: Scheduler,
     uploads: PendingUploads,
-    /// The uploaded files that wait for enough replicas before they are proposed.
+    /// The uploaded files that wait for enough replicas before they are proposed to the Raft log.
     new_files: BTreeMap<CommitOwner, NewFiles>,
     planner: Planner,
     /// The members that get no new replicas, because this node cannot reach them.
@@ -84,7 +88,8 @@ pub(crate) struct Coordinator {
     /// When to next look for model files without a replica.
     check_models_at: Time,
     job_files: PendingFiles,
-    /// The parts that are ordered, and whose entries are not applied yet.
+    /// The Parquet files that workers were told to write, and whose log entries are not applied
+    /// yet.
     worker_parts: BTreeMap<BlobId, WorkerPart>,
     pending: PendingRequests,
     deadlines: Deadlines,
@@ -191,7 +196,8 @@ impl Coordinator {
         }
     }
 
-    /// Requests the missing replicas of new files, and proposes the files that have enough.
+    /// Requests the missing replicas of new files, and proposes to the Raft log the files that have
+    /// enough.
     fn commit_new_files(&mut self, ctx: &mut Context) {
         if self.new_files.is_empty() {
             return;
@@ -284,8 +290,9 @@ impl Coordinator {
         ctx.propose(None, CatalogCommand::Adopt(adopted.collect()));
     }
 
-    /// Tells a member which of its unlisted replicas it may delete. If a blob has no other readable
-    /// replica, the member's replica is added to the catalog instead.
+    /// Tells a member which replicas it may delete, of those that the catalog does not list for it.
+    /// If a blob has no other readable replica, the member's replica is added to the catalog
+    /// instead.
     fn handle_unlisted(
         &mut self,
         ctx: &mut Context,

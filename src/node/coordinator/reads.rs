@@ -1,4 +1,8 @@
 //! Builds the coordinator's replies from the replicated state.
+//!
+//! To *locate* a file is to name the live nodes that have its replicas. A *part* is a Parquet file
+//! of a job's rows, and *unsealed* rows are in no part yet. `Reply::Pending` tells the client to
+//! ask again.
 
 use std::net::SocketAddr;
 
@@ -94,7 +98,7 @@ impl Coordinator {
         })
     }
 
-    /// Returns the names of the parts of `job` that have no readable replica.
+    /// Returns the names of the Parquet files of `job` that have no readable replica.
     fn lost_parts(&self, ctx: &Context, job: JobId) -> Vec<FileName> {
         let catalog = &ctx.state.catalog;
         let prefix = stored_parts_prefix(job);
@@ -124,8 +128,8 @@ impl Coordinator {
         Ok(Some(members.map(|member| member.addr).collect()))
     }
 
-    /// Returns whether `dataset` is a path or an address below the share of a member, or `None` if
-    /// that is not known yet.
+    /// Returns whether `dataset` is a path or an address that some member may read (`--share`), or
+    /// `None` if that is not known yet.
     pub(super) fn is_shared(&self, ctx: &Context, dataset: &str) -> Option<bool> {
         let Some((root, _)) = split_root(dataset) else { return Some(false) };
         self.scheduler.has_share(ctx.now, |share| is_below(&root, share))
@@ -269,7 +273,8 @@ impl Coordinator {
     }
 }
 
-/// Returns the address of each live member that holds rows of `job`, with the span of those rows.
+/// Returns the address of each live member that has unwritten rows of `job` in memory, with the
+/// span of those rows.
 fn row_holders(ctx: &Context, job: &Job) -> Vec<(SocketAddr, RowSpan)> {
     let mut holders = Vec::new();
     for (node, held) in &job.held {

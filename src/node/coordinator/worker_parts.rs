@@ -1,5 +1,8 @@
 //! Carries out the scheduler's requests for [parts that workers write](dlc_protocol::held).
 //!
+//! A *part* is a Parquet file with rows from a worker's memory. An *order* tells the worker to
+//! write it, either to SDFS or to the job's output directory.
+//!
 //! The coordinator retransmits the order until the worker reports the part. A part in SDFS then
 //! gets its missing replicas. One log entry commits the part. If a takeover interrupts this, the
 //! worker still holds the rows, and the next coordinator orders another part.
@@ -17,11 +20,12 @@ use dlc_scheduler::part_orders::PartRequest;
 use super::{CommitOwner, Coordinator, send_to_worker};
 use crate::context::Context;
 
-/// Retransmission interval of an order. The worker answers each copy, even while it writes.
+/// Retransmission interval of the order to a worker to write its rows as a Parquet file. The worker
+/// answers each copy, even while it writes.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of consecutive unanswered transmissions of an order after which the worker's rows
-/// count as lost. The failure detector may never remove a worker that only the coordinator cannot
-/// reach.
+/// The number of consecutive unanswered transmissions of an order to write rows, after which the
+/// worker's rows count as lost. The failure detector may never remove a worker that only the
+/// coordinator cannot reach.
 const UNANSWERED_MAX: u32 = 15;
 
 /// A file of rows that a worker was ordered to write, and whose log entry is not applied yet.
@@ -32,11 +36,11 @@ pub(super) struct WorkerPart {
 }
 
 enum Stage {
-    /// The worker has not reported the part as written yet.
+    /// The worker has not reported the Parquet file as written yet.
     Ordered { order: Box<PartOrder>, resend_at: Time, unanswered: u32 },
-    /// The part is uploaded to SDFS, and waits for its remaining replicas.
+    /// The Parquet file is uploaded to SDFS, and waits for its remaining replicas.
     Replicating(Box<LoggedPart>),
-    /// The part is proposed as the log entry with this index.
+    /// The Parquet file is proposed as the log entry with this index.
     Proposed(Index),
 }
 
@@ -96,7 +100,8 @@ impl Coordinator {
         })
     }
 
-    /// Repeats the orders that have no result yet, and gives up on workers that are gone or silent.
+    /// Repeats the orders to write Parquet files that have no result yet, and gives up on workers
+    /// that are gone or silent.
     pub(super) fn resend_part_orders(&mut self, ctx: &mut Context) {
         let mut lost = Vec::new();
         for (id, WorkerPart { job, node, stage }) in &mut self.worker_parts {
@@ -118,7 +123,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles a worker's reply to an order.
+    /// Handles a worker's reply to an order to write its rows as a Parquet file.
     pub(crate) fn handle_part_report(&mut self, ctx: &mut Context, report: PartReport) {
         let id = report.id;
         // A report may be repeated, or answer the order of an earlier coordinator.
@@ -126,6 +131,7 @@ impl Coordinator {
         let Stage::Ordered { unanswered, .. } = &mut pending.stage else { return };
         *unanswered = 0;
         let part = match report.result {
+            // The worker is still writing.
             None => return,
             Some(Err(failure)) => return self.finish_part(ctx, id, Err(failure)),
             Some(Ok(part)) => part,
@@ -142,7 +148,8 @@ impl Coordinator {
         self.new_files.insert(CommitOwner::Worker(id), self.planner.add_new_files(&files));
     }
 
-    /// Proposes a part that has enough replicas, or gives up on it.
+    /// Proposes a worker's Parquet file to the Raft log, or gives up on it if its replication has
+    /// failed.
     pub(super) fn handle_part_replicated(
         &mut self,
         ctx: &mut Context,
@@ -162,8 +169,8 @@ impl Coordinator {
         pending.stage = propose(ctx, LoggedPart { file, ..*part.clone() });
     }
 
-    /// Finishes the part whose entry has this `index`, if there is such a part. Before the entry is
-    /// applied, the scheduler would order the same rows again.
+    /// Tells the scheduler that the Parquet file in the log entry `index` is stored, if there is
+    /// such a file. Before the entry is applied, the scheduler would order the same rows again.
     pub(super) fn finish_applied_part(&mut self, ctx: &Context, index: Index) {
         let mut parts = self.worker_parts.iter();
         let applied =

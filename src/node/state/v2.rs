@@ -2,7 +2,8 @@
 
 use serde::Deserialize;
 
-/// The last two fields of a snapshot of release 0.2, which convert to `outcomes_weight`.
+/// The last two fields of a snapshot of release 0.2, which convert to `outcomes_weight`, the size
+/// of the cache that deduplicates requests.
 #[derive(Deserialize)]
 pub(super) struct OutcomesWeight {
     weight: usize,

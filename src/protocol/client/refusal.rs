@@ -1,4 +1,8 @@
 //! The reasons for which a node refuses a request, and their messages for users.
+//!
+//! The command `rebuild` recovers a cluster that has permanently lost its quorum. To *publish* a
+//! model is to register it in the cluster under a name. A *share* is a directory or bucket prefix
+//! that a node may read (`--share`).
 
 use serde::{Deserialize, Serialize};
 
@@ -76,7 +80,7 @@ pub enum Refusal {
         /// The nodes that the catalog lists as its holders.
         holders: Vec<NodeId>,
     },
-    /// Only jobs, or the publication of a model, may write a file with this name.
+    /// Only jobs, or a client that is adding a model, may write a file with this name.
     #[error(
         "{0:?} is reserved for jobs and models: use a name that does not begin with NUMBER.csv \
          or dlc-temporary-, and is not models/DIGEST.EXTENSION"
@@ -98,8 +102,7 @@ pub enum Refusal {
         name: FileName,
         /// The number of replicas on live members.
         stored: u64,
-        /// The number of replicas that must be on disk before a `put` is acknowledged (guarantee
-        /// P3).
+        /// The number of replicas that must be on disk before a `put` is acknowledged.
         wanted: u64,
     },
     /// Fewer than half of the members accept replicas. Carries the members that do not.
@@ -158,7 +161,8 @@ pub enum Refusal {
          the nodes share"
     )]
     NoInputs(PatternError),
-    /// The dataset is an absolute path or an S3 address, but neither below a share nor in SDFS.
+    /// The dataset is an absolute path or an S3 address, but neither below a directory that a node
+    /// may read (`--share`) nor in SDFS.
     #[error(
         "no live node shares {0}: start the nodes that can read it with `--share {share}`, or store it \
          with `upload_data`",
@@ -247,7 +251,7 @@ pub enum Refusal {
          each new job"
     )]
     KeyReused(JobId),
-    /// `rebuild` would make a worker the coordinator.
+    /// `rebuild` would make a node with `--worker`, which never votes, the coordinator.
     #[error("a worker cannot become the coordinator: start a node without --worker, and try again")]
     WorkerCannotLead,
     /// A job names columns, but its dataset has none.
@@ -256,7 +260,7 @@ pub enum Refusal {
          ends with .tar, .parquet or .csv"
     )]
     NoColumns(String),
-    /// No live member may write to this destination.
+    /// No live member may write to this output directory.
     #[error(
         "no live node may write to {0}: restart the nodes that can with `--writable {path}`, or give \
          --out a local file that ends in .parquet",
@@ -269,7 +273,7 @@ pub enum Refusal {
          choose another directory for --out"
     )]
     DestinationBusy {
-        /// The unfinished job that writes to the destination.
+        /// The unfinished job that writes to the output directory.
         job: JobId,
         /// The unfinished job's destination, which may be above or below the requested directory.
         root: String,

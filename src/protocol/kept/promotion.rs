@@ -26,12 +26,12 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// Returns the extent of one integer.
+    /// Measures the magnitude of one integer.
     pub fn of_integer(number: i128) -> Extent {
         Extent { integer_bits: significant_bits(number), ..Extent::default() }
     }
 
-    /// Returns the extent of one timestamp or duration.
+    /// Measures the magnitude of one timestamp or duration.
     pub fn of_time(nanoseconds: i128) -> Extent {
         Extent { time_bits: significant_bits(nanoseconds), ..Extent::default() }
     }
@@ -78,7 +78,8 @@ impl KeptType {
             .or_else(|| promote_scalars(other, self, extent))
     }
 
-    /// Returns the extent of the values that release 0.1 may have kept with this type.
+    /// Returns the extent of the values that release 0.1 may have copied from a dataset with this
+    /// type.
     pub(super) fn legacy_extent(&self) -> Extent {
         Extent { integer_bits: self.integer_bits().unwrap_or(0), ..Extent::default() }
     }

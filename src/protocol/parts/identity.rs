@@ -1,4 +1,10 @@
 //! How a later run recognizes the input of a row.
+//!
+//! A *run* is one of the jobs that write to the same output table (`--out DIR/`), whose Parquet
+//! files are its *parts*. A *serial* is the number that identifies a row in the table. A *member*
+//! is an image in a shard, such as a tar archive, and an *entry* is an address in a list of images.
+//! *Kept* columns and values are copied from the dataset into the rows (`--keep`). A *root* is the
+//! directory of a dataset.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,11 +29,11 @@ pub struct Identity {
     /// The kind of input, which determines the meaning of `number` and `variant`.
     pub kind: IdentityKind,
     /// The stored form of [`Identity::serial`]. A member of a shard stores its position
-    /// ([`Identity::member`]). Any other input stores the serial itself
+    /// ([`Identity::member`]). Any other input stores the serial number itself
     /// ([`Identity::with_serial`]), or [`Identity::NO_SERIAL`] until it has a serial.
     pub number: u64,
     /// A hash of everything that the row is made from: the image, its name, its true label and its
-    /// kept values.
+    /// copied dataset values.
     pub revision: u64,
     /// For a file or an entry, a hash of the image's version alone. While that is the same, the
     /// model need not run again.
@@ -76,7 +82,7 @@ impl Identity {
     /// The `revision` or `content` of an input whose version is unknown. Lookups treat it as
     /// different from every version, including itself.
     pub const UNKNOWN: u64 = 0;
-    /// The placeholder for the serial of an input that has no row yet.
+    /// The placeholder for the serial number of an input that has no row yet.
     pub const NO_SERIAL: u64 = 0;
 
     /// Identifies the input with this `name`, whose version is not known.
@@ -123,8 +129,8 @@ impl Identity {
         Identity { revision: hash(&(self.revision, &stamp)), content: hash(&stamp), ..self }
     }
 
-    /// Places the input below the root with this index in its table. An entry has an absolute
-    /// address, and needs no root.
+    /// Records which of the table's dataset directories (roots) the input's path is relative to. An
+    /// entry of a list has an absolute address, and needs no root.
     pub fn below_root(self, root_index: u64) -> Identity {
         if self.kind == IdentityKind::Entry {
             return self;
@@ -153,6 +159,8 @@ impl Identity {
         if !self.kind.is_member() && self.kind != IdentityKind::Shard {
             return self.number;
         }
+        // The top bit separates these serials from all others. The next bit stays clear, which
+        // leaves room to add the position.
         let first = 1 << 63 | hash(&(self.key, self.revision, self.variant)) >> 2;
         first.saturating_add(self.number)
     }
@@ -163,12 +171,13 @@ impl Identity {
         !self.kind.is_member() && self.number == Identity::NO_SERIAL
     }
 
-    /// Sets the serial of an input that is not a member of a shard.
+    /// Sets the serial number of an input that is not a member of a shard.
     pub fn with_serial(self, serial: u64) -> Identity {
         Identity { number: serial, ..self }
     }
 
-    /// Returns an unused serial for the input with this index, in the run with this first epoch.
+    /// Returns an unused serial number for the input with this index, in the job whose first lease
+    /// of the table has the number `first_epoch`.
     pub fn new_serial(first_epoch: u32, index: u32) -> u64 {
         u64::from(first_epoch) << u32::BITS | u64::from(index)
     }

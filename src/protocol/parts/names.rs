@@ -1,4 +1,9 @@
 //! The names of the files in a destination. Arrow readers ignore those that begin with `_`.
+//!
+//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
+//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
+//! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
+//! whose number (*epoch*) rises with each acquisition.
 
 use std::fmt;
 
@@ -7,62 +12,64 @@ use serde::{Deserialize, Serialize};
 use super::RunId;
 use crate::types::{BlobId, Term};
 
-/// The exclusive limit of the numbers in file names. A name with a larger number counts as a
-/// foreign file, so that no epoch overflows.
+/// The exclusive limit of the numbers in file names. A name with a larger number counts as a file
+/// that dlc has not written, so that no counter overflows.
 const NUMBER_MAX: u32 = 1 << 30;
 
-/// A hash of the settings of a table's first run, which is in the name of each of its parts.
+/// A hash of the settings of a table's first run, which is in the name of each of its Parquet
+/// files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SettingsTag(pub u64);
 
-/// The file name of a part, which is never reused. Older parts sort first.
+/// The file name of a Parquet part, which is never reused. Older parts sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartName {
-    /// The epoch of the run's first lease, or of the current lease if the writer has made the part
-    /// while closing the table.
+    /// The number of the job's first lease (the table's lock file), or of the current lease if the
+    /// writer has made the Parquet file while closing the table.
     pub epoch: u32,
-    /// The number of the part. The parts that the log has committed come first, and then the parts
-    /// that the writer makes itself.
+    /// The number of the Parquet part. The parts that the log has committed come first, and then
+    /// the parts that the table writer makes itself.
     pub sequence: u32,
-    /// The tag of the table to which the part belongs.
+    /// The hash of the first settings of the table to which the Parquet file belongs.
     pub tag: SettingsTag,
 }
 
-/// A file that a job makes in its destination.
+/// A file that a job makes in its output directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DestinationFile {
-    /// A part of the table.
+    /// A Parquet file of the table.
     Part(PartName),
     /// `_manifest.json`, which describes the table.
     Manifest,
-    /// The lease file with this epoch. Only the highest epoch counts, and its file is never
-    /// deleted.
+    /// The table's lock file with this number. Only the highest number counts, and its file is
+    /// never deleted.
     Lease(u32),
-    /// A temporary file, which the writer renames to create or replace another file atomically.
+    /// A temporary file, which the table writer renames to create or replace another file
+    /// atomically.
     Staged {
-        /// The epoch of the writer's lease.
+        /// The number of the table writer's lease.
         epoch: u32,
         /// The number of the file among the files staged under this lease.
         sequence: u32,
     },
-    /// A part that a worker has written, and that the writer has not renamed yet.
+    /// A Parquet file that a worker has written, and that the table writer has not renamed yet.
     StagedPart {
-        /// The epoch of the writer's lease when the part was staged.
+        /// The number of the table writer's lease when the Parquet file was written.
         epoch: u32,
-        /// The id of the worker's order.
+        /// The id of the coordinator's request to write the file.
         id: BlobId,
     },
-    /// Deferred rows, which may keep the result of an earlier run, and wait for the end of their
-    /// run.
+    /// Rows that are set aside until their job ends, because they may keep the result of an earlier
+    /// job.
     Deferred {
-        /// The epoch of the run's first lease.
+        /// The number of the job's first lease (the table's lock file).
         epoch: u32,
         /// The [`PartName::sequence`] with which the log has committed the rows.
         sequence: u32,
     },
     /// Results that have left the table. Only these files are in a subdirectory, `_removed/`.
     Removed {
-        /// The epoch of the first lease of the run that has removed the results.
+        /// The number of the first lease of the run that has removed the results.
         epoch: u32,
         /// The number of the file among the run's files in `_removed/`.
         sequence: u32,
@@ -77,7 +84,8 @@ impl DestinationFile {
     /// The subdirectory of [`DestinationFile::Removed`].
     pub const REMOVED_DIRECTORY: &str = "_removed";
 
-    /// Parses a path below a destination. Returns `None` if dlc never writes a file with this name.
+    /// Parses a path below an output directory. Returns `None` if dlc never writes a file with this
+    /// name.
     pub fn parse(name: &str) -> Option<DestinationFile> {
         if !name.starts_with('_') && !name.starts_with("part-") {
             return None;
@@ -108,11 +116,11 @@ impl DestinationFile {
             },
             _ => return None,
         };
-        // Only the canonical spelling counts: `_lease-3.json` is a foreign file.
+        // Only the canonical spelling counts: `_lease-3.json` is not a file of dlc.
         if file.to_string() == name { Some(file) } else { None }
     }
 
-    /// Returns whether a destination whose parts have `tag` can contain this file.
+    /// Returns whether an output directory whose Parquet parts have `tag` can contain this file.
     pub fn belongs_to(self, tag: SettingsTag) -> bool {
         !matches!(self, DestinationFile::Part(name) if name.tag != tag)
     }

@@ -27,10 +27,10 @@ pub enum FileRole {
     User,
     /// The result file of this job, `JOB.csv`. The coordinator writes it once.
     JobResult(JobId),
-    /// A page of this job's inputs or a part of its rows: `JOB.csv/…`.
+    /// A file that lists some of this job's inputs, or stores some of its rows: `JOB.csv/…`.
     JobPart(JobId),
-    /// A manifest or weights, `models/DIGEST.EXTENSION`. Only a
-    /// [publication](crate::publication) writes it, and it is deleted once nothing needs it.
+    /// A manifest or weights, `models/DIGEST.EXTENSION`. Only a client that is [adding a
+    /// model](crate::publication) writes it, and it is deleted once nothing needs it.
     Model,
     /// A [temporary dataset](crate::datasets), or a file below its name, which is deleted with it.
     Temporary,
@@ -187,8 +187,8 @@ impl fmt::Debug for FileName {
     }
 }
 
-/// Identifies a blob and all its replicas. Unique within a cluster, because it combines the term of
-/// the issuing leader with that leader's counter.
+/// Identifies a blob (the content of one file version) and all its replicas. Unique within a
+/// cluster, because it combines the term of the issuing leader with that leader's counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobId {
     /// The term of the leader that issued the id.

@@ -115,12 +115,15 @@ impl fmt::Debug for ServerId {
 pub struct Term(pub u64);
 
 impl Term {
-    /// The minimum number of terms that a `rebuild` skips. It skips up to twice as many at random,
-    /// so that two sides of a partition that are both rebuilt do not end up in the same term.
+    /// The minimum number of terms that `rebuild`, the recovery from a lost quorum, skips. It skips
+    /// up to twice as many at random, so that two sides of a partition that are both rebuilt do not
+    /// end up in the same term.
     pub const REBUILD_SKIP: u64 = 1 << 32;
 
-    /// Returns whether a `rebuild` lies between the `earlier` term and this term.
+    /// Returns whether a recovery from a lost quorum (`rebuild`) lies between the `earlier` term
+    /// and this term.
     pub fn follows_rebuild_since(self, earlier: Term) -> bool {
+        // Half of the skip leaves a margin, and is still far more than elections could add.
         self.0.saturating_sub(earlier.0) >= Term::REBUILD_SKIP / 2
     }
 }

@@ -44,7 +44,7 @@ pub struct Identity {
 pub enum MemberState {
     /// Not under suspicion.
     Alive,
-    /// Suspected by a monitor, but not removed yet.
+    /// Suspected by a member that pings it, but not removed yet.
     Suspect,
     /// Removed, because two members suspected it, it did not refute the suspicion in time, or it
     /// announced that its process stops.
@@ -133,7 +133,7 @@ impl View {
     }
 
     /// Returns whether new files should avoid `member`, because its link is slow or its disk is
-    /// failing. A slow link may at most double the median latency of others' puts (guarantee P17).
+    /// failing. A slow link may at most double the median latency of others' puts.
     ///
     /// This applies only while fewer than half of the storage nodes are degraded. Otherwise
     /// `member` is no worse than the rest.
@@ -145,7 +145,7 @@ impl View {
     }
 }
 
-/// A member's self-reported health, which is gossiped to all views.
+/// A member's self-reported health, which is gossiped to all members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     /// Whether the member was told to leave, and is handing off its replicas first.

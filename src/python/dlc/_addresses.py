@@ -79,7 +79,8 @@ def redact(entry: str) -> str:
     user, _, _ = entry.rpartition("@")
     if ":" not in user and "//" not in user:
         return shown
-    # Either the password has the mark, or a parameter has the `@`.
+    # Either a password contains a character such as `?`, or a parameter contains the `@`. Any part
+    # of the address could then be secret.
     if mark and mark.start() < len(user):
         return f"{scheme}..."
     return f"{scheme}...{shown[len(user) :]}"

@@ -1,4 +1,4 @@
-"""Finds the cores and the GPUs that an engine has assigned to the current task."""
+"""Finds the cores and the GPUs that Ray or Spark has assigned to the current task."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _from_spark() -> tuple[float, list[str]] | None:
     if not task:
         return None
     gpus = task.resources()["gpu"].addresses if "gpu" in task.resources() else []
-    # An index counts the GPUs that the executor can see.
+    # Spark may name a GPU by its index among the GPUs that the executor can see.
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
     by_index = {str(index): gpu for index, gpu in enumerate(visible) if gpu}
     return task.cpus(), [by_index.get(gpu, gpu) for gpu in gpus]

@@ -16,6 +16,7 @@ _COMPRESSIONS = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd"}
 # These are the limits for a compressed archive in bin/docs/reference/archives-and-lists.md.
 _MEMBER_BYTES_MAX = 64 << 20
 _EXPANSION_MAX = 1_100
+# The size of each read with which a compressed stream is skipped forward.
 _SKIPPED_BYTES = 1 << 20
 
 
@@ -30,7 +31,7 @@ class Archive:
         try:
             self._scan()
         except (tarfile.TarError, EOFError, OSError) as error:
-            # The members before the damage have rows.
+            # The job has computed rows for the members before the damage, so keep those readable.
             self._damage = error
 
     def _scan(self) -> None:

@@ -1,4 +1,9 @@
-"""Converts lists, data frames and datasets to Arrow, without failing on any cell of images."""
+"""Converts lists, data frames and datasets to Arrow, without failing on any cell of images.
+
+A *cell* is one value of a column of images: a path, encoded bytes or pixels. An *odd* cell does not
+fit the Arrow type of its column, and is stored beside the table. `keep` names the columns that the
+user wants copied into the results.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ _STREAMED_ROWS = 256
 
 
 class Batch(NamedTuple):
-    """A table with one row per input, and the cells that do not fit into that table."""
+    """An Arrow table with one row per input, and the values that its column types cannot hold."""
 
     table: pa.Table
     # By column and row: the cells that are unusable, or of another kind than most of their column.
@@ -38,7 +43,10 @@ class Batch(NamedTuple):
         return self.odd_cells.get(column, {}).get(row, cell)
 
     def check_kept(self, keep: Collection[str], column: str | None) -> None:
-        """Raises if a kept column, other than the image `column`, has cells that became nulls."""
+        """Raises if a column to copy into the results has lost values in the conversion to Arrow.
+
+        The `column` of the images is exempt.
+        """
         for name in keep:
             if name != column and self.odd_cells.get(name):
                 raise InvalidInputError(
@@ -142,7 +150,7 @@ def _take(values: Any, limit: int | None) -> pa.Array | pa.ChunkedArray | list[A
 
 
 def _find_candidates(columns: dict[str, Any]) -> list[str]:
-    """Returns the columns that could have the images. One odd cell does not disqualify a column."""
+    """Returns the columns that could have the images, even if only some of their values do."""
     candidates = []
     for name, values in columns.items():
         if isinstance(values, list):

@@ -31,6 +31,7 @@ def group_by_class(row: dict[str, Any]) -> dict[str, list[dict[str, Any]]]:
     """Returns the boxes of each label, the most confident label first."""
     groups: dict[str, list[dict[str, Any]]] = {}
     for box in row.get("boxes") or []:
+        # With `each_box`, `crop` has the result of a second model for this box.
         crop = box.get("crop") or {}
         if crop.get("label") is not None:
             box = {**box, **crop, "label": f"{box['label']}: {crop['label']}"}
@@ -99,6 +100,7 @@ def _foreground_runs(counts: str) -> Iterator[tuple[int, int]]:
     lengths: list[int] = []
     start = 0
     for number in _varints(counts):
+        # From the fourth run on, COCO stores the difference from the run two places earlier.
         length = number + lengths[-2] if len(lengths) > 2 else number
         if length < 0:
             raise ValueError("a mask has a run of a negative length")
@@ -109,6 +111,7 @@ def _foreground_runs(counts: str) -> Iterator[tuple[int, int]]:
 
 
 def _varints(text: str) -> Iterator[int]:
+    """Decodes COCO's integers: 5 bits per character, 0x20 to continue, and 0x10 as the sign."""
     number = 0
     bits = 0
     for character in text:

@@ -27,7 +27,7 @@ _DAFT_TYPE = "daft.super_extension"
 
 @dataclass(frozen=True)
 class Unusable:
-    """A cell that gets an error row with this `reason`."""
+    """Stands for a value that cannot be read as an image. It gets an error row with `reason`."""
 
     reason: str
 

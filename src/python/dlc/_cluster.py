@@ -60,7 +60,7 @@ class Cluster:
         """Starts a job, which goes on whatever happens to this interpreter.
 
         The arguments are as for `dlc.infer`. `out` is a directory or an `s3://` prefix, to which
-        the cluster writes Parquet parts. Without it, the rows stay in the cluster.
+        the cluster writes Parquet files. Without it, the rows stay in the cluster.
         """
         model_name = model_argument(model)
         extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
@@ -71,7 +71,8 @@ class Cluster:
             if dataset.is_temporary:
                 name = f"table-{uuid.uuid4().hex[:12]}"
                 self._run("upload_data", dataset.argument, f"--name={name}", progress=progress)
-                # A job holds on to its inputs until it ends.
+                # The dataset can be deleted once the job is submitted, because a job holds on to
+                # its inputs until it ends.
                 stack.callback(self._run, "delete", "--dataset", name, progress=False)
                 dataset = dataset._replace(argument=name)
             submitted = self._infer(model_name, dataset, extra, Path(scratch), progress)
@@ -124,7 +125,8 @@ class Job:
         self.id = id
         self._cluster = cluster
         self._summary: Summary | None = None
-        # Only the process that has submitted the job knows why a cell could not be used.
+        # By row: why a value of the input table is no usable image. Only the process that has
+        # submitted the job knows that.
         self._cell_errors: Mapping[int, str] = {}
 
     def __repr__(self) -> str:

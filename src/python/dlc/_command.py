@@ -1,6 +1,6 @@
-"""Runs the command line.
+"""Runs the program `dlc` as a subprocess.
 
-With `DLC_PARENT`, the command ends with this process, and writes JSON lines to standard error:
+The variable `DLC_PARENT` makes it end with this process, and write JSON lines to standard error:
 `{"progress": …}` several times a second, `{"notice": TEXT}` for the user, and
 `{"error": MESSAGE, "kind": KIND}` at the end. Other lines, such as a debug log, are shown too.
 """

@@ -1,4 +1,4 @@
-"""Copies the kept columns and the pandas index from a table of inputs to the result rows."""
+"""Copies the columns in `keep` and the pandas index from a table of inputs to the result rows."""
 
 from __future__ import annotations
 
@@ -65,6 +65,6 @@ def index_of(inputs: Any) -> pa.Table | None:
 
 
 def append_index(rows: Any, index: pa.Table) -> Any:
-    """Adds a result of `index_of`, so that `to_pandas` restores it."""
+    """Adds the columns of a pandas index to `rows`, so that `to_pandas` restores that index."""
     metadata = {**(rows.schema.metadata or {}), **index.schema.metadata}
     return append_columns(rows, index).replace_schema_metadata(metadata)

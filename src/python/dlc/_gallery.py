@@ -99,7 +99,7 @@ def _tile(row: dict[str, Any], position: int, find: ImageFinder, colors: ClassCo
 
 
 def _is_extra_column(value: Any) -> bool:
-    """Returns whether `value` is a struct other than an image, such as a result of `also`.
+    """Returns whether `value` is a struct other than an image, such as a second model's result.
 
     The gallery skips such structs, because they may be named like a column that it draws.
     """
@@ -129,7 +129,7 @@ def _picture(row: dict[str, Any], position: int, find: ImageFinder, colors: Clas
 def _thumbnail(row: dict[str, Any], position: int, find: ImageFinder) -> Any:
     """Returns the upright original in RGB, at the size at which it is shown."""
     side = _TILE_SIDE * _DENSITY
-    # Only a detector runs on tiles.
+    # Only a detector can cut an image into tiles, which allows larger images.
     pixels_max = PIXELS_MAX if "boxes" in row else UNTILED_PIXELS_MAX
     image = open_image(find(row, position), pixels_max=pixels_max, draft_side=side)
     image = import_pillow().ImageOps.exif_transpose(image)

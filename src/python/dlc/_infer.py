@@ -61,7 +61,7 @@ def infer(
             encoded images, Pillow images or arrays of pixels, or a column of them in an Arrow,
             pandas or Polars table or a Hugging Face `Dataset`. Their rows keep the order of the
             inputs, and a cell that cannot be used gets an error row.
-        out: A directory or an `s3://` prefix that gets the rows as Parquet parts. Only the inputs
+        out: A directory or an `s3://` prefix that gets the rows as Parquet files. Only the inputs
             that it lacks are computed, and the result is then a `Summary`.
         progress: Whether to draw progress bars. The default draws them on a terminal and in a
             notebook. `False` also hides the notices.

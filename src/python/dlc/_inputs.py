@@ -9,6 +9,9 @@
 
 A cell that cannot be used becomes a null in that list, or an empty file in that directory. The job
 then gives that cell an error row, into which `Dataset.complete` writes the real cause.
+
+A *cell* is one value in the column of images or paths. The *kept* columns are those that the option
+`keep` copies from the inputs into the results.
 """
 
 from __future__ import annotations
@@ -58,7 +61,10 @@ class Dataset(NamedTuple):
     errors: Mapping[int, str] = {}
 
     def complete(self, rows: Any, offset: int) -> Any:
-        """Adds the cells' errors, the kept columns and the frame's index to a table or a batch.
+        """Adds to result `rows` what the program `dlc` has not been given.
+
+        These are the reasons why some inputs were unusable, the columns that `keep` copies, and the
+        pandas index.
 
         The first of `rows` belongs to the input with the number `offset`.
         """

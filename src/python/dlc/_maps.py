@@ -15,9 +15,9 @@ _CHECKER_SIDE = 12
 
 
 def draw_map(image: Any, row: dict[str, Any]) -> Any:
-    """Returns the RGB `image` of Pillow with the map of `row`, or unchanged if it has none."""
+    """Returns the RGB Pillow `image` with the mask or the depth map of `row`, if it has one."""
     png = row.get("depth" if "depth_min" in row else "mask")
-    # Another task may have kept a column of that name.
+    # The rows of another task may have a column of that name, copied from the inputs.
     if not isinstance(png, dict) or "width" not in row or "boxes" in row:
         return image
     pillow = import_pillow()
@@ -25,6 +25,7 @@ def draw_map(image: Any, row: dict[str, Any]) -> Any:
     if "areas" in row:
         return _color_classes(image, values.convert("I"))
     if "depth_min" in row:
+        # Dividing by 257 maps 16-bit values to 8 bits.
         levels = values.convert("F").resize(image.size).point(lambda value: value / 257)
         return pillow.ImageOps.colorize(levels.convert("L"), **_DEPTH_COLORS)
     return pillow.Image.composite(image, _checkerboard(image.size), values.resize(image.size))

@@ -33,7 +33,7 @@ class Suppression(TypedDict, total=False):
 
 
 class DetectorOutputs(TypedDict, total=False):
-    """What the outputs of a detector mean. A refusal says when dlc needs to be told."""
+    """What the outputs of a detector mean. An error says when dlc needs to be told."""
 
     # A layout such as "rt-detr" or "yolov8".
     layout: str

@@ -53,7 +53,7 @@ class Options(RowOptions, total=False):
     keep: str | Sequence[str]
     # With `out`: keep the rows of inputs that have vanished, in this call and all later calls.
     append: bool
-    # With `out`: continue the table although its "model" or its "dataset" has changed.
+    # With `out`: continue the table although its "model", "dataset" or "size" has changed.
     allow_change: str | Sequence[str]
     # Try the job on only the first `limit` inputs. Cannot be combined with `out`.
     limit: int

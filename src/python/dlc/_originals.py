@@ -26,13 +26,14 @@ if TYPE_CHECKING:
 # exception if there is no such image.
 ImageFinder = Callable[[Dict[str, Any], int], Union[Path, bytes]]
 
+# A row names an image in a shard as `FILE#ROW`, `FILE#ROW.ELEMENT` or `ARCHIVE/MEMBER`.
 _IN_PARQUET = re.compile(r"(.*)#(\d+)(?:\.(\d+))?")
 _IN_ARCHIVE = re.compile(r"(.*?\.(?:tar|tgz|tzst)(?:\.(?:gz|gzip|zst|zstd))?)[/#](.+)", re.I)
 # The extensions of list files, whose entries may name files in any directory.
 _LIST = re.compile(r"\.(parquet|parq|pq|csv|tsv|jsonl?|ndjson|txt)(\.\w+)?$", re.I)
 # The `file` of an image that was passed in memory.
 _NUMBERED = re.compile(r"\d{9}\.jpg")
-# A kept column with such a name may have got a prefix.
+# Columns of the results. An input column with such a name may be copied as `input_NAME`.
 _RESULT_NAMES = {"label", "width", "height", "error"}
 _PARQUET_BATCH_ROWS = 16
 
@@ -86,7 +87,7 @@ def _open_entry(name: str, entries: set[str]) -> Path:
 
 
 def _match_rows(rows: pa.Table, inputs: pa.Table) -> Sequence[int]:
-    """Returns the input of each row: by a kept column of distinct values, or else by position."""
+    """Returns the index of each row's input: by a column of ids that both have, or by position."""
     import pyarrow as pa
 
     for field in inputs.schema:

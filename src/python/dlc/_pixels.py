@@ -1,4 +1,4 @@
-"""Encodes arrays and Pillow images without loss, so that they give the rows of their files."""
+"""Encodes arrays and Pillow images without loss, so that they get the same results as files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A model as a function on batches, which can travel to the workers of an engine."""
+"""A model as a function on batches, which can travel to the workers of Ray, Daft or Spark.
+
+Those three are called *engines* here. The model travels as a *package*: the single file that `dlc
+models pack` writes, and that a subprocess `dlc predict` loads on each worker.
+"""
 
 from __future__ import annotations
 
@@ -84,9 +88,9 @@ class Predictor:
         return f"<dlc.Predictor of {', '.join(self.schema.names)}>"
 
     def __call__(self, batch: Any) -> pa.Table:
-        """Returns one row per image, in order: the kept columns, then the columns of `schema`.
+        """Returns one row per image, in order: the columns of `keep`, then those of `schema`.
 
-        `batch` is a list or a table, as `dlc.infer` takes them, but has no addresses. A cell that
+        `batch` is a list or a table, as `dlc.infer` takes them, but has no URLs. A cell that
         cannot be used gets an `error`, and does not affect the other rows. A kept column whose name
         is taken gets the prefix `input_`.
 

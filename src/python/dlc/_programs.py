@@ -16,5 +16,5 @@ if not BUNDLE.exists() and _PACKAGE.match("src/python/dlc"):
 
 
 def environment() -> dict[str, str]:
-    """Returns the environment of a program, which names the Python that fetches and exports."""
+    """Returns the environment for `dlc`, which names this Python for downloads and exports."""
     return {**os.environ, "DLC_WHEEL_PYTHON": sys.executable}

@@ -1,4 +1,7 @@
-"""Joins a list of shards or directories into one glob, because a job has one dataset."""
+"""Joins a list of shards or directories into one glob, because a job has one dataset.
+
+A shard is a file with many inputs: a tar archive, a Parquet file or a list of paths.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def to_glob(inputs: Any) -> str | None:
             )
     ending = _ending(inputs[0])
     paths = list(dict.fromkeys(_absolute(entry) for entry in inputs))
-    # The text before the first slash is empty, and an address begins with its scheme and bucket.
+    # The paths must have a common root: `[""]` for local paths, or `["s3:", "", BUCKET]`.
     parents = os.path.commonprefix([path.split("/")[:-1] for path in paths])
     if len(parents) < (3 if paths[0].startswith(_BUCKET) else 1):
         raise InvalidInputError("a job reads one bucket or one file system: call it once for each")

@@ -2,6 +2,9 @@
 
 Engines unpickle a function for each task, so a subprocess belongs to this module, and is found by
 the digest of its package. It ends with this process, however that ends.
+
+The engines are Ray, Daft and Spark. A *package* is a model with its options in a single file, which
+`dlc models pack` writes.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ from ._command import child_environment, parse_message, to_error
 from ._errors import DlcError
 from ._programs import DLC
 
-# How many subprocesses may die on one request. All but the first decode it in sandboxes.
+# How many subprocesses may die on one request. An image may have crashed the first subprocess, so
+# the later subprocesses decode the images in sandboxes.
 _ATTEMPTS = 3
 _EXIT_SECONDS = 0.5
 _LENGTH_BYTES = 8
@@ -102,7 +106,7 @@ def _stop(process: subprocess.Popen[bytes], end: socket.socket, log: IO[bytes], 
 
 
 class _Server:
-    """Keeps a subprocess running for one package. Threads take turns."""
+    """Keeps a subprocess `dlc predict` running for one model. Threads take turns."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -125,6 +129,7 @@ class _Server:
                     self._process = process
                     return response
                 except ConnectionError:
+                    # The subprocess has died. Try again, unless it has reported an error.
                     assert process
                     status = process.wait()
                     process.relay_messages()
@@ -146,7 +151,7 @@ def frame(data: bytes) -> list[bytes]:
 
 
 def request(digest: str, package: Any, message: bytes) -> bytearray:
-    """Returns the response of the subprocess for `package`, which is started if necessary."""
+    """Returns the response of the subprocess for the packed model, starting it if necessary."""
     return _servers.setdefault(digest, _Server()).request(package, message)
 
 

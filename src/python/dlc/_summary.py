@@ -1,4 +1,8 @@
-"""Summarizes a finished job, and warns of inputs that have no result."""
+"""Summarizes a finished job, and warns of inputs that have no result.
+
+A row is *stale* if an earlier job has written it into the table `out`, and it stays there although
+its input is now unreadable or gone.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,8 @@ class Summary(NamedTuple):
 def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
     """Reads the JSON object of `wait` or `infer --out`, and warns of what has no result.
 
-    `cell_errors` are the real causes of the rows that the job has got as nulls or empty files.
+    `cell_errors` says by row why a value of the input table was no usable image. The job knows
+    only that it has got a null or an empty file in its place.
     """
     computed = ended.get("computed", ended["count"])
     rows = ended.get("rows", computed)

@@ -1,4 +1,8 @@
-"""Converts a module to model.onnx, whose inputs are `pixel_values` and perhaps `pixel_mask`."""
+"""Converts a module to model.onnx, whose inputs are `pixel_values` and perhaps `pixel_mask`.
+
+A `Pipeline` is the original model with its preprocessing. A `Reference` holds the pipeline's
+results for test images, against which dlc later verifies the export.
+"""
 
 import io
 import logging
@@ -31,10 +35,11 @@ class Graph(torch.nn.Module):
         super().__init__()
         self.model = model
         self.function = function
-        # Libraries leave their checks of values out of a trace. Other code does not.
+        # A user's code is checked for branches on pixel values, which a trace would freeze.
+        # Libraries skip such branches while they are traced.
         self.is_users_code = is_users_code
-        # Whether the export may merge and transpose the weights. A shipped graph leaves that to
-        # ONNX Runtime, because it gets its weights later.
+        # Whether the export may merge and transpose the weights. The graphs that dlc ships for
+        # popular models leave that to ONNX Runtime, because they get their weights later.
         self.folds_weights = True
         self.eval()
 
@@ -43,7 +48,7 @@ class Graph(torch.nn.Module):
 
     @torch.no_grad()
     def run(self, arrays, masks):
-        """Implements `Pipeline.run`."""
+        """Runs the model on a batch of arrays, and returns its outputs as arrays by name."""
         outputs = flatten(self.function(self.model, *to_inputs(arrays, masks)))
         return {name: to_array(tensor) for name, tensor in outputs.items()}
 
@@ -58,7 +63,7 @@ def to_inputs(arrays, masks):
 
 
 def write(graph, pipeline, out, report, exporters=None):
-    """Writes model.onnx and the files of `Reference` into the directory `out`.
+    """Writes model.onnx, its description and the original's test results into `out`.
 
     Calls `report` with the name of each step.
     """
@@ -74,6 +79,7 @@ def write(graph, pipeline, out, report, exporters=None):
         reference.write(1, reference.form())
         pipeline.check_outputs(out)
     report("converting the model to ONNX, which can take a few minutes")
+    # Each attempt is an exporter and a batch size, where None is a dynamic size.
     attempts = [(exporter, 1) for exporter in exporters or (with_dynamo, with_torchscript)]
     if reference.preprocessing.has_fixed_size and not exporters and reference.takes_batches():
         attempts.insert(0, (with_dynamo, None))

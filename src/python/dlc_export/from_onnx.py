@@ -1,6 +1,6 @@
 """Describes an ONNX file with its preprocessing. It needs neither torch nor ONNX Runtime.
 
-The file is untrusted, so this module never opens it. The program does, in a sandbox.
+The file is untrusted, so this module never opens it. The program `dlc` does, in a sandbox.
 """
 
 import dataclasses
@@ -23,6 +23,7 @@ class Session:
         self.runner = runner
         inputs = {entry.name: entry for entry in runner.inputs}
         self.mask = inputs.pop(MASK_INPUT, None)
+        # Some detectors have a second input of two numbers, the size of the image.
         pairs = [entry for entry in inputs.values() if (2,) in (entry.shape, entry.shape[1:])]
         # The program checks later that this input is the size by which boxes are multiplied.
         self.image_size = None
@@ -51,7 +52,7 @@ class Session:
         return arrays[0] if self.lacks_batch_axis else arrays
 
     def __call__(self, arrays, masks):
-        """Implements `Pipeline.run`. A fixed batch is filled with copies."""
+        """Returns the outputs for a batch by name. A fixed batch size is filled with copies."""
         count = len(arrays)
         arrays = self.fit_axes(arrays)
         self.fed_shape = arrays.shape
@@ -113,6 +114,7 @@ def write(runner, pipeline, out):
     if reference.preprocessing.values.channels == 1 and axes == 4:
         form["is_channels_last"] = session.fed_shape[-1] == 1
     batch_size = session.fixed_batch_size()
+    # A dynamic batch size is tested with three images.
     if batch_size != 1 and not reference.takes_batches(batch_size or 3):
         if batch_size:
             raise Refusal(

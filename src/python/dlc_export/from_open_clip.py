@@ -38,7 +38,7 @@ def load_model(directory):
 
 
 def load(directory):
-    """Returns the `Graph` and the `Pipeline` of the image tower."""
+    """Returns the image tower as a `Graph` to export, and as a `Pipeline` to verify against."""
     original, model, transform = load_model(directory)
     activation = "softmax" if getattr(model, "logit_bias", None) is None else "sigmoid"
     run = Graph(original, embed).run

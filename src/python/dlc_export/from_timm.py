@@ -12,7 +12,7 @@ from .pipeline import Pipeline, classifier_settings
 
 
 def load(directory):
-    """Returns the `Graph` and the `Pipeline` of a classifier, or of a backbone without classes."""
+    """Returns a classifier or a backbone as a `Graph` to export, and a `Pipeline` to verify it."""
     config = json.loads((directory / "config.json").read_text("utf-8"))
     architecture = config["architecture"]
     if not timm.is_model(architecture):

@@ -120,6 +120,6 @@ def torchvision_detector(model, resizer, pipeline):
         pipeline,
         task="detection",
         preprocess=lambda image: resize(to_tensor(image))[0],
-        # The module knows nothing of a further suppression.
+        # The module does not apply the user's `nms` settings, so its boxes are then no reference.
         predict=None if pipeline.detector else predict,
     )

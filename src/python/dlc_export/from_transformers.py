@@ -29,7 +29,7 @@ VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "spiece.model", "to
 
 
 def load(directory):
-    """Returns the `Graph` and the `Pipeline` of the model in `directory`."""
+    """Returns the model in `directory` as a `Graph` to export, and a `Pipeline` to verify it."""
     original, model, has_pooler = load_model(directory)
     processor = load_processor(directory)
 
@@ -64,7 +64,8 @@ def load(directory):
 
 
 def select_inputs(process, name, takes_mask):
-    """Returns the function that gives only the inputs of the graph."""
+    """Wraps the processor so that it returns a pixel mask only if the graph needs that mask."""
+    # A wide and a tall image show whether the processor pads.
     inputs = [process(Image.new("RGB", size)) for size in [(300, 200), (101, 333)]]
     if "pixel_values" not in inputs[0] or inputs[0]["pixel_values"].ndim != 4:
         raise Refusal(

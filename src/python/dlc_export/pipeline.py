@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Callable
 
-# The verification compares the best few classes, which are among this many.
+# How many of the most confident classes are recorded for each test image. The verification compares
+# only the best few.
 CLASSES_MAX = 1000
 
 

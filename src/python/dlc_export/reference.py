@@ -7,7 +7,8 @@
 | NAME.f32, NAME-N.f32 | its input tensor and each output, as little-endian floats |
 | NAME-map.f32 | its classes or depths, if the model's library computes them |
 
-Whatever can be refused without the graph is refused here, before the slow conversion.
+The pipeline is the model with its own preprocessing, in Python. If it already shows that dlc cannot
+run the model, the model is refused here, before the slow conversion to ONNX.
 """
 
 import json
@@ -38,7 +39,7 @@ class Output(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """One test image in the original pipeline. Only the outputs have a batch axis."""
+    """A test image's input and results in the original model. Only outputs have a batch axis."""
 
     name: str
     array: np.ndarray
@@ -137,7 +138,7 @@ class Reference:
         )
 
     def form(self):
-        """Returns how the model takes the function's arrays, if they only get a batch axis."""
+        """Returns the layout of the model's input, if that is a stack of preprocessed arrays."""
         values = self.preprocessing.values
         return {
             "is_channels_last": values.is_channels_last,

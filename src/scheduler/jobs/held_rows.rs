@@ -1,11 +1,12 @@
-//! What the log knows about the rows that one worker [holds](dlc_protocol::held).
+//! What the log knows about the rows that one worker [holds](dlc_protocol::held): it has them in
+//! memory, and has not written them yet.
 
 use std::time::Duration;
 
 use dlc_protocol::input_set::InputSet;
 use serde::{Deserialize, Serialize};
 
-/// The rows of one job that one worker has computed, and that are in no part yet.
+/// The rows of one job that one worker has computed, and that are in no Parquet file yet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HeldRows {
     /// The inputs of the rows.
@@ -14,7 +15,7 @@ pub struct HeldRows {
     pub(crate) errors: InputSet,
     /// An estimate of the size of the rows.
     pub(crate) bytes: u64,
-    /// The [uptime](super::Jobs::uptime) of the first row, or of the worker's last part.
+    /// The [uptime](super::Jobs::uptime) of the first row, or of the worker's last Parquet file.
     pub(crate) since: Duration,
 }
 

@@ -1,4 +1,5 @@
-//! Where the inputs of a job come from: a list of SDFS files, or the listing of a share.
+//! Where the inputs of a job come from: a list of SDFS files, or the listing of a *shared*
+//! directory or bucket prefix, which nodes read in place (`--share`).
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 pub enum Inputs {
     /// Files in SDFS. Jobs over the same files share one list, so snapshots store it separately.
     Stored(#[serde(skip)] Arc<StoredInputs>),
-    /// The files below a shared directory.
+    /// The files below a directory or bucket prefix that the nodes read in place.
     Listed(Listing),
 }
 
@@ -37,7 +38,7 @@ pub struct StoredInputs {
     pub labelled_files: u64,
     /// The part of the files' names that their rows omit.
     pub prefix: String,
-    /// In a repeated run, the files of which only the true label has changed.
+    /// In a rerun into an existing table, the files of which only the true label has changed.
     pub retained: InputSet,
     /// The serials (row ids in the table) of earlier runs' rows whose inputs the dataset still has.
     pub claimed: RangeSet<u64>,
@@ -77,8 +78,8 @@ impl StoredInputs {
         self.truths.get(index)?.as_deref()
     }
 
-    /// Returns the serial of the row that an earlier run has left for `input`, if there is such a
-    /// row.
+    /// Returns the serial (row id in the output table) of the row that an earlier run has left for
+    /// `input`, if there is such a row.
     pub(crate) fn earlier_serial(&self, input: u32) -> Option<u64> {
         let position = self.replaced.partition_point(|rows| rows.inputs.end <= input);
         let rows = self.replaced.get(position)?;

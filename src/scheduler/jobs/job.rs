@@ -1,4 +1,8 @@
 //! The replicated state of one job. The module `rows` implements the life cycle of the job's rows.
+//!
+//! A new row is *logged*, which means that the Raft log carries it, or *held* in its worker's
+//! memory. It is *sealed* once it is in a committed *part*, a Parquet file. With `--out DIR/`, one
+//! node, the *writer*, then moves the parts into the output table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -40,7 +44,7 @@ pub struct Job {
     pub submitted: WallTime,
     /// When the result file was committed.
     pub completed: Option<WallTime>,
-    /// How the sealed rows compare with the ground truth.
+    /// How the rows in committed Parquet files compare with the ground truth.
     pub(crate) accuracy: Accuracy,
     /// See [`JobInfo::warnings`](dlc_protocol::client::JobInfo::warnings).
     pub(crate) warnings: Tally,
@@ -56,19 +60,19 @@ pub struct Job {
     pub total: u64,
     /// The inputs that have a row. Empty once the job has ended.
     pub(crate) done: InputSet,
-    /// The inputs whose rows are in a part. Empty once the job has ended.
+    /// The inputs whose rows are in a committed Parquet file. Empty once the job has ended.
     pub(super) sealed: InputSet,
-    /// The committed parts, until the job's writer has put them into its table.
-    /// Empty once the job has ended.
+    /// The committed Parquet files of rows, until they are moved into the job's output table. Empty
+    /// once the job has ended.
     pub parts: BTreeMap<BlobId, LoggedPart>,
     /// The progress of writing the job's table (`--out DIR/`), if the job has a table.
     pub writing: Option<Writing>,
     /// The number of times that lost rows were dropped, to be computed again.
     pub(crate) drop_count: u32,
-    /// Recently read inputs, which serve as [controls](crate::controls), the newest first. Empty
-    /// once the job has ended.
+    /// Recently read inputs, the newest first. They are read again as [controls](crate::controls),
+    /// to tell an outage from a bad file. Empty once the job has ended.
     pub(crate) controls: VecDeque<ControlInput>,
-    /// The rows that are in the log but not in a part yet, by input index.
+    /// The rows that are in the log but not in a Parquet file yet, by input index.
     pub(crate) rows: BTreeMap<u32, Outcome>,
     pub(crate) prefixes: Prefixes,
     /// The nodes that have finished a task recently, each with the uptime of its last one.
@@ -77,13 +81,14 @@ pub struct Job {
     pub row_count: u64,
     /// Number of error rows.
     pub(crate) errors: u64,
-    /// The causes of the error rows whose parts have been removed from `parts`.
+    /// The causes of the error rows whose files have been removed from `parts`.
     pub(super) error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
     submitted_uptime: Duration,
     /// The cluster's uptime at the newest row.
     pub(super) last_row_uptime: Duration,
-    /// The cluster's uptime at the newest row, page or part, or when a user last resumed the job.
+    /// The cluster's uptime when the job last listed inputs, got a row or stored a file, or when a
+    /// user last resumed the job.
     pub(crate) progress_uptime: Duration,
     latency: LatencyHistogram,
     /// The durations of the tasks that have added rows.
@@ -96,7 +101,7 @@ pub struct Job {
     /// The paths that the upload of the job's dataset has skipped. Unlike `inputs`, this field is
     /// kept after the job ends.
     skipped_by_upload: Skipped,
-    /// The rows that each worker holds. No entry is empty.
+    /// The rows that each worker has in memory and has not written yet. No entry is empty.
     #[serde(deserialize_with = "since_v3")]
     pub held: BTreeMap<NodeId, HeldRows>,
 }
@@ -112,7 +117,8 @@ impl Job {
         self.done.get(&input).map_or(input, |done| done.end)
     }
 
-    /// Returns the first of the logged rows from input `from` on that is not sealed yet.
+    /// Returns the first input from `from` on whose row is in the Raft log and in no Parquet file
+    /// yet.
     pub(crate) fn first_logged_row(&self, from: u32) -> Option<u32> {
         self.rows.range(from..).next().map(|(input, _)| *input)
     }
@@ -128,28 +134,31 @@ impl Job {
         self.cancelled || self.row_count == self.total && !self.is_listing()
     }
 
-    /// Returns whether the job is final, and none of its rows remains to be sealed or written.
+    /// Returns whether the job accepts no more rows, has stored all its rows, and has closed any
+    /// output table.
     pub fn may_end(&self) -> bool {
         self.is_final() && !self.has_unsealed_rows() && !self.is_writing()
     }
 
-    /// Returns whether some rows are logged or held, and so must still become parts.
+    /// Returns whether some rows are only in the Raft log or in a worker's memory, and in no
+    /// Parquet file yet.
     pub fn has_unsealed_rows(&self) -> bool {
         !self.rows.is_empty() || !self.held.is_empty()
     }
 
     /// Returns whether each row goes into the log, which gives it to the standbys at once. The rows
-    /// of any other job are [held](dlc_protocol::held) by their workers.
+    /// of any other job are [held](dlc_protocol::held) in their workers' memory.
     pub fn logs_rows(&self) -> bool {
         // A logged row has no name, and only the reader of a shard knows the names of its members.
-        // Release 0.2 has stored those names in pages.
+        // Release 0.2 has stored those names in SDFS.
         let format = self.inputs.listing().map(|listing| listing.source.selection.format());
         let lacks_names =
             matches!(format, Some(Format::Tar | Format::Parquet)) && !self.spec.is_from_v2;
         self.writing.is_none() && self.spec.output.has_small_rows() && !lacks_names
     }
 
-    /// Returns how a part of the job is encoded now. The types of kept columns may still widen.
+    /// Returns how a Parquet file of the job is encoded now. The types of the columns that are
+    /// copied from the dataset may still widen.
     pub fn part_format(&self) -> PartFormat {
         let listing = self.inputs.listing();
         let table = self.spec.parts().map(|parts| TableFormat {
@@ -186,7 +195,8 @@ impl Job {
         }
     }
 
-    /// Returns the job's run time up to `uptime`, or up to its last row if the job is final.
+    /// Returns the job's run time up to `uptime`, or up to its last row if the job accepts no more
+    /// rows.
     pub(crate) fn run_time(&self, uptime: Duration) -> Duration {
         let until = if self.is_final() { self.last_row_uptime } else { uptime };
         until.saturating_sub(self.submitted_uptime)
@@ -225,7 +235,7 @@ impl Job {
     /// Returns the job's statistics at `uptime`.
     ///
     /// `assigned` has the nodes that this leader gave a task of the job in the last 10 s. The
-    /// result adds those that the log knows, and has none once the job is final.
+    /// result adds those that the log knows, and has none once the job accepts no more rows.
     pub(crate) fn stats(&self, uptime: Duration, mut assigned: BTreeSet<NodeId>) -> JobStats {
         let recent = self.allocated.iter().filter(|(_, at)| uptime < **at + ASSIGNED_WINDOW);
         assigned.extend(recent.map(|(node, _)| node.clone()));

@@ -1,5 +1,10 @@
-//! The replicated state of listing a share: its cursors, and its unfinished
+//! The replicated state of listing a directory or bucket prefix: its cursors, and its unfinished
 //! [splits](dlc_protocol::splits).
+//!
+//! A *cursor* is the position at which the listing of the root directory, or of a shard such as a
+//! tar archive, continues. A *split* is a range of inputs that were found together. If their names
+//! are stored in SDFS, the split is a *page*. *Kept* columns are copied from the dataset to the
+//! output.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +29,8 @@ pub struct Listing {
     pub source: Source,
     /// See [`Inputs::labelled_files`](super::Inputs::labelled_files).
     pub(crate) labelled_files: u64,
-    /// The splits whose rows are not final yet, by their first inputs.
+    /// The listed ranges of inputs whose rows are not all in the output table yet, by their first
+    /// inputs.
     #[serde(deserialize_with = "from_v2::<super::v2::Pages, _, _>")]
     pub splits: BTreeMap<u32, Split>,
     /// Where the root and each shard continue. The listing is complete when no cursor is left.
@@ -33,24 +39,24 @@ pub struct Listing {
     pub(crate) shard_count: u32,
     /// The listed entries that were skipped, because they are not inputs.
     pub skipped: Skipped,
-    /// The number of pages so far, including the pages without inputs.
+    /// The number of the listing's pages so far, including the pages without inputs.
     pub page_count: u64,
     /// The serials (row ids in the table) of earlier runs' rows whose inputs the listing has found.
     pub claimed: RangeSet<u64>,
 }
 
-/// Consecutive inputs of a share, and how to find them again.
+/// Consecutive inputs of a listed directory or of a shard, and how to find them again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
     /// The indexes of the inputs. There is at least one.
     pub inputs: Range<u32>,
     /// The SDFS file that lists the inputs. A range of a shard has none.
     pub page: Option<BlobId>,
-    /// The digest of the page, or of the inputs in the shard.
+    /// The digest of the file that lists the inputs, or of the inputs in the shard.
     pub(crate) digest: Digest,
     /// The root or the shard that the split is from.
     pub(crate) id: CursorId,
-    /// Where the split begins.
+    /// The position in the directory or shard at which these inputs begin.
     pub(crate) cursor: Cursor,
 }
 
@@ -68,14 +74,14 @@ impl Listing {
         }
     }
 
-    /// Iterates over the splits that have some of `inputs`, in order.
+    /// Iterates over the listed ranges that have some of `inputs`, in order.
     pub(crate) fn splits_in(&self, inputs: Range<u32>) -> impl Iterator<Item = &Split> {
         let earlier = self.splits.range(..inputs.start).next_back();
         let begun = earlier.filter(|(_, split)| inputs.start < split.inputs.end);
         begun.into_iter().chain(self.splits.range(inputs)).map(|(_, split)| split)
     }
 
-    /// Returns the splits that have some of `inputs`, in order.
+    /// Returns the listed ranges that have some of `inputs`, in order.
     pub(crate) fn splits_of(&self, inputs: &InputSet) -> Vec<&Split> {
         let splits = inputs.iter().flat_map(|range| self.splits_in(range.clone()));
         let mut splits = Vec::from_iter(splits);
@@ -83,7 +89,7 @@ impl Listing {
         splits
     }
 
-    /// Returns the split that has `input`.
+    /// Returns the listed range of inputs (split) that has `input`.
     ///
     /// # Panics
     /// If the split is forgotten, because all its rows are final.
@@ -91,12 +97,12 @@ impl Listing {
         self.splits_in(input..input + 1).next().expect("an unfinished input has its split")
     }
 
-    /// Returns whether no page is committed yet.
+    /// Returns whether the log has no page of this listing yet.
     pub(crate) fn is_new(&self) -> bool {
         self.source.witnesses.is_none()
     }
 
-    /// Returns whether the next split of `id` begins at `cursor`.
+    /// Returns whether the listing of the directory or shard `id` continues at `cursor`.
     pub(crate) fn is_at(&self, id: CursorId, cursor: &Cursor) -> bool {
         self.cursors.get(&id) == Some(cursor)
     }
@@ -142,7 +148,8 @@ impl Listing {
         }
     }
 
-    /// Moves the cursor of `split` past it, and records its findings.
+    /// Moves the cursor of `split` past it, and records what else was found there, such as shards
+    /// and skipped files.
     fn advance(&mut self, LoggedSplit { id, cursor, findings, .. }: &LoggedSplit) {
         self.cursors.remove(id);
         if let Some(next) = &findings.next {

@@ -1,5 +1,8 @@
 //! The rows of a job in the replicated state, from a finished task to a part.
 //!
+//! A *part* is a Parquet file of rows. A *page* is an SDFS file that lists the names of consecutive
+//! inputs. The *writer* is the node that manages the job's output table.
+//!
 //! | a row is | its values are | it is lost with |
 //! |---|---|---|
 //! | logged | in the memory of every member | its page, which has its name |
@@ -21,7 +24,8 @@ use dlc_protocol::types::{BlobId, NodeId};
 use super::{CONTROLS_MAX, HeldRows, Job};
 
 impl Job {
-    /// Records the rows, controls and statistics of `task`, and returns how many rows are new.
+    /// Records the rows and statistics of `task`, and the inputs that it offers for later tests of
+    /// the source. Returns how many rows are new.
     pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         // Tasks still finish after a cancellation. Their rows would change a result that is already
         // being sealed.
@@ -76,10 +80,11 @@ impl Job {
         new.count() as u64
     }
 
-    /// Seals the rows of `part`. Returns `false` if the job refuses the part.
+    /// Records that the rows of the Parquet file `part` are stored. Returns `false` if the job
+    /// refuses the part.
     pub(super) fn commit_part(&mut self, part: &LoggedPart, uptime: Duration) -> bool {
-        // The rows are new if the listing has settled them, or if they were dropped while the part
-        // was on its way.
+        // The rows are new if the leader has made them without a task, or if they were dropped
+        // while the part was on its way.
         let mut new_rows = 0;
         for inputs in &part.inputs {
             // A part is read as a whole, so one row that is sealed already rules out all of it.
@@ -123,7 +128,8 @@ impl Job {
             && self.sealed.is_empty()
     }
 
-    /// Forgets the logged and held rows of `inputs`, and returns how many of them were errors.
+    /// Forgets the rows of `inputs` that are in the log or in a worker's memory, and returns how
+    /// many of them were errors.
     fn forget_unsealed(&mut self, inputs: &InputSet, uptime: Duration) -> u64 {
         let mut errors = 0;
         for range in inputs.iter() {
@@ -142,7 +148,8 @@ impl Job {
         errors
     }
 
-    /// Drops the rows of `inputs` that `node` holds. Returns whether there were any.
+    /// Drops the rows of `inputs` that `node` has not written yet, so that they are computed again.
+    /// Returns whether there were any.
     pub(super) fn drop_held_rows(&mut self, node: &NodeId, inputs: &[Range<u32>]) -> bool {
         let Some(held) = self.held.get_mut(node) else { return false };
         let lost = held.take(&inputs.to_vec().into());
@@ -157,7 +164,8 @@ impl Job {
         true
     }
 
-    /// Drops the rows that are lost with `file`. Returns whether it is a page or a part of the job.
+    /// Drops the rows that are lost with `file`. Returns whether it is one of the job's lists of
+    /// inputs or files of rows.
     pub(super) fn drop_rows(&mut self, file: BlobId) -> bool {
         if let Some(part) = self.remove_part(file) {
             self.errors -= part.errors.total();

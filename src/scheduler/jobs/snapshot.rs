@@ -35,7 +35,8 @@ impl Serialize for Jobs {
         let mut lists: Vec<Arc<StoredInputs>> = Vec::new();
         let mut jobs = Vec::with_capacity(self.jobs.len());
         for job in self.jobs.values() {
-            // Jobs that share a list also share its pins, so the sharing must survive a snapshot.
+            // Jobs that share a list also share the pins that keep its files in SDFS, so the
+            // sharing must survive a snapshot.
             let mut list_index = None;
             if job.completed.is_none()
                 && let Some(list) = job.inputs.stored()

@@ -1,7 +1,9 @@
 //! Gives the log entries of [release 0.2](dlc_protocol::v2) the effect that they had there.
 //!
 //! Release 0.2 stored rows in files called *segments*. The entry of a segment needs no conversion
-//! here, because it acts like the entry of a part whose rows are new.
+//! here, because it acts like the entry of a Parquet file whose rows are new. Release 0.2 also
+//! stored all input names in files called *pages*. Each page becomes a *split*, the log's record of
+//! a range of inputs.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +63,8 @@ impl Job {
         self.spec.is_from_v2 && !self.cancelled && !self.may_end()
     }
 
-    /// Forgets the segments that are not in the job's closed table. Their rows stay in its counts.
+    /// Forgets the row files of release 0.2 (segments) that are not in the job's closed table.
+    /// Their rows stay in its counts.
     pub(super) fn forget_segments(&mut self) {
         if !self.spec.is_from_v2 {
             return;

@@ -1,4 +1,8 @@
 //! The replicated state of a job that writes a table. See [`dlc_protocol::parts`].
+//!
+//! The table is a directory, the *destination*, of Parquet files called *parts*. One node, the
+//! *writer*, opens the table, moves the workers' parts into it, and closes it. It takes a *lease*
+//! on the table to keep other jobs out, and each lease has a higher number, its *epoch*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,19 +17,22 @@ use serde::{Deserialize, Serialize};
 
 use super::{Inputs, Job, StoredInputs};
 
-/// Backpressure limit: a job gets no tasks while its writer has this many bytes to copy from SDFS.
+/// Backpressure limit: a job gets no tasks while this many bytes wait to be copied from SDFS to its
+/// output table.
 const UNWRITTEN_BYTES_MAX: u64 = 256 << 20;
-/// Backpressure limit: a job gets no tasks while its writer has left parts waiting for this long.
+/// Backpressure limit: a job gets no tasks while Parquet files have waited this long to be moved
+/// into its output table.
 const UNWRITTEN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The replicated state of writing a job's table: which node is the writer, and its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writing {
-    /// The node that was last assigned as the writer.
+    /// The node that was last assigned to manage the output table.
     pub writer: Option<NodeId>,
     /// The number of writer assignments so far, which fences off the events of replaced writers.
     pub generation: u32,
-    /// The epoch of the job's first lease on the table. `None` until the destination is open.
+    /// The fencing number (epoch) of the job's first lease on its output table. `None` until the
+    /// table is opened.
     pub first_epoch: Option<u32>,
     /// Whether the table is closed, so that the job writes nothing more.
     pub is_closed: bool,
@@ -33,12 +40,13 @@ pub struct Writing {
     pub(crate) table: Option<PartsSummary>,
     /// See [`PartsProgress::unchanged`].
     pub unchanged: u64,
-    /// The cluster's uptime when the writer last wrote parts, or last had none to write.
+    /// The cluster's uptime when the writer last moved Parquet files into the table, or last had
+    /// none to move.
     caught_up: Duration,
     /// See [`Opened::root_index`].
     #[serde(deserialize_with = "since_v3")]
     pub(crate) root_index: u64,
-    /// The number of parts that were ever committed.
+    /// The number of the job's Parquet files that were ever committed.
     #[serde(deserialize_with = "since_v3")]
     part_count: u32,
     /// For each of [`Job::parts`], the number in the name that it gets in the table. The log fixes
@@ -64,18 +72,20 @@ impl Job {
         self.writing.as_ref().is_some_and(|writing| !writing.is_closed)
     }
 
-    /// Returns what the job's rows need for their identities, once its table is open.
+    /// Returns the values from which the job's rows get their keys and ids in the output table,
+    /// once its table is open.
     pub(crate) fn table_run(&self) -> Option<TableRun> {
         let writing = self.writing.as_ref()?;
         Some(TableRun { first_epoch: writing.first_epoch?, root_index: Some(writing.root_index) })
     }
 
-    /// Returns whether the job waits for its destination to be opened.
+    /// Returns whether the job waits for its output table to be opened.
     pub(crate) fn awaits_destination(&self) -> bool {
         self.writing.as_ref().is_some_and(|writing| writing.first_epoch.is_none())
     }
 
-    /// Returns whether the job must wait for its writer before it computes more rows.
+    /// Returns whether the job must wait for its output table to be opened or to catch up, before
+    /// it computes more rows.
     pub(crate) fn is_ahead_of_writer(&self) -> bool {
         let Some(writing) = &self.writing else { return false };
         let stored = self.parts.values().filter(|part| part.kind.is_in_sdfs());
@@ -88,7 +98,8 @@ impl Job {
         self.awaits_destination() || is_behind
     }
 
-    /// Returns whether some parts wait in the destination for the job's writer.
+    /// Returns whether some Parquet files wait in the output directory to be renamed into the
+    /// table.
     pub(crate) fn has_staged_parts(&self) -> bool {
         self.parts.values().any(|part| !part.kind.is_in_sdfs())
     }
@@ -103,8 +114,8 @@ impl Job {
         Some(PartsProgress { is_open: first_epoch.is_some(), unchanged, table })
     }
 
-    /// Applies an `event` of the writer of this `generation`, and returns whether the job has
-    /// changed.
+    /// Applies an `event` of the node that manages the output table, unless `generation` shows that
+    /// the node was replaced. Returns whether the job has changed.
     pub(super) fn apply_writer_event(
         &mut self,
         generation: u32,

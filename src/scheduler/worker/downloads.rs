@@ -1,5 +1,8 @@
 //! Chooses which URLs of a lease the node downloads next, and polls the downloader for them.
 //!
+//! A *lease* is the inputs of a job that this node owns. An *order* tells the downloader which URLs
+//! to start and to keep, and its *report* gives the state of each.
+//!
 //! URLs start in input order. But each host gets only a few at a time, so that a slow host leaves
 //! room for the others. A URL is *settled* once the node has its image, or has given up.
 
@@ -12,37 +15,37 @@ use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
 use dlc_protocol::input_set::InputSet;
 use dlc_protocol::types::{JobId, Time};
 
-/// The time between a report and the next order, while the downloads make progress.
+/// The time between two polls of the downloader, while the downloads make progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// The time between a report and the next order, while the downloads make no progress.
+/// The time between two polls of the downloader, while the downloads make no progress.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The downloader has at most this many URLs of a job.
 const STARTED_MAX: usize = 4_096;
 /// At most this many started URLs wait for one host.
 const PENDING_PER_HOST_MAX: usize = 96;
-/// No further URL starts while this many settled URLs wait for the model.
+/// No further URL starts while this many finished or failed downloads wait for the model.
 const SETTLED_MAX: usize = 512;
-/// One order starts at most this many URLs.
+/// One request to the downloader starts at most this many URLs.
 const URLS_PER_ORDER_MAX: usize = 256;
 /// A node offers at most this many URLs to other nodes at a time.
 const SPARE_MAX: usize = 1_024;
 
-/// The URLs of one lease.
+/// The download state of the URLs that this node owns in one job.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Downloads {
     urls: BTreeMap<u32, Arc<str>>,
     /// The URLs that have not started.
     queued: InputSet,
-    /// The queued URLs that no order has considered yet.
+    /// The queued URLs that were not considered for starting yet.
     unseen: BTreeSet<u32>,
     /// The queued URLs that were passed over because their host had too many pending downloads, by
     /// host.
     skipped: BTreeMap<String, BTreeSet<u32>>,
     /// The state of each URL that was handed to the downloader.
     started: BTreeMap<u32, DownloadState>,
-    /// The inputs of the order whose report is awaited.
+    /// The inputs of the request that the downloader has yet to answer.
     ordered: Option<Vec<u32>>,
-    /// When the next order is due. It is `None` while there is nothing to ask about.
+    /// When to poll the downloader next. It is `None` while there is nothing to ask about.
     order_at: Option<Time>,
     /// See [`DownloadReport::delay`].
     pub(super) delay: Option<String>,
@@ -78,7 +81,7 @@ impl Downloads {
         self.order_at.filter(|_| self.ordered.is_none())
     }
 
-    /// Returns the next order, if it is due.
+    /// Returns the next request to the downloader to start and poll URLs, if it is due.
     pub(super) fn poll_order(&mut self, now: Time, job: JobId) -> Option<DownloadOrder> {
         if now < self.poll_timeout()? {
             return None;
@@ -129,7 +132,8 @@ impl Downloads {
         chosen
     }
 
-    /// Handles the report on the last order. Returns the URLs that have settled or gone missing.
+    /// Handles the downloader's answer to the last poll. Returns the URLs whose downloads have
+    /// ended, or that the downloader has forgotten.
     pub(super) fn handle_report(
         &mut self,
         now: Time,

@@ -1,4 +1,7 @@
 //! The inputs of one job that this node owns. See [`dlc_protocol::leases`].
+//!
+//! These inputs are the node's *lease*. The leader changes it with *updates*, and takes each of the
+//! node's tasks from it, so the node can download and decode ahead.
 
 use crate::worker::downloads::Downloads;
 use crate::worker::shard_reader::ShardReader;
@@ -14,7 +17,7 @@ use dlc_protocol::scheduler::TaskReport;
 use dlc_protocol::task::{EncodedImage, Listed, TaskInput};
 use dlc_protocol::types::{JobId, Time};
 
-/// One input of a lease.
+/// One input that the leader has leased to this node to compute.
 #[derive(Clone, Debug)]
 pub(super) struct LeasedInput {
     pub(super) input: Arc<Input>,
@@ -45,7 +48,7 @@ enum Unreported {
     AllInputs,
 }
 
-/// This node's side of its lease in one job.
+/// The inputs of one job that the leader has leased to this node, and how far each has got.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnLease {
     version: Option<LeaseVersion>,
@@ -139,7 +142,8 @@ impl OwnLease {
         self.owned.add(&InputSet::from_iter(urls));
     }
 
-    /// Gives the inputs of a page their `images`. The page may have lost some inputs in its lookup.
+    /// Attaches the `images` that were read from a shard to their leased inputs. An image has no
+    /// such input if the leader has left it out, because an earlier run has computed it.
     fn attach_images(&mut self, images: Vec<(Locator, EncodedImage)>) {
         let mut images = BTreeMap::from_iter(images);
         for leased in self.inputs.values_mut().filter(|leased| leased.image.is_none()) {
@@ -203,7 +207,7 @@ impl OwnLease {
         new.indexes().map(|index| self.inputs[&index].for_task()).collect()
     }
 
-    /// Returns the next order for the downloader, if that order is due.
+    /// Returns the next request to the downloader to start and poll URLs, if that request is due.
     pub(super) fn poll_downloads(&mut self, now: Time, job: JobId) -> Option<DownloadOrder> {
         self.downloads.as_mut()?.poll_order(now, job)
     }
@@ -230,7 +234,8 @@ impl OwnLease {
         has_update
     }
 
-    /// Makes the next report name all inputs.
+    /// Makes the next report to the leader name all inputs of the lease, and not only the ready
+    /// ones.
     pub(super) fn report_all(&mut self) {
         self.unreported = Unreported::AllInputs;
     }

@@ -1,5 +1,9 @@
 //! Reads ranges of one job's shards, several at a time, and keeps what it finds until the node gets
 //! the lease. See [`dlc_protocol::splits`].
+//!
+//! A *shard* is a file with many inputs, such as a tar archive. The leader's *order* names the
+//! ranges to read. A reply has a *page*, which lists each input of the range, or only a *summary*
+//! with their count and digest. The leader then *leases* those inputs to this node to compute.
 
 use crate::shard_reads::{RUN_BYTES, WINDOW_MAX};
 
@@ -17,9 +21,10 @@ use std::time::Duration;
 /// At most this many ranges are read at once. Each range may need several requests.
 const RUNNING_MAX: usize = WINDOW_MAX;
 /// No further read starts while the finished reads take this many bytes. The leader cannot know how
-/// large a run of compressed shards is.
+/// large compressed shards are once they are unpacked.
 const FINISHED_BYTES_MAX: usize = 256 << 20;
-/// A reply waits this long for the other reads of its order, so that they share a log entry.
+/// The reply about a finished read waits this long for the node's other reads, so that they share a
+/// log entry.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(250);
 /// A reply counts as lost if the leader still wants it after this long.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -37,7 +42,7 @@ struct FinishedRead {
 /// This node's reads of the shards of one job.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ShardReader {
-    /// The last order, without its reads.
+    /// The leader's last request to read shards, without its lists of ranges.
     order: Option<ReadOrder>,
     queued: VecDeque<ShardRead>,
     running: BTreeMap<ReadId, ShardRead>,
@@ -139,7 +144,8 @@ impl ShardReader {
         if replies.is_empty() { None } else { Some(replies) }
     }
 
-    /// Takes what a finished read has found, because the node gets its lease.
+    /// Takes what a finished read has found, because the leader has leased those inputs to this
+    /// node.
     pub(super) fn take(&mut self, id: ReadId) -> Option<Listed> {
         self.finished.remove(&id).map(|read| read.listed)
     }
@@ -165,7 +171,8 @@ impl FinishedRead {
     }
 }
 
-/// Returns the summary of `page`, unless the leader needs each of its inputs.
+/// Returns the count and digest of the inputs that `page` lists, unless the leader needs each of
+/// its inputs.
 fn summarize(read: &ShardRead, page: &ListedPage) -> Option<RangeSummary> {
     // A page without images is from a list, whose entries any node can compute, or reports a
     // failure, which a second read may not repeat. The leader needs both kinds in full.
@@ -173,7 +180,8 @@ fn summarize(read: &ShardRead, page: &ListedPage) -> Option<RangeSummary> {
         return None;
     }
     for file in &page.files {
-        // Only the job's writer can decide about an entry of a list, or about a damaged shard.
+        // An entry of a list or a damaged shard may have rows from an earlier run, which only the
+        // node that manages the output table can look up.
         let is_entry = matches!(file.locator, Ok(Locator::Address(_)));
         if is_entry || file.identity.is_some_and(|identity| identity.kind == IdentityKind::Unread) {
             return None;

@@ -1,5 +1,8 @@
 //! Turns the result of a task into rows that the node holds, and into a report for the leader.
 //!
+//! The node *holds* rows in memory until it writes them as Parquet. A task may also have a
+//! *control*: an input that the job has read before, which is read again to test the source.
+//!
 //! The report names the computed inputs as ranges, so its size does not depend on the size of the
 //! task. It has values only for the rows that go into the log, and descriptions only for failures.
 
@@ -46,7 +49,8 @@ impl AcceptedTask {
         }
     }
 
-    /// Returns the report on `result`, and moves the rows into `store` if the node must hold them.
+    /// Returns the report on `result`, and moves the rows into `store` if the node must keep them
+    /// in memory for a Parquet file.
     pub(super) fn report(&self, mut result: TaskResult, store: &mut RowStore) -> TaskReport {
         let reads = self.read_outcomes(&result);
         // The control needs no row, and must not take the room of a row.
@@ -90,6 +94,7 @@ impl AcceptedTask {
         {
             // Only the control is not among the inputs.
             let leased = self.inputs.get(index);
+            // One URL says nothing about whether this node can read the job's other inputs.
             if leased.is_some_and(|leased| leased.input.content.url().is_some()) {
                 continue;
             }
@@ -128,8 +133,9 @@ impl AcceptedTask {
         failures
     }
 
-    /// Returns the last `computed` inputs as candidates for [controls](crate::controls). URLs are
-    /// left out, because reading one URL says nothing about the others.
+    /// Returns the last `computed` inputs as candidates for [controls](crate::controls), which
+    /// later tasks read again to test the source. URLs are left out, because reading one URL says
+    /// nothing about the others.
     fn controls(&self, computed: &InputSet) -> Vec<ControlInput> {
         let inputs = computed.indexes().rev().map(|index| &self.inputs[&index].input);
         let mut controls = Vec::new();

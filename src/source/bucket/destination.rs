@@ -1,5 +1,5 @@
-//! The [`Storage`] of a prefix in a bucket. A rename is a copy inside the store, which fails if its
-//! source is gone, and a deletion.
+//! The [`Storage`] of a job's output table, its *destination*, below a prefix in a bucket. A rename
+//! is a copy inside the store, which fails if its source is gone, and a deletion.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use dlc_sink::{Listing, Rename, Storage, StorageError, StoredFile};
 use super::Prefix;
 use crate::s3::{Client, Download, ListedObject, Pagination, S3Error};
 
-/// How many parts are renamed at once. If the copy of a full part takes a second, this allows 1.3
-/// GB/s.
+/// How many Parquet files of the table are renamed at once. If the copy of a full-size file takes a
+/// second, this allows 1.3 GB/s.
 const CONCURRENCY: usize = 32;
 
 pub(crate) struct BucketDestination(Prefix);
@@ -26,7 +26,7 @@ impl BucketDestination {
         self.0.key(&file.to_string())
     }
 
-    /// Converts a listed object to a file of the destination. Returns `None` for the empty object
+    /// Converts a listed object to a file of the output table. Returns `None` for the empty object
     /// that stands for the prefix itself.
     fn describe(&self, object: ListedObject) -> Option<StoredFile> {
         let name = object.key.strip_prefix(&self.0.key("")).filter(|name| !name.is_empty())?;
@@ -62,6 +62,7 @@ impl Storage for BucketDestination {
             Ok(content)
         };
         match self.0.client.get(self.0.bucket(), &self.key(file), Some(range), read) {
+            // The range begins beyond the end, where a local file would return no bytes too.
             Err(error) if error.code() == Some("InvalidRange") => Ok(Vec::new()),
             result => result.map_err(of_s3),
         }

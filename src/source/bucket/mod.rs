@@ -1,4 +1,7 @@
 //! The [`Store`] of a prefix in an S3 bucket.
+//!
+//! An object's *stamp* is its size and a hash of its ETag. A read fails if the stamp has changed
+//! since the object was listed.
 
 mod destination;
 mod ranges;
@@ -27,7 +30,8 @@ pub(crate) struct Prefix {
     address: String,
 }
 
-/// Returns the stamp of an object. Stores differ in whether they quote an ETag.
+/// Returns the size and the hashed ETag by which a change of the object is detected. Stores differ
+/// in whether they quote an ETag.
 pub(crate) fn stamp(bytes: u64, etag: &str) -> FileStamp {
     let digest = Digest::of(etag.trim_start_matches("W/").trim_matches('"').as_bytes());
     FileStamp { bytes, revision: i64::from_le_bytes(std::array::from_fn(|index| digest.0[index])) }
@@ -129,7 +133,7 @@ fn describe_failed_download(error: S3Error) -> FileError {
 }
 
 /// Returns `path` as text. Refuses `.` and `..`, which a URL resolves and which could thus lead out
-/// of the share.
+/// of the prefix that the node may read.
 fn plain(path: &RelativePath) -> Result<&str, FileError> {
     let is_plain = |path: &&str| !path.split('/').any(is_dots);
     str::from_utf8(&path.0).ok().filter(is_plain).ok_or(FileError::ObjectMissing)
@@ -171,8 +175,8 @@ impl Store for Prefix {
         Ok(Box::new(std::iter::from_fn(next_page).flatten()))
     }
 
-    /// Finds the object's stamp with a LIST request: under a policy for one prefix, AWS denies the
-    /// download of a missing object.
+    /// Finds the object's size and ETag with a LIST request: under a policy for one prefix, AWS
+    /// denies the download of a missing object.
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
         let path = plain(file)?;
         let page = self.page(path, &ListFrom::Start, 1);

@@ -15,13 +15,15 @@ use crate::store::Stamps;
 const KEYS_PER_LIST: usize = 1_000;
 /// One more LIST request is allowed whenever the listing has found this many wanted objects.
 const OBJECTS_PER_LIST: usize = 16;
-/// This many LIST requests are tried in any case, because the first objects may be outliers.
+/// This many LIST requests are tried in any case, because the first wanted keys may lie far from
+/// all others.
 const TRIAL_LISTS: usize = 2;
 /// The number of HEAD requests in flight.
 const HEADS_AT_ONCE: usize = 64;
 
 impl Prefix {
-    /// Returns the stamps of the `files` that exist. Stops early if the store has an outage.
+    /// Returns the sizes and hashed ETags of the `files` that exist. Stops early if the store has
+    /// an outage.
     pub(super) fn examine(&self, files: &[RelativePath]) -> Stamps {
         let keys = files.iter().filter_map(|file| Some((self.key(plain(file).ok()?), file)));
         let mut unknown = BTreeMap::from_iter(keys);

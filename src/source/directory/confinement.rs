@@ -1,4 +1,7 @@
 //! Keeps every access to a file within the shared directories.
+//!
+//! A *share* is a directory that the node's owner has permitted with `--share`, or with
+//! `--writable` for output. A *real path* is a path with all symbolic links resolved.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -14,12 +17,14 @@ use crate::error::{RootError, ShareError};
 #[derive(Clone, Default)]
 pub(crate) struct SharedDirectories {
     pub(crate) paths: Arc<[PathBuf]>,
-    /// Real paths that no share may contain.
+    /// The real paths of the cluster key and the data directory, which no shared directory may
+    /// contain.
     pub(crate) private: Arc<[PathBuf]>,
 }
 
 impl SharedDirectories {
-    /// Returns the innermost share that `path` starts with, which may be a mount of its own.
+    /// Returns the innermost shared directory that `path` starts with, which may be a mount of its
+    /// own.
     fn containing(&self, path: &Path) -> Result<&Path, RootError> {
         let candidates = self.paths.iter().filter(|share| path.starts_with(share));
         let innermost = candidates.max_by_key(|share| share.as_os_str().len());
@@ -52,10 +57,12 @@ struct OpenShare {
     real: PathBuf,
 }
 
-/// Opens files without leaving the shares, even while someone replaces directories with links.
+/// Opens files without leaving the directories of `--share` or `--writable`, even while someone
+/// replaces directories with links.
 pub(super) struct Confinement {
     pub(super) shares: SharedDirectories,
-    /// The share of the root. Links mostly stay within it.
+    /// The shared directory that contains the dataset or the output table. Links mostly stay within
+    /// it.
     share: OpenShare,
 }
 
@@ -72,13 +79,14 @@ impl Confinement {
         Ok((handle.map_err(|cause| RootError::of_directory(path, cause))?, confinement))
     }
 
-    /// Returns whether this path, which has no symbolic links, is below a share.
+    /// Returns whether this path, which has no symbolic links, is below a directory that the node
+    /// may access.
     pub(super) fn allows(&self, real: &Path) -> bool {
         real.starts_with(&self.share.real) || self.shares.containing(real).is_ok()
     }
 
     /// Opens `path` relative to the shared directory `base`. Fails with `EXDEV` if it leads outside
-    /// the shares.
+    /// the directories that the node may access.
     pub(super) fn open(
         &self,
         base: impl AsFd,

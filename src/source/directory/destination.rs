@@ -1,7 +1,7 @@
-//! The [`Storage`] of a directory.
+//! The [`Storage`] of a job's output table, its *destination*, in a directory.
 //!
-//! Each access opens the directory again, below the writable directories, and then names one file
-//! in it without following a link.
+//! Each access opens the directory again, below the directories of `--writable`, and then names one
+//! file in it without following a link.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -167,7 +167,8 @@ impl Storage for DirectoryDestination {
     }
 }
 
-/// Why a destination cannot be used. Each message can follow "cannot write to DESTINATION: ".
+/// Why the directory of an output table cannot be used. Each message can follow "cannot write to
+/// DESTINATION: ".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteFault {
     #[error(

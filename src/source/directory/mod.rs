@@ -1,4 +1,8 @@
-//! The [`Store`] of a directory: on a share, or any local one.
+//! The [`Store`] of a directory: either below a node's `--share`, or any directory that a command
+//! of the user reads itself.
+//!
+//! A file's *stamp* is its size and modification time. A read fails if the stamp has changed since
+//! the file was listed.
 
 mod confinement;
 mod destination;

@@ -1,4 +1,6 @@
 //! The system calls that open and list files.
+//!
+//! `record_progress` shows that the thread is not stuck in I/O, so that its caller keeps waiting.
 
 use std::ffi::OsString;
 use std::io;

@@ -1,4 +1,7 @@
 //! The directory of a dataset, and reading the files below it.
+//!
+//! That directory is the dataset's *root*. A node may read only within its *shares*, the
+//! directories of `--share`.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -18,7 +21,8 @@ use crate::error::{FileError, RootError, SourceError};
 use crate::progress::record_progress;
 use crate::store::RootId;
 
-/// A read is split into parts of this size, each of which counts as progress.
+/// A read is split into parts of this size, each of which counts as progress, so that a long read
+/// is not mistaken for a hung mount.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// An open directory. It keeps its file system from being unmounted, so do not hold it for long.
@@ -26,7 +30,8 @@ pub struct Root {
     pub(super) path: PathBuf,
     pub(super) handle: OwnedFd,
     pub(super) id: RootId,
-    /// Keeps accesses within the shares. `None` for a local directory of the user's own.
+    /// Keeps accesses within the directories of `--share`. `None` for a local directory of the
+    /// user's own.
     confinement: Option<Confinement>,
 }
 
@@ -56,8 +61,8 @@ impl Root {
         Ok(Root { path: path.into(), handle: handle.into(), id, confinement: within })
     }
 
-    /// Names a path below a local directory on stderr if an access to it hangs. On a share,
-    /// [`IoThreads`](crate::IoThreads) notice that instead.
+    /// Names a path below a local directory on stderr if an access to it hangs. Below a node's
+    /// `--share`, [`IoThreads`](crate::IoThreads) notice that instead.
     pub(super) fn watch(&self, path: &[u8]) -> Option<WatchGuard> {
         self.confinement.is_none().then(|| progress::watch(&self.path.join(as_path(path))))
     }
@@ -114,8 +119,8 @@ impl Root {
         self.confinement.as_ref().is_none_or(|confinement| confinement.allows(real))
     }
 
-    /// Attributes a failed file access either to the root or to the file. The root is checked
-    /// first, because all files fail if it is gone.
+    /// Attributes a failed file access either to the dataset's directory or to the file. The
+    /// directory is checked first, because all files fail if it is gone.
     pub(super) fn blame(&self, cause: Errno) -> SourceError {
         match RootError::of_machine(&self.path, cause).or_else(|| self.check_present().err()) {
             Some(error) => error.into(),

@@ -1,4 +1,8 @@
 //! The directory traversal that both jobs and uploads use.
+//!
+//! The *root* is the directory that is walked. On a node, links must stay within the *shares*, the
+//! directories of `--share`. `record_progress` shows that the thread is not stuck in I/O, so that
+//! its caller keeps waiting.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -44,8 +48,8 @@ pub(crate) struct Walk {
     glob: Option<Glob>,
     /// The directories from the root down to the current one.
     frames: Vec<Frame>,
-    /// A cache of the directories of link targets that have passed the confinement check. Each path
-    /// is absolute, or relative to the root.
+    /// A cache of the directories of link targets that this node is known to be allowed to read.
+    /// Each path is absolute, or relative to the root.
     allowed_directories: RefCell<HashSet<Vec<u8>>>,
 }
 

@@ -1,4 +1,6 @@
 //! Sends signed requests to an S3 store, and retries those that may succeed later.
+//!
+//! `record_progress` shows that the thread is not stuck in I/O, so that its caller keeps waiting.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -38,8 +40,8 @@ const ESCAPED_IN_KEY: &AsciiSet =
 /// Looks up an environment variable.
 type Environment = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
-/// A download records progress after this many bytes. If every byte counted, an object that
-/// trickles in would hold its task forever.
+/// A download shows that it is not stuck each time that this many bytes have arrived. If every byte
+/// counted, an object that trickles in would hold its task forever.
 const PROGRESS_BYTES: usize = 16 << 10;
 
 /// The content of an object while it arrives.

@@ -64,6 +64,7 @@ impl Config {
             endpoint: settings.endpoint("s3"),
             proxies: settings.proxies,
         };
+        // Validate the endpoint and the proxy now, with a placeholder for the bucket's name.
         config.proxy(&config.bucket("bucket")?)?;
         Ok(config)
     }

@@ -16,7 +16,8 @@ use dlc_protocol::types::Digest;
 use super::error::S3Error;
 use super::responses::{ListedObject, ObjectPage};
 
-/// The number of keys in a listing's first request, which is all that a fingerprint needs.
+/// The number of keys in a listing's first request. Nodes compare only this many files to check
+/// that they see the same dataset.
 pub(crate) const FIRST_KEYS: usize = 32;
 /// The most keys that S3 returns for one request.
 const KEYS_PER_REQUEST: usize = 1_000;
@@ -27,7 +28,7 @@ const PAGE_ENDS_MAX: usize = 500_000;
 /// The most pages in a row without a new key. AWS sends empty pages while it passes delete markers.
 const IDLE_PAGES_MAX: usize = 10_000;
 
-/// Where a page begins.
+/// Where a page of an S3 listing begins.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum ListFrom {
     Start,
@@ -89,7 +90,8 @@ struct Idle {
 enum Phase {
     /// All earlier keys were seen by this listing.
     Normal,
-    /// The keys before the cursor are unknown, so only ascending keys are certain to be new.
+    /// The listing continues after a given key. The keys before that key are unknown, so only
+    /// ascending keys are certain to be new.
     Resumed,
     /// The listing has restarted, and drops all keys up to this key, because they were returned
     /// before.

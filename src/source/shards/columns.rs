@@ -13,7 +13,8 @@ use crate::names::has_image_extension;
 pub(super) const LABEL_COLUMN: &str = "label";
 /// The number of rows that are examined to detect the input column.
 pub(super) const SURVEY_ROWS: usize = 100;
-/// A format without a header must show each kept column within this many bytes of some shard.
+/// A format without a header must show each column of `--keep` within this many bytes of some
+/// shard.
 pub(super) const SEARCHED_BYTES: u64 = 8 << 20;
 /// The minimum size of a value that counts as an image. Shorter values are flags or keys, even if
 /// an image could begin with them.

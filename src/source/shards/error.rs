@@ -1,11 +1,12 @@
-//! Why a section of a shard was not read.
+//! Why a range of a shard was not read. A *shard* is a file with many inputs: a tar archive, a
+//! Parquet file or a list of addresses.
 
 use dlc_sandbox::SandboxError;
 
 use crate::content::ContentError;
 use crate::error::{FileError, SourceError};
 
-/// Why a section of a shard was not read.
+/// Why a range of a tar archive, a Parquet file or a list was not read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ShardError {
     #[error(transparent)]

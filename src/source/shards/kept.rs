@@ -2,6 +2,11 @@
 //! output), whatever their format.
 //!
 //! A column that a shard lacks comes from its [directories](super::partitions), or else is null.
+//!
+//! A *section* is a range of the file that a node reads at once. A `Sample` is one input with its
+//! ground-truth label and its values for `--keep`. The *selection* is the job's choice of files and
+//! columns. A column *widens* if it needs a larger type or has larger values than the job has seen
+//! so far.
 
 use dlc_protocol::kept::{self, Extent, KeptColumn, KeptType, TypeConflict};
 use dlc_protocol::listing::FilePart;
@@ -14,11 +19,11 @@ use super::section::{Content, Sample, Section};
 use crate::content::ContentError;
 use crate::source::Source;
 
-/// The names of the kept columns that a shard lacks, each with the error that says so.
+/// The names of the columns of `--keep` that a shard lacks, each with the error that says so.
 pub(super) type Lacking = Vec<(String, ContentError)>;
 
-/// Calls `read`, and retries without each kept column that the shard turns out to lack. Returns the
-/// result and the lacking columns.
+/// Calls `read`, and retries without each column of `--keep` that the shard turns out to lack.
+/// Returns the result and the lacking columns.
 pub(super) fn with_own_columns<T>(
     mut selection: Selection,
     read: impl Fn(&Selection) -> Result<T, ShardError>,
@@ -36,8 +41,9 @@ pub(super) fn with_own_columns<T>(
     }
 }
 
-/// Reads a section of `file` with `read`, and fills in the kept values that the shard lacks. Also
-/// returns the section's kept columns if they widen the job's columns, and otherwise no columns.
+/// Reads a range of `file` with `read`, and fills in the columns of `--keep` that the shard lacks.
+/// Also returns the range's columns if they have wider types or larger values than the job knows,
+/// and otherwise no columns.
 ///
 /// # Errors
 /// `read` has failed, or a column's type cannot be unified with its type in the job.
@@ -82,7 +88,7 @@ pub(super) fn read_section(
 }
 
 /// Gives an error row to each sample whose value at `position` is too large in the type `kind`.
-/// Otherwise that value would cost the whole section its rows.
+/// Otherwise that value would fail all inputs that were read with it.
 fn reject_large_values(
     known: &KeptColumn,
     kind: &KeptType,
@@ -106,6 +112,7 @@ fn describe(
     samples: &mut [Sample],
     position: usize,
 ) -> KeptColumn {
+    // A text column in a table of release 0.1 stays text, and also takes numbers and booleans.
     if known.is_legacy_text() && kind.is_printable() {
         kind = KeptType::Text;
         for value in samples.iter_mut().map(|sample| &mut sample.kept[position]) {

@@ -1,8 +1,10 @@
 //! Files that hold many inputs: tar archives, Parquet files and lists.
 //!
-//! A shard is listed in *sections* of up to 64 MiB, each of which becomes one split. Finding the
-//! inputs of a section reads their images anyway, so these are returned too, and the node holds
-//! them for its tasks. A section follows from its cursor alone, so any node can list it again.
+//! A shard is listed in *sections* of up to 64 MiB, each of which goes to the coordinator as one
+//! *page* of the dataset's listing. Finding the inputs of a section reads their images anyway, so
+//! these are returned too, and the node holds them for its tasks. A section follows from its
+//! *cursor* alone, which names the file and a position, so any node can list it again. A `Locator`
+//! says where the image of one input is.
 //!
 //! | module | a position is | an input is |
 //! |---|---|---|
@@ -45,7 +47,7 @@ use crate::error::{FileError, RootError, SourceError};
 use crate::source::Source;
 use crate::store::Store;
 
-/// Members share a request if at most this many bytes lie between them.
+/// Members of a tar archive share a request if at most this many bytes lie between them.
 const GAP_BYTES_MAX: u64 = 256 << 10;
 /// Rows of a Parquet file share a request if at most this many rows lie between them.
 const GAP_ROWS_MAX: u64 = 16;
@@ -74,14 +76,15 @@ pub(crate) fn first_cursor(file: &FilePart) -> Cursor {
     ShardCursor { file: file.clone(), position: Position::START }.into()
 }
 
-/// Lists the section of a shard that begins at `cursor`. May block.
+/// Lists the inputs in the range of a shard that begins at `cursor`, as one page of the dataset's
+/// listing. May block.
 ///
 /// If the shard cannot be read, the page has an error row. Unless the content is at fault, the page
 /// also has a [`ShardFailure`], which says whether the store still serves the `witnesses` (sample
 /// files of the dataset). This distinguishes an outage from a bad shard.
 ///
 /// # Errors
-/// The root has failed, or the cursor does not point into a shard.
+/// The whole dataset is inaccessible, or the cursor does not point into a shard.
 pub fn list_shard(
     source: &Source,
     cursor: &Cursor,
@@ -108,7 +111,8 @@ pub fn list_shard(
     Ok(ShardPage { page: ListedPage { failure, ..page }, images, error: Some(error.into()) })
 }
 
-/// Returns whether `store` answers for one of the `witnesses`.
+/// Returns whether `store` answers for one of the `witnesses`, which are sample files of the
+/// dataset. A file that has changed is an answer too.
 fn reaches(store: &dyn Store, witnesses: &[Witness]) -> bool {
     witnesses.iter().any(|Witness { path, stamp, .. }| {
         let first_byte = store.read(&FilePart::whole(path.clone(), *stamp).part(0, 1));

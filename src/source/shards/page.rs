@@ -1,4 +1,10 @@
-//! Turns a section of a shard into a page.
+//! Turns a *section*, a range of a shard that was read at once, into a *page*: the list of its
+//! inputs that goes to the coordinator.
+//!
+//! Each input gets a *key*, its name in the output's `file` column, and a *locator*, which says
+//! where its image is. If the job has `--out DIR/`, the input also gets an *identity*, by which a
+//! repeated run of the job finds its row. `kept` holds the values that `--keep` copies to the
+//! output.
 
 use dlc_protocol::listing::{ByteRange, FilePart, Findings, ListedFile, ListedPage, Locator};
 use dlc_protocol::parts::{Identity, IdentityKind};
@@ -10,12 +16,12 @@ use crate::address;
 use crate::error::SourceError;
 use crate::source::Source;
 
-/// A page of a shard, with the images that were read for it.
+/// The listed inputs of one range of a shard, with the images that were read while listing them.
 #[derive(Debug)]
 pub struct ShardPage {
-    /// The page to send to the coordinator.
+    /// The page of the dataset's listing to send to the coordinator.
     pub page: ListedPage,
-    /// The encoded images of some or all of the page's inputs.
+    /// The encoded images of some or all of the listed inputs.
     pub images: Vec<(Locator, Vec<u8>)>,
     /// Why the shard could not be read.
     pub error: Option<SourceError>,

@@ -14,7 +14,8 @@ const NULL: &str = "__HIVE_DEFAULT_PARTITION__";
 pub(super) struct Partition(String);
 
 impl Partition {
-    /// Finds the innermost directory of `file` that names `column`. It may be above the root.
+    /// Finds the innermost directory of `file` that names `column`. It may be above the dataset's
+    /// own directory.
     pub(super) fn find(store: &dyn Store, file: &FilePart, column: &str) -> Option<Partition> {
         let decode = |text: &str| Some(percent_decode(text.as_bytes()).decode_utf8().ok()?.into());
         let path = store.path().join(file.path.as_path());

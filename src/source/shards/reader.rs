@@ -1,4 +1,7 @@
 //! Reads one section of an archive or a text list in few requests, and almost nothing beyond it.
+//!
+//! A *section* is a range of the file that a node reads at once. Its *budget* is the number of
+//! bytes that it should cover. It may exceed the budget to finish its last record.
 
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -11,15 +14,15 @@ use super::section::Position;
 use crate::content::ContentError;
 use crate::source::Source;
 
-/// The maximum size of a read from a bucket within a section's budget. It exceeds
+/// The maximum size of a read from a bucket within the planned range of a shard. It exceeds
 /// [`REQUEST_BYTES`], because a bucket divides each read among several connections.
 const REMOTE_REQUEST_BYTES: u64 = 32 << 20;
 const REQUEST_BYTES: u64 = 16 << 20;
-/// Beyond the budget, a request exceeds what is asked for by this much, to cover the next headers.
+/// A request to the store exceeds what is asked for by this much, to cover the next tar headers.
 const READ_AHEAD_BYTES: u64 = 16 << 10;
 
-/// A buffered reader for one section of a shard. In a compressed shard, all offsets count
-/// decompressed bytes.
+/// A buffered reader for one range of a tar archive or a text list. In a compressed shard, all
+/// offsets count decompressed bytes.
 pub(super) struct SectionReader<'a> {
     source: &'a Source,
     file: &'a FilePart,

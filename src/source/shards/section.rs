@@ -1,5 +1,8 @@
 //! The inputs of a *section*: a contiguous part of a shard that is read at once, and becomes one
 //! page of the listing.
+//!
+//! A *page* is one message to the coordinator, so its inputs and its text are limited. An input's
+//! *kept* values are the values that `--keep` copies from the dataset to the output.
 
 use dlc_protocol::kept::KeptType;
 use dlc_protocol::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
@@ -9,29 +12,32 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ShardError;
 
-/// A section ends soon after this many bytes of its shard.
+/// A section, the range of a shard that is read at once, ends soon after this many bytes.
 pub(super) const SECTION_BYTES: u64 = 64 << 20;
-/// The target number of inputs per section.
+/// The target number of inputs that are listed from a shard at once.
 pub(super) const SECTION_INPUTS: usize = 2_500;
-/// A section holds images of at most this many bytes together.
+/// The images that stay in memory from one read range of a shard have at most this many bytes
+/// together.
 pub(super) const HELD_BYTES_MAX: u64 = 256 << 20;
-/// The kept values of one input have at most this many bytes.
+/// The values that `--keep` copies for one input have at most this many bytes.
 pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
 /// A name or an address has at most this many bytes.
 pub(super) const NAME_BYTES_MAX: usize = 8 << 10;
-/// The budget of a shard's first section, which is small so that work starts soon.
+/// The target size of the first range that is read from a shard. It is small so that work starts
+/// soon.
 pub(crate) const FIRST_SECTION_BYTES: u64 = 4 << 20;
 const SECTION_BYTES_MIN: u64 = 64 << 10;
-/// The number of inputs for which a full section leaves room in its page, so that it can finish a
-/// record with several inputs.
+/// The number of inputs for which a page of the dataset's listing leaves room, so that a last
+/// record with several inputs still fits.
 pub(super) const SAMPLE_INPUTS_MAX: usize = 64;
 
-/// Where a section begins.
+/// Where a section begins. A section is a range of a shard that is read at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
     /// The byte offset in the shard, or the row number in a Parquet file.
     pub(super) offset: u64,
-    /// How many bytes of the shard the section should cover, so that it reads none in vain.
+    /// How many bytes of the shard the read from this position should cover, so that it reads none
+    /// in vain.
     pub(super) budget: u64,
     /// The number of inputs before this position.
     pub(super) records: u64,
@@ -54,7 +60,7 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// Describes an input without a true label or kept values.
+    /// Describes an input without a true label or values for `--keep`.
     pub(super) fn bare(content: Content) -> Sample {
         Sample { content, truth: None, kept: Vec::new() }
     }
@@ -66,7 +72,8 @@ pub(super) enum Content {
     Member {
         name: String,
         range: ByteRange,
-        /// The encoded image, or `None` if the section had no room for it.
+        /// The encoded image, or `None` if it was too large to stay in memory with the other
+        /// images.
         image: Option<Vec<u8>>,
     },
     Row {
@@ -85,7 +92,7 @@ pub(super) enum Content {
     Malformed { row: u64, cause: String },
 }
 
-/// What the key of an input is made from.
+/// What an input's name in the output's `file` column is made from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Name {
     Member(String),
@@ -101,21 +108,22 @@ impl Name {
     }
 }
 
-/// The inputs of one section.
+/// The inputs in one range of a shard that is read at once.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Section {
     pub(super) samples: Vec<Sample>,
-    /// The type of each kept column, or `None` if the shard lacks it. A format that has only text
-    /// leaves this empty.
+    /// The type of each column of `--keep`, or `None` if the shard lacks it. A format that has only
+    /// text leaves this empty.
     pub(super) kept_types: Vec<Option<KeptType>>,
     pub(super) skipped: Skipped,
     /// Why some of the shard after the samples is lost.
     pub(super) damage: Option<String>,
-    /// Where the next section begins, or `None` at the end of the shard.
+    /// Where the next range to read begins, or `None` at the end of the shard.
     pub(super) next: Option<Position>,
     /// Whether the shard is compressed, so that the ranges of members count decompressed bytes.
     pub(super) is_compressed: bool,
-    /// The bytes that the samples' names, labels and kept values take in a page.
+    /// The bytes that the samples' names, labels and values for `--keep` take in a page of the
+    /// dataset's listing.
     text_bytes: usize,
     pub(super) image_bytes: u64,
 }
@@ -141,6 +149,7 @@ impl Section {
             Name::Address(address) => 2 * address.len(),
         };
         let truth_bytes = sample.truth.as_ref().map_or(0, String::len);
+        // A path or an address counts twice: in the input's name, and in its location.
         self.text_bytes += 2 * path_bytes + name_bytes + truth_bytes + kept_bytes;
         self.image_bytes += sample.content.image_bytes();
         self.samples.push(sample);

@@ -1,4 +1,9 @@
 //! Checks the options of a job against its shards, before any input is listed.
+//!
+//! A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of addresses. The
+//! *selection* is the job's choice of files and columns. To *resolve* it is to fill in the column
+//! that has the inputs. *Kept* columns are the columns that `--keep` copies from the dataset to the
+//! output.
 
 use dlc_protocol::kept::{KeptColumn, KeptType};
 use dlc_protocol::listing::FilePart;
@@ -13,13 +18,15 @@ use crate::error::{RootError, SourceError};
 use crate::progress::record_progress;
 use crate::source::Source;
 
-/// The survey gives up after this many unusable shards. Empty shards do not count.
+/// The detection of a dataset's columns gives up after this many unusable shards. Empty shards do
+/// not count.
 const SURVEYED_SHARDS_MAX: usize = 8;
-/// A kept column that the first readable shard lacks is looked for in at most this many shards.
+/// A column of `--keep` that the first readable shard lacks is looked for in at most this many
+/// shards.
 const SEARCHED_SHARDS_MAX: usize = 256;
 
 /// Chooses the column of the inputs from the first of the `shards` that can be read, and checks
-/// that the kept columns exist.
+/// that the columns of `--keep` exist.
 ///
 /// # Errors
 /// The input column is ambiguous, or no examined shard has a requested column.
@@ -49,7 +56,7 @@ pub(crate) fn resolve_selection(
                 return unknown.map_or(Ok(resolved), |(_, cause)| Err(refuse(cause)));
             }
             Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
-            // The file may be an empty part with only a header. A later shard can resolve the
+            // The file may be an empty shard with only a header. A later shard can resolve the
             // ambiguity.
             Err(ShardError::Content(cause @ ContentError::AmbiguousHeader)) => {
                 header_error.get_or_insert(refuse(cause));
@@ -115,6 +122,7 @@ fn search(
         match resolve(source, file, selection) {
             Ok((_, own)) => lacking.retain(|(name, _)| own.iter().any(|(other, _)| other == name)),
             Err(ShardError::Read(SourceError::Root(error))) => return Err(error),
+            // An unreadable shard gets its error row when it is listed.
             Err(_) => {}
         }
     }

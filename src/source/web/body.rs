@@ -56,6 +56,7 @@ impl Body {
         body.bytes.shrink_to_fit();
         // The content type is no evidence, because many servers get it wrong.
         match body.bytes.trim_ascii_start() {
+            // The body is empty, or begins like HTML or XML.
             [] | [b'<', b'!' | b'?' | b'a'..=b'z' | b'A'..=b'Z', ..] => Err(WebError::NotAnImage),
             _ => Ok(body),
         }

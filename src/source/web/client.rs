@@ -1,4 +1,5 @@
-//! Makes single requests, to the URLs that the node's shares allow.
+//! Makes single requests, to the URLs that the node's *shares* allow: the URL prefixes of
+//! `--share`, or all public addresses.
 
 use std::time::{Duration, Instant};
 
@@ -27,8 +28,8 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(30);
 /// The size of a connection's input and output buffers. All headers of a message must fit.
 const BUFFER_BYTES: usize = 64 << 10;
-/// The size of the connection pool, which is small on purpose. A list may have thousands of hosts,
-/// most of which get a single request. For each request, ureq compares the hosts of all idle
+/// The size of the connection pool, which is small on purpose. A list of URLs may have thousands of
+/// hosts, most of which get a single request. For each request, ureq compares the hosts of all idle
 /// connections with each other.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 const USER_AGENT: &str = concat!("dlc/", env!("CARGO_PKG_VERSION"));
@@ -148,7 +149,8 @@ impl WebClient {
         }
     }
 
-    /// Returns which addresses the host of `target` may resolve to. Fails if the URL is not shared.
+    /// Returns which addresses the host of `target` may resolve to. Fails if no `--share` covers
+    /// the URL.
     fn scope(&self, target: &Target) -> Result<Scope, WebError> {
         let shares = Vec::from_iter(self.shares.iter().filter(|share| share.contains(&target.url)));
         if shares.is_empty() {

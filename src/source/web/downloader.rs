@@ -1,4 +1,4 @@
-//! The threads that make the look-ups and the requests of a [`Schedule`].
+//! The threads that make the DNS look-ups and the HTTP requests of a [`Schedule`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 pub struct Downloader(Arc<Pool>);
 
 struct Pool {
-    /// The HTTP client, or `None` if no URL is shared.
+    /// The HTTP client, or `None` if the node may fetch no URL.
     client: Option<Arc<WebClient>>,
     state: Mutex<State>,
     has_work: Condvar,
@@ -61,7 +61,8 @@ impl Downloader {
         Downloader(Arc::new(Pool { client, state, has_work: Condvar::new() }))
     }
 
-    /// Starts and drops downloads as `order` says, and reports on them.
+    /// Starts the downloads that `order` adds, drops the job's downloads that it no longer names,
+    /// and reports the state of each input.
     pub fn follow(&self, order: &DownloadOrder) -> DownloadReport {
         let mut state = self.0.state.lock();
         let report = state.schedule.follow(Instant::now(), order);
@@ -80,7 +81,7 @@ impl Downloader {
         self.0.state.lock().schedule.result(job, index, url)
     }
 
-    /// Gives a thread to each look-up and each request that may start.
+    /// Gives a thread to each DNS look-up and each request that may start.
     fn dispatch(&self, state: &mut State) {
         while let Some(work) = state.schedule.start(Instant::now()) {
             state.queued.push_back(work);

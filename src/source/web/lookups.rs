@@ -14,13 +14,14 @@ use super::pacing::{BACKOFF_TIME, GIVEN_UP_TIME};
 use super::resolver::CACHE_TIME;
 use super::target::Target;
 
-/// The most look-ups in flight, not counting slow look-ups that have given up their slot.
+/// The most look-ups in flight, not counting slow look-ups that were set aside to let others start.
 const SLOTS: usize = 16;
-/// A look-up keeps its slot for at least this long.
+/// A running DNS look-up counts toward the concurrency limit for at least this long.
 const SLOT_TIME_MIN: Duration = Duration::from_secs(1);
-/// One slot is taken from a slow look-up in each such interval.
+/// In each such interval, one slow DNS look-up stops counting toward the concurrency limit.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
-/// Each late answer postpones the next release by this much, up to [`PAUSE_MAX`] from now.
+/// Each late DNS answer postpones the next release of a slow look-up's concurrency slot by this
+/// much, up to [`PAUSE_MAX`] from now.
 const LATE_ANSWER_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How often a name is looked up before its host is given up.
@@ -31,7 +32,8 @@ const RESOLVED_TIME: Duration = CACHE_TIME.saturating_sub(Duration::from_secs(10
 
 /// A queued or running DNS lookup.
 pub(super) struct NameLookup {
-    /// A URL of the host. Its share and its proxy decide whether this node needs the addresses.
+    /// A URL of the host. The `--share` that covers it and its proxy decide whether this node needs
+    /// the addresses.
     pub(super) target: Target,
     pub(super) origin: String,
     failures: u32,
@@ -52,7 +54,7 @@ struct Slot {
     taken: Instant,
 }
 
-/// The look-ups of one node. A host is named by its origin.
+/// The look-ups of one node. A host is named by its origin: the scheme, host and port.
 #[derive(Default)]
 pub(super) struct Lookups {
     names: HashMap<String, Name>,

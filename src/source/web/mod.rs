@@ -1,8 +1,8 @@
-//! Downloads the URLs of a list.
+//! Downloads the URLs in a dataset that is a list of images.
 //!
 //! A list may come from anywhere, so each URL and each redirect must be shared: it is below a
-//! prefix that the node's owner has named, or all public addresses are shared, as on a private
-//! node.
+//! prefix that the node's owner has named with `--share`, or all public addresses are shared, as on
+//! the temporary node that `dlc infer` starts if no cluster runs.
 //!
 //! The [`Downloader`] has the threads. Its `schedule`, the `pacing` of each host and the `lookups`
 //! of their names decide what the threads do, and the `client` makes one request.

@@ -1,4 +1,5 @@
-//! Decides when one host gets its next request, and when it is given up.
+//! Decides when one host gets its next request, and when it is *given up*, so that its URLs fail
+//! without a request.
 //!
 //! The number of concurrent requests follows AIMD. A host that asks for a pause, or fails for many
 //! URLs in a row, gets exponential back-off, with a single request after each pause.
@@ -15,7 +16,8 @@ const CONNECTIONS_MAX: usize = 64;
 const STUCK_AGE: Duration = Duration::from_secs(3);
 /// Back-off begins when this many URLs in a row have failed.
 const FAILURES_MAX: u32 = 8;
-/// A host is given up when this many URLs in a row have timed out, which takes three deadlines.
+/// A host is given up when this many URLs in a row have timed out, which takes three rounds of up
+/// to 16 concurrent requests.
 const TIMEOUTS_MAX: u32 = 33;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
@@ -151,6 +153,7 @@ impl Pacing {
                 }
             }
             _ => {
+                // Any other result, even an error such as 404, counts as an answer of the host.
                 self.newest_answered = self.newest_answered.max(Some(started));
                 self.window = WINDOW_MAX.min(self.window + 1.0 / self.window);
                 self.streak = FailureStreak::default();

@@ -3,7 +3,7 @@
 //!
 //! A URL waits in the queue of its host, and takes a thread only for a request. A redirect moves it
 //! to the queue of the next host. While the name of a host is looked up, its URLs wait apart, and
-//! their time does not run.
+//! the wait does not count toward their time limits.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -47,7 +47,7 @@ struct JobEntries {
     memory: MemoryUse,
 }
 
-/// The progress of an entry that is not settled.
+/// The progress of a URL that is neither downloaded nor finally failed.
 pub(super) struct Download {
     job: JobId,
     index: u32,
@@ -169,8 +169,8 @@ impl Schedule {
         self.entry(job, index, address)?.result.clone()
     }
 
-    /// Returns the entry of an input. The address is compared too, because `rebuild` may reuse the
-    /// id of a job.
+    /// Returns the entry of an input. The address is compared too, because a cluster that was
+    /// restored with the command `rebuild` may reuse the id of a job.
     fn entry(&mut self, job: JobId, index: u32, address: &str) -> Option<&mut Entry> {
         self.jobs.get_mut(&job)?.entries.get_mut(&index).filter(|entry| *entry.address == *address)
     }

@@ -7,12 +7,12 @@ use url::{Origin, Url};
 pub(crate) enum UrlShare {
     /// The URLs with this scheme whose hosts have only public addresses.
     Public(String),
-    /// The URLs with one scheme, host and port whose paths begin with the same names.
+    /// The URLs with one scheme, host and port whose paths begin with the same segments.
     Prefix { origin: Origin, names: Vec<Vec<u8>> },
 }
 
 impl UrlShare {
-    /// Returns the shares of a private node.
+    /// Returns the permission to fetch any public URL, which the temporary node of `dlc infer` has.
     pub(crate) fn all_public() -> Vec<UrlShare> {
         vec![UrlShare::Public("http".into()), UrlShare::Public("https".into())]
     }
@@ -46,7 +46,7 @@ impl UrlShare {
     }
 }
 
-/// Returns the decoded names of a path, or `None` if a server could interpret a name as `..`.
+/// Returns the decoded segments of a path, or `None` if a server could interpret a name as `..`.
 /// Parsing has already resolved `..` and `%2e%2e`, but not `..%2f`, `..;` or `%252e%252e`.
 fn names(url: &Url) -> Option<Vec<Vec<u8>>> {
     let mut names = Vec::new();

@@ -14,7 +14,7 @@ const REDIRECTS_MAX: usize = 10;
 /// refuse them.
 const UNSAFE: &AsciiSet = &CONTROLS.add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
-/// What to request next for one entry of a list.
+/// What to request next for one image: its URL in the dataset, or the target of a redirect.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) url: Url,

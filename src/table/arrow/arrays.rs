@@ -1,4 +1,5 @@
-//! Builds Arrow arrays from values, which may have been read with narrower types.
+//! Builds Arrow arrays from values, which may have narrower types than their column, because the
+//! shards of a dataset can differ in their types.
 
 use arrow_buffer::{BooleanBuffer, Buffer, NullBuffer, NullBufferBuilder, OffsetBuffer, i256};
 use arrow_data::ArrayData;
@@ -17,6 +18,7 @@ pub(crate) fn build(data_type: &DataType, values: &[&Value]) -> Result<ArrayData
     let nulls = NullBuffer::from_iter(values.iter().map(|value| !matches!(value, Value::Null)));
     let array = ArrayData::builder(data_type.clone()).len(values.len()).nulls(Some(nulls));
     let array = match data_type {
+        // Parquet has no struct without fields, so such a struct is stored as a null.
         DataType::Null => {
             convert(data_type, values, |value| {
                 (*value == Value::Fields(Vec::new())).then_some(())

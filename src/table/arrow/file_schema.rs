@@ -1,4 +1,8 @@
 //! The columns of a Parquet file, with the types that pyarrow gives them.
+//!
+//! A `KeptType` is dlc's own description of a type that `--keep` can copy to an output table. A
+//! column's *stored* type comes from the Parquet schema, and its *declared* type from the Arrow
+//! schema in the file's metadata.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! Takes values out of the arrays that are read with a [`FileSchema`](crate::FileSchema).
+//!
+//! *Kept* columns are the columns that `--keep` copies from the dataset to the output.
 
 use arrow_array::Array;
 use arrow_array::cast::AsArray as _;
@@ -9,7 +11,8 @@ use super::fields::kept_unit;
 use crate::record::{Floats, Value};
 use crate::schema::ColumnType;
 
-/// Returns the kept value in this `row` of `array`, or `None` if its type cannot be kept.
+/// Returns the value in this `row` of `array`, or `None` if `--keep` cannot copy its type to an
+/// output table.
 pub fn kept_value(array: &dyn Array, row: usize) -> Option<Value> {
     Some(match array.data_type() {
         DataType::Null => Value::Null,
@@ -69,7 +72,7 @@ fn nested_value(array: &dyn Array, row: usize) -> Option<Value> {
     fields.collect::<Option<_>>().map(Value::Fields)
 }
 
-/// Returns the value of a postprocessor's column, or `None` if `array` has another type.
+/// Returns the value of a column of model results, or `None` if `array` has another type.
 pub(crate) fn result_value(kind: &ColumnType, array: &dyn Array, row: usize) -> Option<Value> {
     match (kind, array.data_type()) {
         _ if array.is_null(row) => Some(Value::Null),

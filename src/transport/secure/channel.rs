@@ -148,6 +148,7 @@ impl Channel {
     ) -> Result<Channel, WireError> {
         let deadline = Instant::now() + timeout;
         let refused = || WireError::KeyRefused(keyring.path().into());
+        // A process connects with its first key, but accepts any of its keys.
         let key = keyring.keys()[0].clone();
         let mut noise = builder(&key).build_initiator().expect("the builder is complete");
         let mut message = [0; HANDSHAKE_BYTES];

@@ -1,5 +1,4 @@
-//! Encryption and authentication: only processes that have the cluster key can communicate
-//! (guarantee P12).
+//! Encryption and authentication: only processes that have the cluster key can communicate.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -1,5 +1,8 @@
 //! A background thread that reports what a busy or blocked command cannot: its progress, if there
 //! is no terminal to draw a bar on, and file accesses that do not return.
+//!
+//! A *parent* program, such as the Python package, runs `dlc` as a subprocess, and gets the
+//! progress as JSON.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -126,8 +129,8 @@ pub fn watch(path: &Path) -> WatchGuard {
     WatchGuard(id)
 }
 
-/// Blocks until an access under [`watch`] has taken a second. Cooperative cancellation cannot end a
-/// command that is stuck there.
+/// Blocks until a file access under [`watch`] has taken a second. Cooperative cancellation cannot
+/// end a command that is stuck there.
 pub fn wait_for_stall() {
     while !ACCESSES.lock().values().any(|access| access.started.elapsed() >= TICK) {
         std::thread::sleep(TICK / 10);

@@ -1,5 +1,8 @@
 //! Lists the blobs at startup, from their directory entries alone.
 //!
+//! A *blob* is the immutable content of one version of an SDFS file. The blobs are spread over
+//! subdirectories, the *shards*.
+//!
 //! Opening each file would cost one random read per blob, which is minutes for a million of them.
 
 use std::fs::{self, DirEntry};

@@ -1,4 +1,7 @@
 //! Hashes the contents of a checkpoint, regardless of how its files are formatted and sharded.
+//!
+//! The digests are part of the model's identity, which a result table stores so that a rerun can
+//! tell whether the model has changed. Each named digest in it is called an aspect.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,8 +19,8 @@ use crate::identity::digest_of;
 /// The size limit for normalizing a JSON file before it is hashed, enough for a tokenizer. A larger
 /// file is hashed byte for byte.
 const JSON_BYTES_MAX: u64 = 100_000_000;
-/// Settings that are not part of a model's identity. Settings that begin with an underscore are
-/// ignored too.
+/// Settings that are left out when a checkpoint's configuration is hashed. Settings that begin with
+/// an underscore are ignored too.
 const IGNORED_SETTINGS: [&str; 11] = [
     // Where and by what the files were saved.
     "name_or_path",
@@ -36,8 +39,8 @@ const IGNORED_SETTINGS: [&str; 11] = [
 ];
 
 impl Checkpoint {
-    /// Returns the part of the model's identity that its manifest does not capture: the digests of
-    /// its weights, configuration, adapters and tokenizer.
+    /// Returns the digests of the checkpoint's weights, configuration, adapters and tokenizer. With
+    /// the model's manifest, they let a rerun tell whether the model has changed.
     pub(crate) fn identity(&self) -> Result<ModelIdentity, ExportError> {
         let mut contents: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
         for (name, path) in &self.files {

@@ -1,5 +1,5 @@
-//! Recognizes the library that has saved a checkpoint, and refuses what its configuration rules
-//! out.
+//! Recognizes the library that has saved a checkpoint, and refuses a checkpoint whose configuration
+//! shows that dlc cannot export it to ONNX.
 
 use serde_json::Value;
 
@@ -9,8 +9,8 @@ use crate::file_names::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES, OPEN_CLIP_CONFIG, OPEN_CLIP_WEIGHTS, WEIGHTS,
 };
 
-/// These classes predict masks with their classes, from which the exporter makes a semantic
-/// segmentation.
+/// The transformers model classes that predict labeled masks, from which the exporter makes a
+/// semantic segmentation.
 const MASK_CLASSIFIERS: [&str; 2] =
     ["MaskFormerForInstanceSegmentation", "Mask2FormerForUniversalSegmentation"];
 
@@ -121,6 +121,8 @@ fn check_transformers(
     if config["transformers_weights"].as_str().is_some_and(|name| name != WEIGHTS[0]) {
         return Err(invalid(CONFIG_FILES[0], "`transformers_weights` names another file"));
     }
+    // timm has no task classes, and keeps its preprocessing in `config.json`, so the remaining
+    // checks do not apply.
     let is_timm = config["architecture"].is_string();
     if is_timm {
         return Ok(());

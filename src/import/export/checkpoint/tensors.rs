@@ -1,8 +1,8 @@
 //! Reads the tensors of an untrusted safetensors file.
 //!
 //! Such a file has the length of a JSON header, that header, and then the data of the tensors. The
-//! crate `safetensors` needs the whole file in memory, although a graph may use only a quarter of
-//! it.
+//! crate `safetensors` needs the whole file in memory, although dlc may need only a part of it,
+//! such as the image tower.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,7 +1,8 @@
 //! Finds the other models that a checkpoint names as its text tower, image tower or backbone.
 //!
-//! Their weights are in the checkpoint, but the libraries read their `config.json`. The exporter
-//! gets only those files, and not the user's whole cache, which has private models.
+//! Their weights are in the checkpoint, but the libraries read their `config.json`. The sandboxed
+//! Python process that exports the checkpoint to ONNX gets only those files, and not the user's
+//! whole cache, which has private models.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +25,8 @@ const SETTINGS: [(&str, &str); 5] = [
 /// How timm marks a name that is not one of its architectures.
 const TIMM_PREFIXES: [&str; 3] = ["hf-hub:", "hf_hub:", "local-dir:"];
 
-/// Where the configuration of another model is.
+/// The location of the `config.json` of a model that a checkpoint names as its text tower, image
+/// tower or backbone.
 pub(super) enum Tower {
     Cached(CachedSnapshot),
     /// The canonical path of a local `config.json`.

@@ -1,4 +1,5 @@
-//! Reads the labels and the task of a checkpoint. Fine-tuning may change both.
+//! Reads the labels and the task of a checkpoint. Fine-tuning may change both. This is for
+//! checkpoints that skip the Python exporter, because their ONNX graph ships with dlc.
 //!
 //! The results must equal the exporter's, which come from `labels_of` and `classifier_settings` in
 //! `dlc_export`. Each function returns `None` for anything unusual, which leaves it to the

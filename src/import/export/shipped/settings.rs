@@ -1,7 +1,11 @@
 //! Compares the settings of a checkpoint with the settings of a shipped graph.
 //!
-//! This module knows no library. `dlc_export/shipping/settings.py` has asked the library which
-//! settings are defaults, and which spellings mean the same.
+//! This module knows nothing about the settings' meaning in transformers or timm.
+//! `dlc_export/shipping/settings.py` has asked the library which settings are defaults, and which
+//! spellings mean the same.
+//!
+//! A shipped graph is the ONNX graph of a popular model, without weights, that is embedded in dlc
+//! so that the model needs no Python.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +15,10 @@ use serde_json::Value;
 /// The settings by which transformers and timm choose the code of a model.
 const FAMILY_SETTINGS: [&str; 3] = ["model_type", "architectures", "architecture"];
 
-/// The rule of each known setting in a JSON object.
+/// The values that a checkpoint's configuration may have for each setting, by name.
 pub(super) type Rules = BTreeMap<String, Rule>;
 
-/// What a checkpoint may have for one setting.
+/// What a checkpoint may have for one setting, if it is to use an ONNX graph that ships with dlc.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Rule {
@@ -31,7 +35,8 @@ pub(super) enum Rule {
     },
 }
 
-/// Returns whether `config` names the same kind of model, whatever its other settings are.
+/// Returns whether `config` names the same model architecture as `rules`, whatever its other
+/// settings are.
 pub(super) fn is_same_family(rules: &Rules, config: &Value) -> bool {
     FAMILY_SETTINGS.iter().all(|name| compare_setting(rules, name, config.get(name)).is_ok())
 }

@@ -8,7 +8,8 @@ use dlc_table::{ColumnType, Record, Schema, Value};
 use super::Detection;
 use super::bounds::clip;
 
-/// Returns a struct of the second model's columns and `error`.
+/// Returns the type of a box's field `crop`: a struct with the columns of the `--each-box` model,
+/// and `error`.
 pub(super) fn field_type(schema: Schema) -> ColumnType {
     let columns = schema.columns.into_iter().map(|column| (column.name, column.kind));
     let fields = columns.chain([("error".into(), ColumnType::Text)]);
@@ -27,7 +28,8 @@ impl Detection {
         Geometry { left, top, width, height }
     }
 
-    /// Records the `outcome` of a second model whose rows have this `schema`.
+    /// Stores the result or the error of the `--each-box` model for this box. `schema` has that
+    /// model's columns.
     pub fn set_crop(&mut self, schema: &Schema, outcome: &Outcome) {
         let (record, error) = match Record::decode(outcome) {
             Ok(record) => (record, Value::Null),
@@ -37,7 +39,8 @@ impl Detection {
         self.crop = Some(Value::Struct(values.chain([error]).collect()));
     }
 
-    /// Returns the second model's best label and its confidence, if that is a classifier.
+    /// Returns the best label and its confidence from the model that `--each-box` has run on this
+    /// box, if that model is a classifier.
     pub fn crop_prediction(&self) -> Option<(&str, f32)> {
         let Some(Value::Struct(fields)) = &self.crop else { return None };
         match &fields[..] {

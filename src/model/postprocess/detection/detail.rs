@@ -15,7 +15,8 @@ const KEYPOINT_RADIUS: f32 = 0.008;
 /// The minimum confidence of a drawn keypoint. A less confident keypoint is probably occluded.
 const DRAWN_CONFIDENCE_MIN: f32 = 0.5;
 
-/// The value of a [`BoxField`]. Coordinates are pixels of the upright, full-size image.
+/// The mask, the keypoints or the rotated corners of a detected object. Coordinates are pixels of
+/// the upright, full-size image.
 #[derive(Clone, Debug, PartialEq)]
 pub enum BoxDetail {
     /// The `counts` of COCO's compressed run-length encoding, for the size of the whole image.

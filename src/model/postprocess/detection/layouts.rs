@@ -1,4 +1,8 @@
 //! Reads the candidates for boxes from the outputs of each [`Layout`].
+//!
+//! A layout is the output format of one family of detectors. A head is what a YOLO model appends to
+//! each box: mask coefficients, keypoints or an angle. The model is untrusted, so the work on each
+//! image is charged to a budget of bytes and of steps, where a step is about one comparison.
 
 use ndarray::{Array2, Array3, ArrayView1, ArrayView2, s};
 
@@ -29,7 +33,8 @@ pub(super) struct Candidate {
 pub(super) struct Proposals {
     /// The boxes above the confidence threshold, most confident first.
     pub(super) candidates: Vec<Candidate>,
-    /// The values of the [`YoloHead`], `[rows, values]`. Without a head, there are no columns.
+    /// The mask coefficients, keypoints or angle that a [`YoloHead`] appends to each box,
+    /// `[rows, values]`. Without a head, there are no columns.
     appended: Array2<f32>,
     /// The mask prototypes, `[count, height, width]`. The array is empty unless the head is
     /// [`YoloHead::Segment`].
@@ -125,6 +130,7 @@ impl Outputs<'_> {
                 }
             }
             Layout::EndToEnd | Layout::UltralyticsDetr | Layout::Torchvision | Layout::DFine => {
+                // Each row has four coordinates, a confidence and a class.
                 self.check_columns(boxes, 6)?;
                 for (row, found) in boxes.outer_iter().enumerate() {
                     // Exporters fill the unused rows with zeros, or with the invalid class -1.
@@ -165,8 +171,9 @@ impl Outputs<'_> {
         matrix.map_err(|_| OutputError::Shape { name, shape, expected: "a smaller one".into() })
     }
 
-    /// Joins the three outputs of torchvision into the matrix of an end-to-end export. It ignores
-    /// their shapes, in which a single box looks like a batch of one.
+    /// Joins the three outputs of torchvision into one matrix, whose rows have four coordinates, a
+    /// confidence and a class. It ignores their shapes, in which a single box looks like a batch of
+    /// one.
     fn join_lists(&mut self) -> Result<Array2<f32>, OutputError> {
         let mut values = |role| {
             let name = self.name(role)?.to_string();

@@ -8,6 +8,10 @@
 //!
 //! A mask has the pixels within its box whose logits are positive. It is encoded column by column,
 //! so the memory does not grow with the image's area.
+//!
+//! A `Plan` describes how the image was resized, cropped and padded for the model. The model is
+//! untrusted, so the work on each image is charged to a budget of bytes and of steps, where a step
+//! is about one comparison.
 
 use std::ops::Range;
 
@@ -23,8 +27,8 @@ use crate::postprocess::budget::Budget;
 const REFINEMENT_MAX: usize = 4;
 /// The distance, in cells, within which an image edge counts as lying on a border between cells.
 const EDGE_TOLERANCE: f64 = 0.01;
-/// The further steps for the masks of one image. They suffice for 300 masks that each cover all of
-/// a 50-megapixel image, with an input of 1,280 pixels.
+/// The extra computation that the masks of one image may take, in elementary steps. It suffices for
+/// 300 masks that each cover all of a 50-megapixel image, with an input of 1,280 pixels.
 const MASK_STEPS: usize = 1 << 32;
 /// The memory that is charged per byte of an encoded mask. The string grows by doubling, and is
 /// copied into the row.
@@ -105,7 +109,7 @@ impl<'a> MaskDecoder<'a> {
     /// Prepares the interpolation from `prototypes`, `[count, height, width]`, to `image`.
     ///
     /// # Errors
-    /// The prototypes are too large for the budget.
+    /// The prototypes are too large for the memory limit per image.
     pub(super) fn new(
         prototypes: &'a Array3<f32>,
         plan: &Plan,
@@ -137,7 +141,7 @@ impl<'a> MaskDecoder<'a> {
     /// `bounds` is the mask's box in pixels of the image.
     ///
     /// # Errors
-    /// The masks of the image have used up their budget.
+    /// The masks of the image exceed the limit on computation or memory.
     pub(super) fn decode(
         &self,
         coefficients: ArrayView1<f32>,

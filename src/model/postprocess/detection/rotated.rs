@@ -1,4 +1,6 @@
 //! The geometry of rotated boxes.
+//!
+//! A `Plan` describes how the image was resized, cropped and padded for the model.
 
 use dlc_image::Plan;
 
@@ -39,8 +41,9 @@ impl RotatedBox {
             // The model has seen a distorted image, so its rectangle is a parallelogram here.
             return self.corners().map(|corner| plan.to_image(corner));
         }
-        // Rounded sides give the two axes slightly different scales. Like Ultralytics, we keep the
-        // angle, so that the box remains a rectangle.
+        // The resized image's sides are rounded to whole pixels, which gives the two axes slightly
+        // different scales. Like Ultralytics, we keep the angle, so that the box remains a
+        // rectangle.
         let [scale_x, scale_y] = plan.scales().map(|scale| scale as f32);
         let size = [self.size[0] * scale_x, self.size[1] * scale_y];
         RotatedBox { center: plan.to_image(self.center), size, ..self }.corners()

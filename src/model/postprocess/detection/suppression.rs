@@ -1,4 +1,7 @@
 //! Non-maximum suppression (NMS), which drops each box that overlaps a more confident box too much.
+//!
+//! The model is untrusted, so the work on each image is charged to a budget of bytes and of steps,
+//! where a step is about one comparison.
 
 use super::bounds::iou;
 use super::layouts::{Candidate, Proposals};
@@ -12,7 +15,8 @@ const CANDIDATES_MAX: usize = 30_000;
 /// The cost of computing the overlap of two rotated boxes, in comparisons of axis-aligned boxes.
 const STEPS_PER_ROTATED_OVERLAP: usize = 4;
 
-/// Returns the candidates that become the boxes of a row, the most confident candidate first.
+/// Returns the boxes that remain after any non-maximum suppression and the detector's limit on
+/// their number, most confident first.
 pub(super) fn select(
     proposals: &Proposals,
     detector: &Detector,

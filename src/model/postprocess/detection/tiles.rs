@@ -2,6 +2,9 @@
 //!
 //! Both follow the defaults of `get_sliced_prediction` in SAHI 0.12 (Akyon et al., "Slicing Aided
 //! Hyper Inference and Fine-tuning for Small Object Detection", 2022).
+//!
+//! The model is untrusted, so the work on each image is charged to a budget of bytes and of steps,
+//! where a step is about one comparison.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +25,9 @@ const MERGING_THRESHOLD_MIN: f32 = 0.1;
 const INDEX_CELLS: u32 = 64;
 /// The memory of one cell of a [`BoxIndex`], apart from its boxes, in bytes.
 const CELL_BYTES: usize = 256;
-/// The steps that each kept box is granted for comparisons with its neighbors. A detector returns
-/// at most a few hundred boxes per tile, and a box touches up to four cells.
+/// The number of comparisons that each box of the merged result adds to the image's limit on
+/// computation. A detector returns at most a few hundred boxes per tile, and a box touches up to
+/// four cells.
 const STEPS_PER_BOX: usize = 4_096;
 /// The cost of computing the overlap of two boxes, in tests of whether two boxes touch.
 const STEPS_PER_OVERLAP: usize = 16;
@@ -137,7 +141,8 @@ struct BoxIndex<'a> {
     cells: BTreeMap<Cell<'a>, Vec<IndexedBox>>,
 }
 
-/// The rank and the bounds of a box that touches a cell. The bounds are copied for cache locality.
+/// The rank by confidence and the bounds of a box that touches a cell. The bounds are copied for
+/// cache locality.
 type IndexedBox = (usize, [f32; 4]);
 
 impl<'a> BoxIndex<'a> {

@@ -1,4 +1,5 @@
-//! Draws the map of a row on a thumbnail of its image. `dlc.show` has the same colors.
+//! Draws the mask or the depth map of a result row on a thumbnail of its image. `dlc.show` has the
+//! same colors.
 
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
@@ -24,7 +25,7 @@ const CHECKER_SIDE: u32 = 12;
 /// recent hues.
 const GOLDEN_ANGLE: f64 = 137.508;
 
-/// Returns the CSS color of the class that a page shows after `index` other classes. The first
+/// Returns the CSS color of the class that a web page shows after `index` other classes. The first
 /// colors are light, and the later ones are saturated. `gallery.js` and `dlc.show` have the same
 /// sequence.
 pub fn class_color(index: usize) -> String {
@@ -33,6 +34,7 @@ pub fn class_color(index: usize) -> String {
         None => format!(
             "hsl({:.1}, 100%, {}%)",
             index as f64 * GOLDEN_ANGLE % 360.0,
+            // The lightness alternates, so that successive classes differ more.
             42 + index % 2 * 16
         ),
     }
@@ -66,8 +68,8 @@ pub fn legend(outcome: &Outcome) -> Vec<Area> {
     legend
 }
 
-/// Draws the map of a row of the task `kind` on the JPEG `thumbnail`. Returns the thumbnail
-/// unchanged if the row has no map.
+/// Draws the mask or the depth map in a row of the task `kind` on the JPEG `thumbnail`. Returns the
+/// thumbnail unchanged if the row has no map.
 pub fn draw(kind: OutputKind, outcome: &Outcome, thumbnail: Vec<u8>) -> Vec<u8> {
     let record = Record::decode(outcome).unwrap_or_default();
     let Some(map) = map_of(&record) else { return thumbnail };

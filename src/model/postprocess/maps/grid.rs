@@ -2,6 +2,9 @@
 //!
 //! This is PyTorch's `interpolate(mode="bilinear", align_corners=False)`, on the planes without
 //! their padding.
+//!
+//! The model is untrusted, so the work on each image is charged to a budget of bytes and of steps,
+//! where a step is about one comparison.
 
 use std::ops::Range;
 
@@ -38,6 +41,7 @@ pub(super) fn arrange(
     };
     let mut planes = Array3::from_shape_vec(shape, values).ok()?;
     let [first, second, third] = shape;
+    // The output is channels-last if only its first two axes have a fitting aspect ratio.
     if first > 1
         && distortion(second, third) > ROUNDING_FACTOR
         && distortion(first, second) <= ROUNDING_FACTOR
@@ -165,7 +169,8 @@ pub(super) struct Contenders<'a> {
     upper_line: Option<usize>,
     /// For each column, the classes that may win, with their upper and their lower corners.
     cells: Vec<Vec<Contender>>,
-    /// The capacity of `cells` for which the budget has paid. Each line uses that memory again.
+    /// The capacity of `cells` that has already been counted against the image's memory limit. Each
+    /// line uses that memory again.
     paid_capacity: usize,
 }
 

@@ -1,6 +1,6 @@
 """Downloads all pinned files (libraries, weights and datasets) into the user's cache.
 
-`make` runs this package, and so does a node of the wheel when it first needs one of them. It uses
+`make` runs this package, and a node that pip has installed runs it when it needs a file. It uses
 only the standard library and pip, and runs on Python 3.8.
 
 | module | purpose |
@@ -13,13 +13,15 @@ only the standard library and pip, and runs on Python 3.8.
 | `datasets` | the inputs of the demo and the tests |
 
 The models that users name are not pinned, and need no Python: see src/import/hub.rs.
+
+A *component* is a directory of files that are installed together, such as libtorch or MNIST.
 """
 
 import sys
 
 
 class FetchError(Exception):
-    """A component cannot be installed. The message is one line that says why, and what to do."""
+    """A download cannot be installed. The message is one line that says why, and what to do."""
 
 
 def report(text: str) -> None:

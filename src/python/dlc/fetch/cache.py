@@ -1,4 +1,4 @@
-"""Installs components in the user's cache.
+"""Installs components (a library, a model's weights or a dataset) in the user's cache.
 
 A component is built in a temporary directory, compared with its pinned digest, and then renamed, so
 an interrupted run leaves no partial installation. It is hashed again whenever one of its files has
@@ -26,7 +26,7 @@ _REMEDY = "set XDG_CACHE_HOME to the absolute path of a writable directory"
 
 @dataclass(frozen=True)
 class Component:
-    """A directory of files that belong together."""
+    """A library, a model's weights or a dataset, which is installed as one directory."""
 
     name: str
     # The digest of its files, as `digest_of_tree` computes it.

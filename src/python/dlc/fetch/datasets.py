@@ -1,4 +1,8 @@
-"""The inputs of the demo and the tests. `data/fetch.sh` copies them into a clone."""
+"""The inputs of the demo and the tests. `data/fetch.sh` copies them into a clone.
+
+Each `Component` is one directory in the user's cache. Its `digest` covers the installed files, and
+its `megabytes` are the disk space that the installation needs at its peak.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +29,17 @@ _MNIST_MEGABYTES = {
 _FLOWERS = WebFile(
     "the flowers",
     "https://storage.googleapis.com/download.tensorflow.org/example_images/flower_photos.tgz",
-    229,
-    "4c54ace7911aaffe13a365c34f650e71dd5bf1be0a58b464e5a7183e3e595d9c",
-    "set FLOWERS to a directory of your own photographs",
+    megabytes=229,
+    digest="4c54ace7911aaffe13a365c34f650e71dd5bf1be0a58b464e5a7183e3e595d9c",
+    remedy="set FLOWERS to a directory of your own photographs",
 )
 _SCIKIT_IMAGE = Wheel(
     "scikit-image==0.26.0",
     "manylinux_2_28_x86_64",
-    14,
-    "74aa5518ccea28121f57a95374581d3b979839adc25bb03f289b1bc9b99c58af",
+    megabytes=14,
+    digest="74aa5518ccea28121f57a95374581d3b979839adc25bb03f289b1bc9b99c58af",
 )
+# The accessibility checker with which the tests examine web pages.
 _AXE = NpmPackage(
     "axe-core", "4.14.1", "e6b0ce02b84d892e2e33e403485e7f3d6c29e2be6df65daf44d89ba564139745"
 )
@@ -77,25 +82,28 @@ def _build_axe(directory: Path, downloads: Path) -> None:
 ALL = [
     Component(
         "mnist",
-        "474311efcf1fd213e64768801dc6195673bffb8385179d6c55cd8748b9e2e8ca",
-        100,
-        _build_mnist,
+        digest="474311efcf1fd213e64768801dc6195673bffb8385179d6c55cd8748b9e2e8ca",
+        megabytes=100,
+        build=_build_mnist,
         locate=lambda cache: cache / "mnist",
     ),
     Component(
         "flowers",
-        "59ffb2159b8dcca80854db2d1ba1a43c6afeeb073b3da069059cfab4f5593a9a",
-        250,
-        _build_flowers,
+        digest="59ffb2159b8dcca80854db2d1ba1a43c6afeeb073b3da069059cfab4f5593a9a",
+        megabytes=250,
+        build=_build_flowers,
     ),
     Component(
         "photographs",
-        "4faab3e27e3b412af043cb639a8762c84cef6b6ba907bb6b9d6a94ed3b54cff3",
-        30,
-        _build_photographs,
+        digest="4faab3e27e3b412af043cb639a8762c84cef6b6ba907bb6b9d6a94ed3b54cff3",
+        megabytes=30,
+        build=_build_photographs,
         locate=lambda cache: cache / "photographs",
     ),
     Component(
-        "axe", "6649e34c770b7899972d764bb38d407f9144c5713e2c091ce161e852e0de36ad", 5, _build_axe
+        "axe",
+        digest="6649e34c770b7899972d764bb38d407f9144c5713e2c091ce161e852e0de36ad",
+        megabytes=5,
+        build=_build_axe,
     ),
 ]

@@ -121,7 +121,7 @@ class WebFile:
     title: str
     url: str
     megabytes: int
-    # None if mirrors compress it differently. The digest of its component still applies.
+    # None if mirrors compress the file differently. The unpacked files are still verified.
     digest: str | None
     # What the user can do if the server is unreachable.
     remedy: str

@@ -1,4 +1,9 @@
-"""The pretrained weights of the built-in models."""
+"""The pretrained weights of the built-in models.
+
+A `HubFile` has a repository, a file name, a size in MB and a SHA-256 digest. A `Component` is one
+directory in the user's cache. It has a name, the digest of the installed files, the disk space in
+MB that the installation needs, and the function that writes the files.
+"""
 
 from __future__ import annotations
 

@@ -62,6 +62,7 @@ class Preprocessing:
                 f"the preprocessing fails on an RGB image of Pillow ({reason}): if it takes "
                 "something else, wrap it: `lambda image: transform(image=numpy.asarray(image))`"
             ) from error
+        # The tensor's shorter side sets the sizes of the synthetic images.
         side = min(min(self.values.levels(solid("gray")).shape[:2]), SIDE_MAX // 4)
         search = Search(self.values, side)
         if not search.probes:
@@ -120,7 +121,7 @@ class Preprocessing:
         )
 
     def is_near(self, search):
-        """Returns whether the steps resemble the function enough to help the user."""
+        """Returns whether the best steps found are near enough to be worth naming in the error."""
         means = []
         for probe in search.probes:
             excess = np.subtract(tensor_size(self.steps, probe.size), probe.observed.shape[:2])
@@ -139,6 +140,7 @@ class Preprocessing:
         levels = self.values.levels(
             Image.fromarray(np.tile(stripes, (len(stripes), 1))).convert("RGB")
         )
+        # Black and white are 127.5 from the middle. Allow for rounding, and for the padding.
         return levels is not None and abs(levels - 127.5).max() > max(
             130, *abs(np.array(self.fill) - 127)
         )

@@ -1,6 +1,10 @@
-"""Resamples one-dimensional signals as the libraries do. src/image/taps.rs has the same weights.
+"""Resamples one-dimensional signals as Pillow, OpenCV and PyTorch do.
 
-They are written out here because the user's Python has only some of those libraries.
+The filters are written out here because the user's Python has only some of those libraries.
+
+src/image/taps.rs has the same weights. A *placement* describes one axis of an image: its `source`
+pixels are resized to `resized` pixels, of which `length` pixels from `offset` on are kept. A
+negative offset pads. The *content* is the part of the result that is not padding.
 """
 
 import numpy as np

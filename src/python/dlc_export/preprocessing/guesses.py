@@ -1,4 +1,10 @@
-"""Estimates the scale and the padding of a function, and lists the steps that may explain them."""
+"""Estimates the scale and the padding of a function, and lists the steps that may explain them.
+
+The function is a model's preprocessing, which is treated as a black box. A *step* is a resize
+(`Scaling`) followed by a crop or padding (`Window`). `values.levels(image)` calls the function, and
+converts its tensor back to *levels*, which are pixel values from 0 to 255. `side` is about the
+length of that tensor's shorter side. search.py refines the guesses.
+"""
 
 import math
 from dataclasses import replace
@@ -25,7 +31,8 @@ STRIDE_RULES = [
 
 
 def measure_fill(values, side):
-    """Returns the level of the padding in each plane. Black if no padding shows."""
+    """Returns the padding's value from 0 to 255 in each channel. Black if no padding shows."""
+    # Try wide, tall and small images. Padding is what stays the same for black and for white.
     for aspects in [(0.7, 3.1), (3.1, 0.7), (0.2, 0.3), (1.9, 2.6), (1.3, 3.7), (2.1, 2.9)]:
         size = tuple(math.ceil(side * aspect) for aspect in aspects)
         black, white = (values.levels(solid(color, size)) for color in ("black", "white"))
@@ -75,7 +82,10 @@ def whole(lengths, tensor):
 
 
 def guesses(values, side, tensor_sizes):
-    """Returns steps with default roundings and filters. `tensor_sizes` are of various images."""
+    """Returns candidate sequences of resizes and crops, with default roundings and filters.
+
+    `tensor_sizes` are the sizes that the preprocessing has given various images.
+    """
     base = min(max(2 * side, 600), 1400)
     tensor = tensor_sizes[0]
     square = [measure_resized(values, (base, base), axis) for axis in (0, 1)]
@@ -88,6 +98,7 @@ def guesses(values, side, tensor_sizes):
         Scaling(within=whole([tall[0], wide[1]], tensor)),
         None,
     ]
+    # A very wide image has come out shorter than its aspect ratio implies, so its side is limited.
     if limit < 0.9 * ASPECT_MAX * np.mean(square):
         cover, within = ((min(round(side), SIDE_MAX),) * 2 for side in (np.mean(square), limit))
         # A stride hides the roundings, so the search cannot reach these formulas step by step.
@@ -115,6 +126,7 @@ def guesses(values, side, tensor_sizes):
 
 
 def variable_guesses(scalings, tensor_sizes):
+    """Returns the candidates for a preprocessing whose output size depends on the image."""
     steps = [Step(scaling) for scaling in scalings]
     # The few sizes so far may have a common factor by chance.
     common = reduce(math.gcd, [side for size in tensor_sizes for side in size])

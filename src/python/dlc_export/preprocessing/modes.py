@@ -1,4 +1,10 @@
-"""Finds what a function does with images that are not RGB. See src/image/modes.rs."""
+"""Finds what a function does with images that are not RGB. See src/image/modes.rs.
+
+The function is a model's preprocessing, whose resizes and crops (`steps`) and padding color
+(`fill`) are already known. A *probe* is a synthetic image with the function's tensor for it, and
+*levels* are pixel values from 0 to 255. Each mode of Pillow gets a *treatment*: `convert` to RGB
+first, `resize-first` and convert afterwards, or composite onto a `background`.
+"""
 
 import io
 from dataclasses import replace
@@ -11,7 +17,8 @@ from .. import Refusal
 from .probes import Probe
 from .values import run, solid
 
-# Dividing by an alpha of one half doubles the rounding errors.
+# The tolerated mean difference from the function, on the scale from 0 to 255. Dividing by an alpha
+# of one half doubles the rounding errors.
 MEAN_DIFFERENCE_MAX = 1.5
 NAMES = {"RGBA": "transparent", "LA": "transparent gray", "P": "palette", "L": "gray"}
 # Image sizes, in multiples of the tensor's side. Each kind of padding shows at some size.
@@ -45,13 +52,13 @@ def with_nearest(steps):
 
 
 class Modes:
-    """The treatment of each mode, for a function whose `steps` and `fill` are known."""
+    """How a preprocessing function treats each image mode of Pillow, such as RGBA or a palette."""
 
     def __init__(self, values, steps, fill, side):
         self.values = values
         self.steps = steps
         self.fill = fill
-        # The value of `input.modes`.
+        # The value of `input.modes` in the model's description.
         self.treatments = {}
         # The modes that the function's caller must convert to RGB.
         self.converted = []

@@ -2,6 +2,10 @@
 
 The experiments only word a refusal, and never decide it. They compare the function's arrays with
 each other, because the measured scale is meaningless if each image is normalized by itself.
+
+The function is a model's preprocessing, and a *refusal* is the error that tells the user that dlc
+cannot reproduce it. `values` knows the axes and the scale of the function's tensors. A *level* is a
+pixel value from 0 to 255, and a *plane* is a channel. The thresholds are heuristics.
 """
 
 import math
@@ -30,7 +34,7 @@ class Inconclusive(Exception):
 
 
 def find(function, values=None):
-    """Returns the text of a refusal that names the obstacle, or None if no experiment shows one.
+    """Returns a message that names the step that dlc cannot reproduce, or None if none shows.
 
     Without `values`, only the experiments that need not know the tensor's axes run.
     """

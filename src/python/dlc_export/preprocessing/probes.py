@@ -3,6 +3,10 @@
 Each image is the sum of a signal along its rows and one along its columns. Resampling is linear and
 separable, so its result follows from two one-dimensional signals. That makes trying a candidate
 hundreds of times cheaper than resizing an image.
+
+The function is a model's preprocessing. *Steps* are the resizes, crops and padding with which dlc
+tries to reproduce it, and `fill` is the padding's color. A *placement* is what one step does along
+one axis. A *level* is a pixel value from 0 to 255.
 """
 
 from typing import NamedTuple
@@ -59,7 +63,7 @@ def with_margins(signals, level):
 
 
 class Probe:
-    """An image of `size`, for a function whose tensors have about `side` pixels per side."""
+    """A synthetic image of `size`, for a preprocessing that gives about `side` pixels per side."""
 
     def __init__(self, values, size, side, *, is_gray=False, level=128, contrast=1, margin=None):
         random = np.random.default_rng(size)
@@ -104,7 +108,10 @@ class Probe:
         ]
 
     def render(self, steps, rows=slice(None), columns=slice(None)):
-        """Returns a part of the tensor with black padding, and the image's weight."""
+        """Returns what `steps` make of the image, with black padding, and each pixel's weight.
+
+        The weight is 1 within the image, and 0 in the padding.
+        """
         down, across = self.signals_after(steps, rows, columns)
         image = down[..., :-1] * across[..., -1:] + down[..., -1:] * across[..., :-1]
         return image, down[..., -1:] * across[..., -1:]
@@ -113,7 +120,8 @@ class Probe:
         image, weight = self.render(steps, rows, columns)
         expected = image + (1 - weight) * fill
         errors = abs(expected.clip(0, 255) - self.observed[rows][:, columns].clip(0, 255))
-        # At the edge of white or black padding, Pillow also clips between its two passes.
+        # At the edge of white or black padding, Pillow also clips between its two passes. So errors
+        # count much less where a pixel mixes image and padding.
         weights = (signal[..., -1:] for signal in self.signals_after(steps, rows, columns))
         down, across = (abs(weight - weight.round()) > 0.002 for weight in weights)
         return np.where(down | across, errors / 16, errors).ravel()
@@ -124,7 +132,7 @@ class Probe:
         return pixels and Difference(WRONG_SIZE + pixels, WRONG_SIZE)
 
     def estimate(self, steps, fill):
-        """Returns the `Difference` on a few rows and columns."""
+        """Returns how `steps` differ from the preprocessing function on a few rows and columns."""
         placements = plan(steps, self.size)
         if placements not in self.differences:
             difference = self.size_difference(placements)
@@ -136,7 +144,7 @@ class Probe:
         return self.differences[placements]
 
     def compare(self, steps, fill):
-        """Returns the `Difference` on the whole tensor."""
+        """Returns how `steps` differ from the preprocessing function on the whole tensor."""
         if difference := self.size_difference(plan(steps, self.size)):
             return difference
         errors = self.errors(steps, fill)

@@ -3,6 +3,11 @@
 Coordinate descent turns each guess into the best steps for the probes so far. Then the function is
 called on sizes at which those steps differ from their neighbors, until no neighbor is left that
 agrees with all probes and yet differs elsewhere.
+
+The function is a model's preprocessing. A *step* is a resize followed by a crop or padding, which
+is its *window*. A *probe* is a synthetic image with the function's tensor for it. A *neighbor* is a
+candidate that differs in one group of settings, and a *topic*, such as "filter", names such a
+group.
 """
 
 import math
@@ -52,7 +57,7 @@ COUPLED_TOPICS = [
 
 
 def candidate_sizes(side):
-    """Returns the sizes among which probes are chosen."""
+    """Returns the sizes from which the search chooses for its synthetic images."""
     random = np.random.default_rng(0)
     longest = max(min(4 * side, 2400), 800)
     sizes = []
@@ -99,7 +104,7 @@ def nearby_fractions(fraction):
 
 
 def scaling_changes(scaling):
-    """Yields the topic and the alternatives of each group of settings."""
+    """Yields each kind of setting of a resize, such as "filter", with the values to try."""
     yield "filter", [{"filter": name, "enlarging_filter": name} for name in filters.FILTERS]
     if scaling.multiple_of:
         yield "stride", [{"multiple_rounding": rounding} for rounding in WHOLE_ROUNDINGS]
@@ -148,7 +153,7 @@ def center_changes(window):
 
 
 class Group(NamedTuple):
-    """Alternative settings for the `part` of the step at `index`."""
+    """Alternative settings for the resize or the crop (`part`) of the step at `index`."""
 
     index: int
     part: str
@@ -208,7 +213,10 @@ def signature(steps, size):
 
 
 class Search:
-    """The search for the steps of one function, whose tensors have about `side` pixels per side."""
+    """The search for the resizes and crops that reproduce a preprocessing function.
+
+    The function's tensors have about `side` pixels per side.
+    """
 
     def __init__(self, values, side):
         self.values = values
@@ -228,7 +236,8 @@ class Search:
 
     def add(self, size, **appearance):
         self.tried.add(size)
-        # Rounding colors to gray adds noise, so only the probes of appearances have colors then.
+        # If the function converts to gray, its rounding adds noise. So only the dark, bright and
+        # bordered probes of `add_appearances` have colors then.
         is_gray = bool(self.values.gray) and not appearance
         probe = Probe(self.values, size, self.side, is_gray=is_gray, **appearance)
         if probe.observe():
@@ -266,7 +275,7 @@ class Search:
         return steps
 
     def place(self, steps):
-        """Returns a guess with its best positions, without which it cannot be judged."""
+        """Returns `steps` with the best positions of their crops, which dominate the error."""
         positions = [group for group in groups(steps) if group.topic == "position"]
         return self.improve(steps, combine(steps, positions))
 
@@ -306,7 +315,7 @@ class Search:
         return candidates
 
     def fit_center(self, steps):
-        """Returns steps that fit with one of the `center_changes`, or None."""
+        """Returns steps that match the function by rounding a crop's center otherwise, or None."""
         for group in center_groups(steps):
             for other in sorted(group.apply(steps), key=self.loss)[:CENTER_FINALISTS]:
                 other = self.descend(other)
@@ -316,7 +325,7 @@ class Search:
         return None
 
     def add_distinguishing_probes(self, steps):
-        """Adds a probe for each neighbor that no probe tells from `steps`, if some size does."""
+        """Adds test images that tell `steps` from similar candidates that match equally so far."""
         expected = cache(partial(signature, steps))
         for group in groups(steps) + center_groups(steps):
             for other in group.apply(steps):
@@ -330,19 +339,19 @@ class Search:
                     self.add(size)
 
     def add_checks(self):
-        """Adds probes of more sizes, to expose steps that fit only the first probes."""
+        """Adds test images of more sizes, to expose steps that fit only the first images."""
         for size in [*self.in_pixels(CHECK_SIZES), *ABSOLUTE_CHECK_SIZES, *self.sizes[4:24]]:
             self.add(size)
 
     def add_appearances(self):
-        """Adds dark, bright and bordered probes, to expose a dependence on the image's content."""
+        """Adds dark, bright and bordered test images, to expose a dependence on the content."""
         for level in (12, 242):
             self.add(self.sizes[0], level=level, contrast=0.08)
         for margin in (0, 255):
             self.add(self.in_pixels(FIRST_SIZES)[1], margin=margin, contrast=0.5)
 
     def run(self):
-        """Returns the nearest steps, and the probe on which they differ most."""
+        """Returns the nearest steps, their worst difference, and the test image that shows it."""
         tensor_sizes = [probe.observed.shape[:2] for probe in self.probes]
         self.guesses = list(map(self.place, guesses(self.values, self.side, tensor_sizes)))
         candidates = self.refine(self.guesses)

@@ -1,4 +1,4 @@
-"""The geometries that dlc can reproduce. src/image/steps.rs documents each setting.
+"""The resizes and crops that dlc can reproduce. src/image/steps.rs documents each setting.
 
 Both files must have the same arithmetic, which tests/python/preprocessing checks. All sizes are
 (height, width) in pixels.
@@ -25,11 +25,14 @@ ROUNDINGS = {
 class Scaling:
     """How the size of an image changes."""
 
+    # The target: exactly `to`, or with the same aspect ratio at least `cover`, at most `within`, or
+    # matching the side of `closest` that changes the scale least.
     to: tuple | None = None
     cover: tuple | None = None
     within: tuple | None = None
     closest: tuple | None = None
     only_shrinks: bool = False
+    # Libraries order the arithmetic differently, which can change the result by a pixel.
     formula: str = "exact"
     exact_side: str | None = None
     rounding: str = "down"
@@ -103,6 +106,7 @@ class Window:
     value: tuple | float
     rounding: str = "down"
     position: tuple = (0.5, 0.5)
+    # How the margin is rounded when cropping, and when padding.
     crop: str = "down"
     pad: str = "down"
     center: str | None = None
@@ -148,7 +152,10 @@ class Step(NamedTuple):
 
 
 class Placement(NamedTuple):
-    """What one step does along one axis. See src/image/plan.rs."""
+    """What one resize with its crop or padding does along one axis. See src/image/plan.rs.
+
+    `source` pixels are resized to `resized`, and `length` pixels from `offset` on are kept.
+    """
 
     source: int
     resized: float
@@ -168,7 +175,7 @@ class Placement(NamedTuple):
 
 @lru_cache(maxsize=1 << 12)
 def plan(steps, size):
-    """Returns the placements of all steps for the rows of an image, and for its columns."""
+    """Returns what each step does to an image of `size`, vertically and horizontally."""
     rows = []
     columns = []
     for scaling, window in steps:

@@ -1,4 +1,7 @@
-"""Describes measured settings in words."""
+"""Describes in words how a model's preprocessing resizes, crops and normalizes images.
+
+A `scaling` is a resize, and a `window` is the rectangle to which an image is cropped or padded.
+"""
 
 import re
 
@@ -58,7 +61,7 @@ def describe(steps, fill, values):
 
 
 def describe_briefly(steps, fill):
-    """Returns the sentence for a model's first use, which has only the sizes."""
+    """Returns the short description of the resize and crop that a model's first job prints."""
     parts = []
     for scaling, window in steps:
         if scaling:

@@ -1,4 +1,4 @@
-"""Finds how a function's tensor encodes pixels: its axes, its channels and its scale."""
+"""Finds how a preprocessing function's tensor encodes pixels: its axes, channels and scale."""
 
 import warnings
 from collections.abc import Mapping
@@ -58,7 +58,7 @@ def solid(color, size=SOLID_SIZE):
 
 
 class Values:
-    """The encoding of one function's tensors. A *plane* is a channel in the model's order."""
+    """How a preprocessing function's tensors encode pixels. A *plane* is one of their channels."""
 
     def __init__(self, function):
         self.function = function
@@ -111,6 +111,7 @@ class Values:
     def measure_colors(self, solids):
         black = solids[0]
         if any(planes.shape != black.shape for planes in solids):
+            # The size depends on the content. Equal tensors lead to `assume_colors` below.
             solids = [black] * len(solids)
         span = np.nan_to_num(abs(solids[1] - black), posinf=0).min(2)
         # Padding does not respond. Nothing does if each image is normalized by its own statistics.
@@ -125,7 +126,7 @@ class Values:
         self.set_mixing(mixing)
 
     def assume_colors(self):
-        """Lets the search run on a function whose solid colors show no scale."""
+        """Guesses the range of values from a gradient, if black and white give the same tensor."""
         ramp = Image.linear_gradient("L").convert("RGB")
         planes = np.nan_to_num(self.to_planes(call(self.function, ramp)[0]))
         self.black = planes.min((0, 1))

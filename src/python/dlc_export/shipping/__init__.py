@@ -7,4 +7,6 @@
 | `settings` | finds all spellings of a model's settings that mean the same to its library |
 
 The other half, which chooses a graph and binds a checkpoint to it, is src/import/export/shipped.rs.
+
+With these ONNX graphs, dlc runs popular models and their fine-tuned copies without Python.
 """

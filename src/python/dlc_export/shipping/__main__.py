@@ -1,5 +1,6 @@
 """`python -m dlc_export.shipping LIST ARCHIVE DLC`, where DLC is the program that verifies.
 
+Exports each model in LIST to an ONNX graph without weights, so that dlc can run it without Python.
 For each model, the archive has NAME.json and then NAME.onnx. If the variable ONLY has a regular
 expression, the models whose lines do not match it keep their files.
 """
@@ -31,7 +32,7 @@ ADDED_CLASSES = 37
 
 
 class ListedModel(NamedTuple):
-    """A line of the list."""
+    """A line of models/graphs.txt, which lists the models whose graphs dlc ships."""
 
     repository: str
     commit: str
@@ -80,6 +81,7 @@ def export(model, work, program):
 
     (out / "model.onnx.data").unlink(missing_ok=True)
     onnx.save(weights.attach(bare, checkpoint), out / "model.onnx")
+    # `--node private` uses a temporary node instead of a running cluster.
     verification = [program, "--node", "private", "models", "show", out.parent]
     subprocess.run(verification, check=True, stdout=subprocess.DEVNULL)
 

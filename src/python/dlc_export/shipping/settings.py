@@ -8,6 +8,9 @@ setting, as src/import/export/shipped/settings.rs reads it.
 The search changes one setting at a time, and `dlc` accepts any combination of the results. That is
 sound because the accepted spellings of a setting give it the same value, so a default that
 depends on that value stays the same too.
+
+A *rule* says that a setting is free to have any value, or else which values it may have, and
+whether it may be absent.
 """
 
 import copy
@@ -57,7 +60,7 @@ EARLIER_BACKBONES = [
 
 
 def of_transformers(checkpoint, model):
-    """Returns the rules for the `configuration` and for the `processor`."""
+    """Returns the accepted values of each setting of the `configuration` and the `processor`."""
     saved = json.loads(model.config.to_json_string())
     saved["architectures"] = [type(model).__name__]
     others = [json.loads(model.config.to_json_string(use_diff=False))]
@@ -106,7 +109,7 @@ def list_processor_settings(processor):
 
 
 def of_timm(checkpoint, model):
-    """Returns the rules for the `configuration`, which includes the preprocessing."""
+    """Returns the accepted values of each setting in config.json, including the preprocessing."""
     with tempfile.TemporaryDirectory() as directory:
         timm.models.save_for_hf(model, directory, safe_serialization=True)
         saved = json.loads(Path(directory, "config.json").read_text())
@@ -171,7 +174,7 @@ class Search:
         return True
 
     def find_rules(self, other_spellings):
-        """Returns the rule of each setting that either form or one of `other_spellings` has."""
+        """Returns the accepted values of each setting in the file or in `other_spellings`."""
         return self.find_rules_below([], [*self.documents, *other_spellings])
 
     def find_rules_below(self, parents, spellings):

@@ -1,4 +1,7 @@
-"""Turns the weights of an exported graph into inputs, which have their names in the checkpoint."""
+"""Turns the weights of an exported graph into inputs, which have their names in the checkpoint.
+
+dlc ships such graphs for popular models, and fills in the weights of the user's checkpoint.
+"""
 
 import copy
 import hashlib

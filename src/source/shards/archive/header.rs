@@ -101,6 +101,8 @@ pub(super) fn read_padding(reader: &mut SectionReader) -> Result<Option<u64>, Sh
         let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
         let has_data = zeros < bytes.len();
         reader.offset += zeros as u64;
+        // A valid end has at least one block of zeros. `zeros == 0` without data means the end of
+        // the file.
         match reader.offset - start {
             BLOCK_BYTES..=SECTION_BYTES if has_data => {
                 return Ok(Some(reader.offset - reader.offset % BLOCK_BYTES));

@@ -1,4 +1,8 @@
-//! The members that a section has read, and the inputs that they become.
+//! Turns the members of one *section*, a range of a tar archive that is read at once, into inputs.
+//!
+//! As in WebDataset, consecutive members such as `a.jpg` and `a.txt` form a *sample*. A *sidecar*
+//! is a member with metadata about an image. It is *kept* if `--keep` names its extension, which
+//! copies its text to the output.
 
 use dlc_table::Value;
 
@@ -47,14 +51,14 @@ pub(super) struct Members {
     pub(super) images: Vec<Member<Content>>,
     /// The metadata members that `--keep` names, and the labels.
     pub(super) sidecars: Vec<Member<Result<String, MemberError>>>,
-    /// The number of the sample in the middle of which the section ends, if any. Some sidecars of
-    /// that sample may be in the next section.
+    /// The number of the sample in the middle of which this range of the archive ends, if any. Some
+    /// metadata members of that sample may be in the next range.
     pub(super) split_sample: Option<usize>,
 }
 
 impl Members {
-    /// Passes each image to `push`, with its `kept` sidecars. One error row follows if some
-    /// sidecars have no image.
+    /// Passes each image to `push`, with the text of its metadata members that have the `kept`
+    /// extensions. One error row follows if some such members have no image.
     pub(super) fn into_samples(mut self, kept: &[String], mut push: impl FnMut(Sample)) {
         let matches = |extension: &str| match_images(&self.images, &self.sidecars, extension);
         let labels = matches(LABEL_EXTENSION);

@@ -3,6 +3,11 @@
 //! Consecutive members whose paths agree up to the first dot of the name are one *sample*, and a
 //! section ends between samples. Each image is an input. `--keep` names its [`sidecars`] by their
 //! extensions, and `cls` is its true label.
+//!
+//! A *section* is a range of the file that a node reads at once. Its inputs go to the coordinator
+//! in one message of limited size, a *page* of the dataset's listing. Its *budget* is the number of
+//! bytes that it should cover. A *sidecar* is a member with metadata about an image, such as a
+//! caption, which `--keep` copies to the output.
 
 mod header;
 mod members;
@@ -29,18 +34,23 @@ use crate::store::Skip;
 
 /// The members that `--keep` names usually occur in this many bytes at the start of an archive.
 const SURVEY_BYTES: u64 = 256 << 10;
-/// A scan remembers this many extensions, and this many members that wait for an image.
+/// A scan of an archive remembers at most this many extensions, and this many members whose sample
+/// has no image yet.
 const NAMES_MAX: usize = 64;
-/// A section does not exceed its budget for a sample that begins with a member of this size.
+/// If a sample begins with a member of at least this size that would exceed the range being read,
+/// the sample is left for the next range.
 const LARGE_MEMBER_BYTES: u64 = SECTION_BYTES / 4;
 
-/// Thresholds at which a section ends. The worse a place is to end at, the higher they are.
+/// Thresholds at which a section, a range of the archive that is read at once, ends. The worse a
+/// place is to end at, the higher they are.
 struct Limits {
     images: usize,
     text_bytes: usize,
     bytes_over_budget: u64,
 }
 
+/// The limits for ending a range of the archive between two samples, which is the best place. All
+/// limits stay below the 10,000 inputs that a page of the dataset's listing can hold.
 const BETWEEN_SAMPLES: Limits =
     Limits { images: 9_000, text_bytes: PAGE_BYTES_MAX, bytes_over_budget: 0 };
 /// The limits for ending a section within a sample, between members with different stems. A sample
@@ -50,7 +60,7 @@ const BETWEEN_STEMS: Limits =
 const ANYWHERE: Limits =
     Limits { images: 9_900, text_bytes: PAGE_BYTES_MAX * 2, bytes_over_budget: 2 * SECTION_BYTES };
 
-/// Checks that the first samples of `file` have the members that the selection keeps.
+/// Checks that the first samples of `file` have the members that `--keep` names.
 pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, ShardError> {
     let selection = &*source.selection;
     if selection.column.is_some() {
@@ -80,11 +90,11 @@ pub(super) fn read_section(
     section.finish(start, end)
 }
 
-/// The state of a pass over the members of one section.
+/// The state of a pass over the members in one range of an archive.
 struct Scan<'a> {
     reader: SectionReader<'a>,
     file: &'a FilePart,
-    /// The extensions to keep.
+    /// The extensions of the members that `--keep` copies to the output.
     kept: Vec<String>,
     start: Position,
     holds_images: bool,
@@ -93,7 +103,8 @@ struct Scan<'a> {
     /// The section that is being built. Its samples are added from `members` after the scan.
     section: Section,
     image_bytes: u64,
-    /// The bytes that the members will take in a page, without [`OpenSample::repeated_bytes`].
+    /// The bytes that the members will take in a page of the dataset's listing, without
+    /// [`OpenSample::repeated_bytes`].
     text_bytes: usize,
     /// The extensions of the members that are not images, for error messages.
     extensions: BTreeSet<String>,
@@ -150,8 +161,8 @@ impl<'a> Scan<'a> {
         Err(ContentError::MissingMember { name, found: Vec::from_iter(self.extensions) }.into())
     }
 
-    /// Scans the section. Returns the offset of the next section, or `None` at the end of the
-    /// archive.
+    /// Scans one range of the archive. Returns the offset of the next range, or `None` at the end
+    /// of the archive.
     fn run(&mut self) -> Result<Option<u64>, ShardError> {
         loop {
             let offset = self.reader.offset;
@@ -260,6 +271,7 @@ impl<'a> Scan<'a> {
         } else {
             return Err(ContentError::Truncated.into());
         };
+        // The archive's path is in both the input's name and its location.
         self.text_bytes += 2 * self.file.path.0.len() + name.len();
         self.sample.images += 1;
         self.sample.waiting.clear();

@@ -12,9 +12,11 @@ use crate::progress::record_progress;
 use crate::shards::error::ShardError;
 use crate::store::FileReader;
 
-/// The size of one step of the output, and of the buffer for the input.
+/// The number of bytes that one step of decompression produces, and the size of the buffer for the
+/// input.
 const STEP_BYTES: usize = 64 << 10;
-/// A step reads at most this much. Empty blocks and empty members take time, and give no output.
+/// One step of decompression reads at most this many compressed bytes. Empty blocks and empty
+/// members take time, and give no output.
 const STEP_INPUT_BYTES_MAX: u64 = 1 << 20;
 /// The output has at most this many times the size of the input, beyond the first bytes. Deflate
 /// cannot exceed 1,032, whereas zstd reaches 30,000.

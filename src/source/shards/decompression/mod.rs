@@ -1,8 +1,9 @@
 //! Reads compressed shards at any offset.
 //!
-//! A gzip or zstd stream can only be decoded from its start. So a node keeps its decompressors
-//! between the sections of a job, and continues with the one that is nearest before the offset.
-//! Reading a shard in order thus takes one pass. A node that takes over decodes from the start.
+//! A gzip or zstd stream can only be decoded from its start. But a job reads a shard in ranges,
+//! called *sections*. So a node keeps its decompressors between the sections, and continues with
+//! the one that is nearest before the offset. Reading a shard in order thus takes one pass. A node
+//! that takes over decodes from the start.
 
 mod codec;
 
@@ -21,9 +22,9 @@ use crate::store::{FileReader, Store};
 /// and the tasks that read its members again.
 const IDLE_DECOMPRESSORS_MAX: usize = 8;
 /// How far a reader can seek back without decoding from the start. This must cover a tar header,
-/// because a section ends before the last header that it reads.
+/// because the next range of an archive begins with the last header that was read.
 pub(super) const REWIND_BYTES: usize = 1 << 20;
-/// The window is cut down to [`REWIND_BYTES`] when it has this size.
+/// The buffer of recent output is cut down to [`REWIND_BYTES`] when it has this size.
 const WINDOW_BYTES_MAX: usize = 4 * REWIND_BYTES;
 
 /// The idle decompressors of one dataset, the most recently used first. Clones share them.
@@ -80,7 +81,7 @@ pub(super) struct Decompressor {
     window_start: u64,
 }
 
-/// What follows the window.
+/// What follows the bytes that were decompressed so far.
 enum State {
     Open(Decoder),
     Ended,
@@ -101,7 +102,7 @@ impl Decompressor {
     }
 
     /// Returns some bytes from `offset` on, or none at the end. Damage is reported only for the
-    /// offsets after the damage, so that a section does not depend on how far a node has decoded.
+    /// offsets after the damage, so that the result does not depend on how far a node has decoded.
     pub(super) fn bytes_at(&mut self, offset: u64) -> Result<&[u8], ShardError> {
         if offset < self.window_start {
             *self =

@@ -1,7 +1,12 @@
-//! Decodes the rows of a Parquet file that the queries ask for.
+//! Decodes the rows of a Parquet file that the node asks for. This code runs in a sandbox, and a
+//! `Query` is one request of the node.
 //!
-//! A section is some whole row groups, which are fetched as one range. Only a row group that is too
-//! large for one section is split, and then read data page by data page.
+//! The node lists a file in ranges of rows, called *sections*. A section is some whole row groups,
+//! which are fetched as one range. Only a row group that is too large for one section is split, and
+//! then read data page by data page.
+//!
+//! A `Sample` is one input with its ground-truth label and its values for `--keep`. *Kept* columns
+//! are the columns that `--keep` copies from the dataset to the output.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,10 +27,10 @@ use crate::shards::section::{
 
 /// Fetching this many unused bytes costs less than a request for each row group.
 const GAP_BYTES_MAX: u64 = 64 << 10;
-/// A section ends after this many rows, even if their lists are empty.
+/// At most this many rows are listed at once, even if they hold only empty lists of images.
 const SECTION_ROWS_MAX: u64 = 1 << 20;
 
-/// Answers the queries about one file.
+/// Answers the node's requests about one Parquet file.
 pub(super) struct Decoder {
     file: ParquetFile,
     layout: Layout,
@@ -117,7 +122,8 @@ impl Decoder {
         self.file.chunks(group, &self.layout.leaves).map(|chunk| chunk.end - chunk.start).sum()
     }
 
-    /// Returns the row group at `start`, and the following groups that fit into the same section.
+    /// Returns the row group at `start`, and the following groups that fit into the bytes and rows
+    /// that are read at once.
     fn plan(&self, start: &Position) -> Vec<Group> {
         let groups = self.groups_from(start.offset);
         let mut bytes = 0;
@@ -146,6 +152,7 @@ impl Decoder {
         let used: u64 = groups.iter().map(|group| self.stored_bytes(group) + GAP_BYTES_MAX).sum();
         let is_whole = first_row <= first.rows.start
             && last.rows.end - first.rows.start < PAGE_INPUTS_MAX as u64;
+        // At least four fifths of the fetched bytes must be of use.
         if is_whole && end - start <= HELD_BYTES_MAX && (end - start) / 5 * 4 <= used {
             self.file.remote.prefetch(start..end);
         }

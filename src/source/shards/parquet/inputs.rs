@@ -14,7 +14,7 @@ use crate::shards::section::{Content, Name};
 pub(super) enum InputType {
     Text,
     Binary,
-    /// Hugging Face's struct. Its field `path` counts where `bytes` is null.
+    /// Hugging Face's struct. Its field `path` is used where `bytes` is null.
     Struct,
     /// The column has only nulls, so its writer could not know its type.
     Nothing,
@@ -37,7 +37,7 @@ impl InputType {
     }
 }
 
-/// One value, borrowed from its page.
+/// One image or address, borrowed from its Parquet data page.
 #[derive(Clone, Copy)]
 pub(super) enum Input<'a> {
     Null,

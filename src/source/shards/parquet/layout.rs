@@ -1,4 +1,6 @@
-//! Finds the columns of a Parquet file that a selection names, and makes samples of their values.
+//! Finds the columns of a Parquet file that a job needs, and extracts their values: the images or
+//! their addresses, the ground-truth label, and the *kept* columns, which `--keep` copies to the
+//! output.
 
 use arrow_array::StructArray;
 use dlc_protocol::kept::KeptType;
@@ -14,7 +16,7 @@ use crate::shards::columns::{self, LABEL_COLUMN, Likeness, SURVEY_ROWS};
 use crate::shards::section::{Content, NAME_BYTES_MAX, Name, truth};
 
 /// The maximum number of inputs in one row. All inputs of a row must fit into one page of the
-/// listing.
+/// dataset's listing, which is one message to the coordinator.
 const LIST_INPUTS_MAX: usize = PAGE_INPUTS_MAX / 2;
 const LIST_ADDRESS_BYTES_MAX: usize = PAGE_BYTES_MAX / 4;
 
@@ -103,7 +105,7 @@ impl Layout {
         }
     }
 
-    /// Returns the kept values at `index` in `batch`.
+    /// Returns the values of the columns of `--keep` at `index` in `batch`.
     pub(super) fn kept(&self, batch: &StructArray, index: usize) -> Vec<Value> {
         self.kept.iter().map(|column| value(column.as_ref(), batch, index)).collect()
     }

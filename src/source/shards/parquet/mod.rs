@@ -15,6 +15,10 @@
 //! | [`decode`] | sandbox | cuts the rows into sections |
 //! | [`layout`], [`inputs`] | sandbox | which columns are read, and what their values mean |
 //! | [`mod@file`], [`remote_file`] | sandbox | the footer and the rows, in few requests |
+//!
+//! A *section* is a range of the file that a node reads at once. The *selection* is the job's
+//! choice of files and columns. *Kept* columns are the columns that `--keep` copies from the
+//! dataset to the output.
 
 mod decode;
 mod file;
@@ -42,14 +46,15 @@ use crate::store::Store;
 
 /// The name of the sandbox workload.
 const WORKLOAD: &str = "parquet";
-/// A range has at most this many bytes, so that only the sandbox ever holds a large page.
+/// The sandbox may ask the node for at most this many bytes at once, so that only the sandbox ever
+/// holds a large Parquet page.
 const RANGE_BYTES_MAX: u64 = SECTION_BYTES + SECTION_BYTES / 4;
 
-/// What the decoder is asked for. The queries to one sandbox differ only in their tasks.
+/// What the decoder is asked for. The queries to one sandbox differ only in the field `task`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Query {
     file_bytes: u64,
-    /// The length of the file's path.
+    /// The length of the file's path, which counts toward the size of each listed input.
     path_bytes: usize,
     selection: Selection,
     task: Task,
@@ -57,7 +62,7 @@ struct Query {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Task {
-    /// Choose the column, and check that the kept columns exist.
+    /// Choose the input column, and check that the columns of `--keep` exist.
     Resolve,
     Section(Position),
     Rows(RangeInclusive<u64>),
@@ -91,6 +96,7 @@ pub(super) fn read_section(
     // selection would start a new sandbox.
     let kept = selection.kept.iter().map(|column| KeptColumn::new(&column.name)).collect();
     match ask(store, file, Selection { kept, ..selection.clone() }, Task::Section(start)) {
+        // An empty file has no inputs, which is not an error.
         Err(ShardError::Content(ContentError::NoRows)) => Ok(Section::default()),
         answer => Ok(answer?.1),
     }

@@ -1,7 +1,7 @@
 //! A file whose ranges are fetched on demand, for the Parquet decoder.
 //!
 //! The decoder reads several column chunks in turn, each from front to back. So each chunk has a
-//! window of its own, and a page is fetched together with what follows it.
+//! buffer of its own, its *window*, and a Parquet page is fetched together with what follows it.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -16,9 +16,9 @@ use parquet::file::reader::{ChunkReader, Length};
 
 use super::RANGE_BYTES_MAX;
 
-/// The number of bytes to fetch for the header of a page, whose length is unknown.
+/// The number of bytes to fetch for the header of a Parquet page, whose length is unknown.
 const HEADER_BYTES: u64 = 16 << 10;
-/// The number of bytes to fetch beyond a page, as far as its column chunk goes.
+/// The number of bytes to fetch beyond a Parquet page, as far as its column chunk goes.
 const READ_AHEAD_BYTES: u64 = 1 << 20;
 
 /// A file whose byte ranges are fetched on demand and cached. Clones share the cache.
@@ -105,7 +105,7 @@ impl RemoteFile {
         }
     }
 
-    /// Frees all windows, so that the response can reuse their memory.
+    /// Frees all buffered bytes, so that the sandbox's response to the node can reuse their memory.
     pub(super) fn release(&self) {
         self.focus(std::iter::empty());
         self.cache.lock().common = Window::default();

@@ -1,4 +1,6 @@
-//! The sandbox's side: one thread decodes, and the main thread passes on its requests for ranges.
+//! The sandboxed process that decodes one Parquet file, and answers the node's *queries* for its
+//! columns and rows. It cannot open the file: one thread decodes, and the main thread passes that
+//! thread's requests for byte ranges on to the node.
 
 use std::io;
 use std::sync::Arc;
@@ -19,9 +21,10 @@ use super::{Query, Response, WORKLOAD};
 const MEMORY_BYTES_MIN: u64 = 2 << 30;
 /// The largest page that the Parquet format allows.
 const PAGE_BYTES_MAX: u64 = 2 << 30;
-/// The CPU time limit of a query about a small file.
+/// The CPU time limit of one request to decode rows of a small Parquet file.
 const CPU_TIME_MIN: Duration = Duration::from_secs(30);
-/// A query gets another second of CPU time for this many bytes of its file.
+/// A request to the Parquet decoder gets another second of CPU time for this many bytes of its
+/// file.
 const BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// If this process was started as the sandbox for Parquet files, runs that and exits. Otherwise

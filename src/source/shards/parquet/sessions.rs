@@ -1,8 +1,11 @@
-//! The node's side of the sandbox.
+//! The node's side of the sandboxed process that decodes a Parquet file.
 //!
 //! Parquet cannot be entered at a row: a page may hold gigabytes, and without an offset index it is
 //! found only through all pages before it. So a sandbox waits a while for the next query about its
-//! file. Answers never depend on that, and no sandbox sees a second file.
+//! file. Answers never depend on whether a sandbox is reused, and no sandbox sees a second file.
+//!
+//! A *query* asks for the file's columns, for given rows, or for a *section*: the next range of
+//! rows to list. The *selection* is the job's choice of files and columns.
 
 use std::path::PathBuf;
 use std::sync::Once;
@@ -23,15 +26,17 @@ use crate::store::Store;
 
 /// The maximum number of idle sandboxes. The sandbox that expires first is evicted.
 const IDLE_MAX: usize = 8;
-/// How long a sandbox waits for the query about the next section. That query comes only when the
-/// model has nearly finished the previous section.
+/// How long a sandbox waits for the request to list the next range of its file. That request comes
+/// only when the model has nearly finished the previous range.
 const WAIT_FOR_SECTION: Duration = Duration::from_secs(300);
 const WAIT_FOR_ROWS: Duration = Duration::from_secs(10);
 const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
-/// A query may read this many times the size of its file, plus [`EXTRA_BYTES_MAX`].
+/// For one answer, the Parquet decoder may read this many times the size of its file, plus
+/// [`EXTRA_BYTES_MAX`].
 const PASSES_MAX: u64 = 4;
 const EXTRA_BYTES_MAX: u64 = 320 << 20;
-/// A request counts as at least this many bytes.
+/// Each read counts as at least this many bytes toward the decoder's limit, which thus also bounds
+/// the number of reads.
 const REQUEST_BYTES_MIN: u64 = 16 << 10;
 
 static IDLE: Mutex<Vec<Session>> = Mutex::new(Vec::new());
@@ -42,7 +47,7 @@ struct Session {
     expiry: Instant,
 }
 
-/// The file and the selection that a sandbox serves. Only equal keys reuse a sandbox.
+/// The file and the choice of columns that a sandbox serves. Only equal keys reuse a sandbox.
 #[derive(PartialEq)]
 struct SessionKey {
     root: PathBuf,

@@ -1,4 +1,8 @@
 //! CSV and TSV files: finds the delimiter, the header and the columns of each file.
+//!
+//! Each record after the header is an *entry*, which names an image by its *address*: a path or a
+//! URL. A record is *regular* if it has as many fields as the first record. *Kept* columns are the
+//! columns that `--keep` copies from the dataset to the output.
 
 use dlc_protocol::selection::{Format, Selection};
 use dlc_table::Value;
@@ -14,10 +18,11 @@ use crate::shards::section::{Content, Sample, truth};
 /// names every file `.csv`.
 const DELIMITERS: [u8; 4] = *b",;\t|";
 
-/// The layout of a delimited file: which fields hold the address, the label and the kept values.
+/// The layout of a delimited file: which fields hold the address, the label and the values for
+/// `--keep`.
 pub(super) struct Fields {
     pub(super) delimiter: Option<u8>,
-    /// The name of the column with the addresses. `None` if the first record is an entry too.
+    /// The name of the column with the addresses. `None` if the file has no header.
     pub(super) column: Option<String>,
     names: Vec<String>,
     address: usize,
@@ -72,7 +77,7 @@ impl Fields {
         };
         let content = match Content::of_entry(record.field(self.address), row) {
             // A plain line has no structure that shows it to be intact, so an invalid entry counts
-            // as damage.
+            // as damage to the file, which leaves the rows of earlier runs in place.
             Content::Invalid { cause, .. } if self.delimiter.is_none() => {
                 Content::Malformed { row, cause }
             }

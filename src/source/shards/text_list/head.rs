@@ -1,4 +1,5 @@
-//! The first records of a list, which decide how it is read.
+//! The first records of a text file that lists images, from which its delimiter and its columns are
+//! detected.
 
 use super::records::{Record, Records};
 use crate::content::ContentError;
@@ -10,7 +11,7 @@ pub(super) const HEAD_BYTES: u64 = 32 << 10;
 /// A [`Head`] ends after this many bytes, once it has two records.
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 
-/// The first records of a list.
+/// The first records of a text file that lists images.
 pub(super) struct Head {
     pub(super) first: Record,
     pub(super) others: Vec<Record>,

@@ -1,4 +1,7 @@
 //! JSON Lines: each line is an object, whose keys are the columns. An absent key is a null.
+//!
+//! The input column has the *entries*: the paths or URLs of images. *Kept* columns are the columns
+//! that `--keep` copies from the dataset to the output.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +27,7 @@ struct Object<'a>(Vec<(Cow<'a, str>, Json<'a>)>);
 
 impl<'a> Object<'a> {
     fn parse(record: &'a Record) -> Result<Object<'a>, LineError> {
+        // Without a delimiter, the whole line is the record's only field.
         record.check(1)?;
         let json = Json::parse(str::from_utf8(record.field(0)).map_err(|_| LineError::NotUtf8)?)?;
         if json.kind() != JsonKind::Object {
@@ -49,8 +53,8 @@ fn field<'a>(object: Json<'a>, name: &str) -> Option<Json<'a>> {
     object.members().filter(|(key, _)| key == name).last().map(|(_, value)| value)
 }
 
-/// Iterates over the entries in a value. An array has any number, and Hugging Face `datasets`
-/// writes each as an object with a `path`.
+/// Iterates over the image addresses in a value. An array has any number, and Hugging Face
+/// `datasets` writes each as an object with a `path`.
 fn entries(value: Json) -> impl Iterator<Item = Json> {
     let single = (value.kind() != JsonKind::Array).then_some(value);
     value.elements().chain(single).map(|entry| field(entry, "path").unwrap_or(entry))
@@ -81,8 +85,8 @@ fn find_column(records: &mut Records, selection: &Selection) -> Result<String, S
     Ok(judged.swap_remove(columns::choose_addresses(&judged)?).0)
 }
 
-/// Checks that each of the `wanted` columns is in some line, not only in the head, because Spark
-/// leaves out the keys of nulls.
+/// Checks that each of the `wanted` columns is in some line, not only in the first lines, because
+/// Spark leaves out the keys of nulls.
 pub(super) fn check_columns(
     records: &mut Records,
     mut wanted: Vec<&str>,
@@ -102,11 +106,11 @@ pub(super) fn check_columns(
     Ok(())
 }
 
-/// The columns that a section reads.
+/// The columns that a job reads from a JSON Lines file.
 pub(super) struct JsonColumns {
     /// The name of the column with the addresses.
     pub(super) input: String,
-    /// The kept columns, with the types inferred from the lines so far.
+    /// The columns of `--keep`, with the types inferred from the lines so far.
     pub(super) kept: Vec<KeptColumn>,
 }
 
@@ -144,8 +148,8 @@ impl JsonColumns {
         Ok(samples)
     }
 
-    /// Converts `cells` to values, and widens the types of the kept columns. The types change only
-    /// if all `cells` can be kept.
+    /// Converts `cells` to values, and widens the types of the columns of `--keep`. The types
+    /// change only if all `cells` can be converted.
     fn keep(&mut self, cells: &[Json]) -> Result<Vec<Value>, LineError> {
         let converted =
             cells.iter().zip(&self.kept).map(|(cell, column)| json_values::convert(*cell, column));

@@ -1,4 +1,5 @@
-//! Converts JSON to kept values, and infers their types as pyarrow does, but never rounds a number.
+//! Converts JSON to *kept* values, which `--keep` copies to the output, and infers their types as
+//! pyarrow does, but never rounds a number.
 
 use dlc_protocol::kept::{Extent, KeptColumn, KeptType, TypeConflict};
 use dlc_table::Value;
@@ -57,7 +58,8 @@ fn to_number(text: &str) -> Option<Value> {
 
 /// The state of inferring the type of one JSON value.
 struct Inference {
-    /// The extent of the top-level value, which decides whether a type promotion is lossless.
+    /// How large the integers and lists in the top-level value are, which decides whether a type
+    /// promotion is lossless.
     extent: Extent,
     fields: usize,
 }

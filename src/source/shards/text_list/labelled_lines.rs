@@ -9,7 +9,7 @@ use crate::address;
 use crate::names::has_image_extension;
 use crate::shards::section::{Content, Sample, truth};
 
-/// Separates the path from the label in each line of one section of a plain list.
+/// Separates the path from the label in each line of one range of a text file that lists images.
 pub(super) struct LabelledLines {
     /// The absolute path or the address of the list.
     list: String,

@@ -1,7 +1,11 @@
 //! Lists of paths and addresses: text files with one per line, CSV and TSV files, and JSON Lines.
 //!
-//! Each section reads the [`head`] of its file again, so the files of a dataset may differ in their
-//! delimiters and in the order of their columns.
+//! A file is read in ranges, called *sections*, each with a *budget* of bytes. Each section reads
+//! the [`head`] of its file again, so the files of a dataset may differ in their delimiters and in
+//! the order of their columns.
+//!
+//! The *selection* is the job's choice of files and columns. A `Sample` is one input with its
+//! ground-truth label and its values for `--keep`.
 
 mod delimited;
 mod head;
@@ -36,7 +40,8 @@ enum Layout {
     Lines(Fields, LabelledLines),
 }
 
-/// Chooses the input column, and checks that `file` has the columns that the selection names.
+/// Chooses the input column, and checks that `file` has the columns that `--column` and `--keep`
+/// name.
 pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, ShardError> {
     let selection = &*source.selection;
     let kept = selection.kept.iter().map(|kept| &*kept.name);
@@ -57,6 +62,7 @@ pub(super) fn read_section(
     start: Position,
 ) -> Result<Section, ShardError> {
     let layout = match Layout::find(source, file) {
+        // An empty file has no inputs, which is not an error.
         Err(ShardError::Content(ContentError::NoRows)) => return Ok(Section::default()),
         layout => layout?,
     };
@@ -64,6 +70,7 @@ pub(super) fn read_section(
     let mut records = Records { reader, delimiter: None, lines: start.lines };
     if let Layout::Fields(fields) = &layout {
         records.delimiter = fields.delimiter;
+        // Skip the header.
         if start.offset == 0 && fields.column.is_some() {
             records.read(&mut Record::default())?;
         }
@@ -112,7 +119,8 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// Scans the section. Returns the offset of the next section, or `None` at the end of the file.
+    /// Scans one range of the file. Returns the offset of the next range, or `None` at the end of
+    /// the file.
     fn run(&mut self) -> Result<Option<u64>, ShardError> {
         let mut record = Record::default();
         let mut malformed = 0;

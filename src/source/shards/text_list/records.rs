@@ -193,9 +193,11 @@ impl Records<'_> {
 
     fn check_encoding(&mut self) -> Result<(), ShardError> {
         match self.reader.peek()? {
+            // The byte order marks of UTF-16, or the zeros of ASCII in UTF-16 or UTF-32.
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
                 return Err(ContentError::NotUtf8.into());
             }
+            // The signatures of gzip, zstd and ZIP.
             [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] => {
                 return Err(ContentError::NotText.into());
             }

@@ -1,4 +1,5 @@
-//! The two sides of the Noise handshake.
+//! The two sides of the Noise handshake over UDP. Its first datagram is the *initiation*, and its
+//! second is the *response*.
 
 use snow::resolvers::BoxedCryptoResolver;
 use snow::{Builder, HandshakeState};
@@ -21,7 +22,8 @@ pub(super) struct Initiation {
     noise: Box<HandshakeState>,
 }
 
-/// A handshake that this process has answered, and that the initiator has yet to confirm.
+/// A handshake that this process has answered, and that the initiator has yet to confirm by sending
+/// data in the new session.
 pub(super) struct Offer {
     pub(super) initiation: Vec<u8>,
     pub(super) response: Vec<u8>,

@@ -79,8 +79,8 @@ pub struct DatagramSessions {
     /// entry, so an attacker cannot fill the table.
     peers: BTreeMap<SocketAddr, Peer>,
     offers: Offers,
-    /// Limits the answers to initiations, which may be replayed. Each offer may cost a key exchange
-    /// and evict another offer.
+    /// Limits the answers to handshake requests, which may be replayed. Each answer may cost a key
+    /// exchange and evict another half-open session.
     new_offers: RateLimiter,
     /// Limits the replies to unreadable data, whose source address may be forged.
     resets: RateLimiter,

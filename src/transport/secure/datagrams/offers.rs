@@ -1,5 +1,8 @@
 //! The responder's half-open sessions, called *offers*. Replayed initiations create offers too, so
 //! their number is bounded and they are kept apart from the established sessions.
+//!
+//! An *initiation* is the first datagram of a Noise handshake. The responder answers it with an
+//! offer, which the initiator *confirms* by sending data in the new session.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -13,11 +16,12 @@ use crate::secure::keyring::Keyring;
 /// Maximum number of offers (half-open sessions). A new offer evicts the oldest. At its rate limit,
 /// one host needs three seconds to replace them all, which is longer than a handshake takes.
 pub(super) const OFFERS_MAX: usize = 1024;
-/// Maximum number of offers to one address. This bounds the decryption attempts for a datagram that
-/// belongs to no established session.
+/// Maximum number of half-open sessions with one address. This bounds the decryption attempts for a
+/// datagram that belongs to no established session.
 pub(super) const OFFERS_PER_ADDRESS_MAX: usize = 4;
 
-/// The unconfirmed offers, oldest first.
+/// The handshakes that this process has answered, and in whose sessions no data has arrived yet,
+/// oldest first.
 #[derive(Default)]
 pub(super) struct Offers(VecDeque<Entry>);
 
@@ -29,18 +33,18 @@ struct Entry {
 }
 
 impl Offers {
-    /// Returns the offer that already answers `initiation`.
+    /// Returns the half-open session that already answers the handshake datagram `initiation`.
     pub(super) fn find(&self, initiation: &[u8]) -> Option<Arc<Offer>> {
         let entry = self.0.iter().find(|entry| entry.offer.initiation == initiation)?;
         Some(entry.offer.clone())
     }
 
-    /// Returns whether `offer` was made to `to`.
+    /// Returns whether the half-open session `offer` was offered to `to`.
     pub(super) fn contains(&self, to: SocketAddr, offer: &Arc<Offer>) -> bool {
         self.0.iter().any(|entry| entry.to == to && Arc::ptr_eq(&entry.offer, offer))
     }
 
-    /// Records that `offer` was made to `to` for the first time.
+    /// Records that the half-open session `offer` was offered to `to` for the first time.
     pub(super) fn insert(&mut self, to: SocketAddr, offer: Arc<Offer>) {
         let same_address: Vec<usize> = (0..self.0.len()).filter(|i| self.0[*i].to == to).collect();
         if same_address.len() >= OFFERS_PER_ADDRESS_MAX {

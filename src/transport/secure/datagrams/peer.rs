@@ -1,4 +1,7 @@
 //! The state for one remote address: its sessions, and when to start a handshake with it.
+//!
+//! An *initiation* is the first datagram of a Noise handshake. A *reset* is a peer's reply to data
+//! that it cannot decrypt, as after a restart.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,12 +17,13 @@ use crate::secure::keyring::{Key, Keyring};
 
 /// Maximum number of messages that wait for a session. A new message evicts the oldest.
 pub(super) const QUEUED_MAX: usize = 8;
-/// Minimum time between initiations while there is no working session.
+/// Minimum time between handshake attempts while there is no working session.
 const RETRY_INTERVAL: Duration = Duration::from_millis(150);
-/// Minimum time between initiations while there is a session that the peer has not reset.
+/// Minimum time between handshake attempts while there is a session that the peer has not reported
+/// as lost.
 const REKEY_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a reply after which a new handshake starts. The peer may have restarted, and its
-/// resets may have been lost.
+/// reports that it cannot decrypt may have been lost.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between the keepalives of a process that only receives, so that the sender does not
 /// reach [`SILENCE_TIMEOUT`].
@@ -133,7 +137,8 @@ impl Peer {
         true
     }
 
-    /// Starts a handshake if `tag` quotes a recent datagram, and returns whether it does.
+    /// Handles a reset: the peer's report that it could not decrypt the datagram with the AEAD tag
+    /// `tag`. Returns whether that datagram was sent recently, and if so starts a handshake.
     ///
     /// An eavesdropper can forge a reset, so the session stays in use until it is replaced.
     pub(super) fn handle_reset(&mut self, now: Time, tag: &Tag, endpoint: &mut Endpoint) -> bool {

@@ -1,4 +1,6 @@
 //! A fixed-window rate limiter for work that an attacker can cause.
+//!
+//! An *event* is a reply to a handshake, or to a datagram that cannot be decrypted.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,12 +9,12 @@ use std::time::Duration;
 use dlc_protocol::types::Time;
 
 const WINDOW: Duration = Duration::from_secs(1);
-/// Maximum events per window. This many key exchanges take roughly a tenth of a core.
+/// Maximum replies per second. This many key exchanges take roughly a tenth of a core.
 pub(super) const TOTAL_MAX: usize = 1000;
-/// Maximum events per window for one IP address, so that a host cannot starve the others by using
+/// Maximum replies per second for one IP address, so that a host cannot starve the others by using
 /// many ports. It is large because one host may run many nodes.
 pub(super) const PER_HOST_MAX: usize = 250;
-/// Maximum events per window for one port, so that it cannot starve the others on its host.
+/// Maximum replies per second for one port, so that it cannot starve the others on its host.
 pub(super) const PER_ADDRESS_MAX: usize = 10;
 
 /// Counts events in total, per source host and per source address.

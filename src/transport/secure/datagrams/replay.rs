@@ -1,9 +1,11 @@
 //! A sliding anti-replay window, as in IPsec (RFC 4303, section 3.4.3).
+//!
+//! Each datagram of an encrypted session carries a *counter*, its sequence number.
 
-/// Number of counters that the window covers. Older datagrams are rejected.
+/// Number of datagram sequence numbers that the window covers. Older datagrams are rejected.
 const WIDTH: u64 = 1024;
 
-/// The counters that have arrived in one session.
+/// The sequence numbers of the datagrams that have arrived in one session.
 #[derive(Default)]
 pub(super) struct ReplayWindow {
     /// One more than the highest counter.

@@ -9,7 +9,8 @@ use super::replay::ReplayWindow;
 use super::wire::{DATA_HEADER_BYTES, Data, Tag};
 use crate::secure::keyring::Key;
 
-/// Number of recently sent datagrams that a reset may quote.
+/// Number of recently sent datagrams whose AEAD tags are remembered. A peer that has lost the
+/// session must quote one of these tags to trigger a new handshake.
 const RECENT_TAGS_MAX: usize = 32;
 
 /// The content of an authentic data datagram.
@@ -81,7 +82,8 @@ impl Session {
         counter.is_some_and(|counter| self.decrypt(counter, data).is_some())
     }
 
-    /// Returns whether one of the last datagrams that this session sealed had `tag`.
+    /// Returns whether one of the last datagrams that this session encrypted had the AEAD tag
+    /// `tag`.
     pub(super) fn has_sent(&self, tag: &Tag) -> bool {
         self.recent_tags.contains(tag)
     }

@@ -9,6 +9,9 @@
 //! The MAC is keyed with the cluster key, like WireGuard's `mac1`. It rejects a forgery at the cost
 //! of one hash, whereas Noise verifies a response only after the key exchange. All protocol
 //! versions must agree on an initiation's first two bytes and its MAC, to detect a mismatch.
+//!
+//! An *initiation* is the first datagram of a Noise handshake. A *reset* is a peer's reply to data
+//! that it cannot decrypt, as after a restart.
 
 use dlc_protocol::PROTOCOL_VERSION;
 use dlc_protocol::membership::OVERHEAD_BYTES;
@@ -48,7 +51,7 @@ impl Data<'_> {
     }
 }
 
-/// An initiation or a response that is not yet authenticated.
+/// One of the two datagrams of a handshake that is not yet authenticated.
 pub(super) struct Handshake<'a> {
     pub(super) version: u8,
     pub(super) noise_message: &'a [u8],

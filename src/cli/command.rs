@@ -304,9 +304,13 @@ impl Command {
     /// does not duplicate rows, as it would on a stream.
     pub(crate) fn writes_table_to_file(&self) -> bool {
         let Command::Infer(InferArguments { out, .. }) = self else { return false };
-        // A file needs an extension, so a path without one is standard output or a pipe.
-        let is_file = |path: &String| std::path::Path::new(path).extension().is_some();
-        out.as_ref().is_some_and(is_file) || self.destination().is_some()
+        if self.destination().is_some() {
+            return true;
+        }
+        let Some(path) = out.as_ref().map(std::path::Path::new) else { return false };
+        // A file needs an extension, so a path without an extension is standard output or a pipe.
+        // A named pipe may have an extension too.
+        path.extension().is_some() && (path.is_file() || !path.exists())
     }
 
     /// Returns whether the command is short and modifies neither the cluster nor a local file.
@@ -467,6 +471,16 @@ mod tests {
             examples += 1;
         }
         assert!(examples > 5);
+    }
+
+    #[test]
+    fn a_named_pipe_is_a_stream_whatever_its_extension() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("rows.csv");
+        let command = parse(&format!("infer lenet digits --out {}", path.display()));
+        assert!(command.writes_table_to_file());
+        assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+        assert!(!command.writes_table_to_file());
     }
 
     #[test]

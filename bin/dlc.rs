@@ -172,8 +172,8 @@ fn main() -> ExitCode {
     {
         return finish(result, arguments.json);
     }
-    // The tasks of a Slurm step form a cluster, except when called from Python: each task would
-    // then run its own script, with different temporary files.
+    // The tasks of a Slurm step form a cluster, unless Python has started them. In that case each
+    // task runs its own copy of the script, with different temporary files.
     if arguments.node.as_deref().is_none_or(|node| node == PRIVATE)
         && !parent::is_program()
         && command.dataset_root().is_some()

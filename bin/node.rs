@@ -18,6 +18,7 @@ use dlc_inference::ModelLoader;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::{atomic_file, terminal};
 
+/// The hidden flag with which a node continues its `join` after restarting under a new name.
 const RESUME_JOIN: &str = "--resume-join";
 const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 
@@ -27,7 +28,8 @@ const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
-    // This program is also its own sandboxed subprocess, in which case one of these calls exits.
+    // Sandboxed subprocesses run this same executable. In such a process, one of these calls does
+    // the work and never returns.
     dlc_inference::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
     dlc_daemon::run_if_sandboxed();
@@ -156,6 +158,7 @@ fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
         _ if arguments.temporary => return,
         Some(HttpOption::Off) => return,
         Some(HttpOption::Address(addr)) => Some(addr),
+        // Without `--http`, the server chooses a free loopback port.
         None => None,
     };
     let client = Client::in_process(running.addr(), keyring, running.handle.clone());

@@ -22,7 +22,8 @@ second_table = f"{table.rstrip('/')}-{column}/"
 dlc.infer(model, dataset, out=second_table)
 
 new = duckdb.read_parquet(f"{second_table}*.parquet")
-# A list may name an image twice, which must not multiply its rows.
+# If the dataset is a list of paths, it may name an image twice. DISTINCT ON keeps the join from
+# multiplying those rows. DuckDB reads `new` from the Python variable.
 added = duckdb.sql(f"""
     SELECT DISTINCT ON (file) file, struct_pack(*COLUMNS(* EXCLUDE file)) AS "{column}" FROM new
 """)

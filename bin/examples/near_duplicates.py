@@ -22,6 +22,7 @@ faiss.normalize_L2(embeddings)
 
 index = faiss.IndexFlatIP(embeddings.shape[1])
 index.add(embeddings)
+# The matches of image i are at the positions starts[i]:starts[i + 1] of the other two arrays.
 starts, similarities, neighbors = index.range_search(embeddings, SIMILARITY_MIN)
 
 for first, file in enumerate(files):

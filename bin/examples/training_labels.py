@@ -80,6 +80,7 @@ def outline_of(box, row):
     parts = [polygon[:, 0] for polygon in polygons if len(polygon) >= 3]
     outline = []
     for part in parts:
+        # Close this region, and return to the first region, so the joining line encloses no area.
         outline += [*part, part[0], parts[0][0]]
     return np.reshape(outline, (-1, 2))
 

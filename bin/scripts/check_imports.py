@@ -29,6 +29,7 @@ def read_code(file):
 
 
 def expand_group(group):
+    """Turns a match of `a::{b, c}` into `a::b,a::c`."""
     return ",".join(group[1] + item.strip() for item in group[2].split(",") if item.strip())
 
 
@@ -76,6 +77,8 @@ class Module:
         if first in self.children:
             return self.children[first].resolve(rest, importer)
         for name, target in self.imports:
+            # Follow an import of this name, except one such as `use a::a`, which would recurse
+            # forever.
             if name == first != target[0]:
                 return self.resolve(target + rest, importer)
             child = self.children.get(target[0])
@@ -91,6 +94,8 @@ def sibling_imports(crate):
         for path in module.paths():
             target = module.resolve(path, module)
             if target and module not in target.lineage:
+                # The import counts for `module` or its ancestor, whichever is a sibling of
+                # `target`.
                 sibling = module.lineage[len(target.lineage) - 1]
                 graph[sibling.directory][target.directory].add(path[-1])
     return graph

@@ -300,8 +300,8 @@ impl Command {
         if let Command::Infer(infer) = self { infer.destination() } else { None }
     }
 
-    /// Returns whether the command has `--out FILE` or `--out DIR/`. Running such a command again
-    /// does not duplicate rows, as it would on a stream.
+    /// Returns whether the command has `--out FILE` or `--out DIR/`. Such a command is safe to
+    /// retry, whereas a retry would write duplicate rows to standard output or a pipe.
     pub(crate) fn writes_table_to_file(&self) -> bool {
         let Command::Infer(InferArguments { out, .. }) = self else { return false };
         if self.destination().is_some() {

@@ -150,7 +150,8 @@ struct Prompt {
 
 impl Prompt {
     fn new() -> rustyline::Result<Prompt> {
-        // Otherwise the editor does not call `highlight_prompt` if `NO_COLOR` is set.
+        // `highlight_prompt` prints the pending log lines. Unless color is forced, the editor does
+        // not call it when `NO_COLOR` is set.
         let config = Config::builder().color_mode(ColorMode::Forced).build();
         let mut editor = Editor::with_config(config)?;
         editor.set_helper(Some(CommandHelper { files: FilenameCompleter::new() }));

@@ -23,6 +23,7 @@ pub(crate) fn dashboard(
     let address = ask!(client.request(ConnectionRequest::Dashboard), Reply::Dashboard)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expires = (now + Duration::from_hours(TOKEN_HOURS)).as_secs();
+    // There is one token for each accepted cluster key. The first key is the current one.
     let token = client.keyring().expiring_tokens(expires).swap_remove(0);
     // A browser never sends the fragment to the server.
     let mut url = format!("{}dashboard#token={token}", address.url());
@@ -39,6 +40,7 @@ fn explain_access(DashboardAddress { addr, fingerprint }: &DashboardAddress) -> 
     let port = addr.port();
     match fingerprint {
         Some(fingerprint) => format!("The certificate's fingerprint is {fingerprint}"),
+        // A server without a certificate listens only on the loopback interface.
         None => format!(
             "From another machine than the node's, first run `ssh -L {port}:127.0.0.1:{port} HOST`"
         ),

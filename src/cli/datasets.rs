@@ -31,7 +31,8 @@ pub(crate) fn upload(
     let dataset = if source.ends_with('/') || Path::new(source).is_dir() {
         LocalDataset::from_tree(source.as_ref(), name, count.unwrap_or(usize::MAX))
     } else {
-        // Otherwise a mistyped directory would upload whatever begins with its name.
+        // A pattern requires a COUNT. Otherwise a mistyped directory would be taken for a pattern,
+        // and upload whatever begins with its name.
         let count = count.ok_or_else(|| NotADirectory(source.into()))?;
         select_matching(source, name, count)
     };

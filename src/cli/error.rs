@@ -36,7 +36,7 @@ pub enum CommandError {
     /// The directory of `train` is not a usable dataset.
     #[error(transparent)]
     Examples(#[from] ExamplesError),
-    /// A file of true boxes is unusable.
+    /// A file of ground-truth boxes, against which a detector is evaluated, is unusable.
     #[error(transparent)]
     Annotations(#[from] AnnotationsError),
     /// The reader of standard output has exited, as `| head` does.
@@ -82,7 +82,7 @@ impl CommandError {
         }
     }
 
-    /// Returns the command's own error, if it has the type `E`.
+    /// Returns the error inside the `Failure` variant, if it has the type `E`.
     pub(crate) fn downcast_ref<E: Failure>(&self) -> Option<&E> {
         match self {
             Self::Failure(error) => (error.as_ref() as &dyn Error).downcast_ref(),

@@ -158,7 +158,7 @@ pub(crate) fn under_replicated(client: &mut Client) -> Result<CommandOutput, Com
     command_output(describe_repair(&under, eta), json)
 }
 
-/// Describes a cluster in which only one member stores files.
+/// The end of a sentence about the files of a cluster in which only one member stores files.
 pub(crate) const SINGLE_COPY: &str = "each has only one copy: add nodes to survive a failed disk";
 
 fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {

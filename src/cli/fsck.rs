@@ -153,6 +153,7 @@ fn held_among(client: &mut Client, blobs: &BTreeSet<BlobId>) -> Result<Vec<BlobI
     Ok(held)
 }
 
+/// Builds the output of `fsck`. `under` is the number of under-replicated file versions.
 fn report(
     checks: &[NodeCheck],
     unchecked: &BTreeMap<&NodeId, ClientError>,

@@ -180,7 +180,8 @@ impl InferArguments {
         if self.report.as_ref().and_then(absolute).is_some_and(|report| report.starts_with(&out)) {
             return Err(UsageError::ReportInTable);
         }
-        // `output_file` decides whether an existing file may be replaced.
+        // Refuse only a new `labels.csv` here. The module `output_file` decides whether an existing
+        // file may be replaced.
         if absolute(&self.dataset).is_some_and(|root| root.join("labels.csv") == out)
             && !out.exists()
         {
@@ -255,6 +256,8 @@ fn announce(job: JobId) -> Result<CommandOutput, CommandError> {
     command_output(text, json!({ "job": job }))
 }
 
+/// Resolves the dataset and the model, and returns a job that is ready to submit. `sink` is where
+/// its rows will go.
 fn prepare(
     client: &mut Client,
     arguments: &InferArguments,

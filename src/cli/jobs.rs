@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::{CommandError, CommandOutput, command_output, tables};
 
+/// The heading and the JSON key of each column of `job_info`.
 const INFO_COLUMNS: [(&str, &str); 5] = [
     ("Job ID", "job"),
     ("Job Type", "type"),

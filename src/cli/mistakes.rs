@@ -37,6 +37,8 @@ fn explain_surplus(surplus: &str, words: &[String]) -> Option<String> {
     let position = words.iter().position(|word| word == surplus)?;
     let previous = words[..position].last()?;
     let is_path = |word: &str| Path::new(word).symlink_metadata().is_ok();
+    // An existing path of the same kind as the dataset, as in `a.csv b.csv`, probably comes from a
+    // glob that the shell has expanded, and is not meant as the output.
     let is_sibling = Path::new(previous).extension() == Path::new(surplus).extension()
         && previous.ends_with('/') == surplus.ends_with('/');
     if is_table_path(surplus) && !(is_sibling && is_path(surplus)) {

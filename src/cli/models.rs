@@ -20,8 +20,9 @@ use crate::{CommandError, CommandOutput, command_output, tables};
 /// on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
-/// Publishes the model `only` to the cluster, or else LeNet and ResNet-50, so that jobs can use
-/// them. A model whose files are missing is skipped, as long as another model is published.
+/// Stores trained models in the cluster, so that jobs can use them: the model that `only` names, or
+/// LeNet and ResNet-50 if it is `None`. A model whose files are missing is skipped, as long as
+/// another model is published.
 pub(crate) fn train(
     client: &mut Client,
     only: Option<&str>,

@@ -4,9 +4,9 @@
 //! and runs it in a [`RawRunner`], which is a sandboxed process. `src/python/dlc/_onnx_session.py`
 //! is the other end of its standard input and output.
 //!
-//! The first response is the model's signature. Each request is then a frame with the inputs of one
-//! run. A response is two frames: the text of an error, which is empty if there is none, and the
-//! result. A *frame* is a byte string with a length prefix.
+//! The first response is the model's signature: its inputs and outputs, as JSON. Each request is
+//! then a frame with the inputs of one run. A response is two frames: the text of an error, which
+//! is empty if there is none, and the result. A *frame* is a byte string with a length prefix.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -52,6 +52,8 @@ impl SessionArguments {
         }
     }
 
+    /// Writes the model's copy, and loads the model in a sandbox. Also returns a JSON description
+    /// of its inputs and outputs.
     fn start(&self) -> Result<(RawRunner, Vec<u8>), StartError> {
         let file = dlc_import::read_onnx_file(&self.model)?;
         std::fs::write(&self.copy, &file)

@@ -42,7 +42,8 @@ pub(crate) fn prepare(
     Ok(AtomicFile::new(path)?)
 }
 
-/// Moves the complete `file` into the place of `target`.
+/// Syncs the fully written temporary `file`, renames it to the path of `target`, and records its
+/// digest.
 pub(crate) fn commit(target: &AtomicFile, file: &File) -> Result<(), WriteError> {
     // A network file system may report a full disk only when the file is synced.
     file.sync_all().map_err(|error| target.error(error))?;

@@ -67,8 +67,8 @@ pub(crate) fn rebuild(
     target.change(CatalogCommand::EndRebuild)?;
     let files = log_state(target)?.files;
     let mut text = format!("Catalog rebuilt: {files} files");
-    // Adopted files may belong to a dataset upload that the log lacks. Such an upload goes
-    // unnoticed only if all its files were already stored.
+    // Adopted files may belong to a dataset whose upload the log lacks, so warn about that. A lost
+    // upload that stored no new file cannot be detected, and causes no warning.
     if !lost.is_empty() {
         text += "\nThe file lists and labels of datasets are only in the log. If `datasets` lacks \
                  one or shows an older upload, run `upload_data` again: until then, a missing name \

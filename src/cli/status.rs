@@ -34,6 +34,7 @@ const ENDED_PRINTED: usize = 3;
 /// Maximum number of nodes that are named per model and device. Larger groups are only counted.
 const NODES_NAMED: usize = 8;
 
+/// The title of each column of the member table, and the JSON field that it shows.
 const MEMBER_COLUMNS: [(&str, &str); 4] =
     [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
 
@@ -245,6 +246,7 @@ impl CoordinatorView {
         let files = &self.files;
         let count = HumanCount(files.versions);
         let bytes = DecimalBytes(files.stored_bytes);
+        // `total` counts only the under-replicated versions.
         let replication = match (files.total, files.seconds_left()) {
             (0, _) if files.target == 1 => SINGLE_COPY.into(),
             (0, _) if (files.target as usize) < REPLICAS => {

@@ -32,7 +32,8 @@ impl fmt::Display for Pace {
     }
 }
 
-/// Describes a table that the command has written itself, to the file `path` or to a stream.
+/// Summarizes a table that the command has written itself, to the file `path`, or to a stream if
+/// `path` is `None`.
 pub(crate) fn of_file(path: Option<&str>, bytes: u64, pace: Pace) -> String {
     let rows = counted(pace.images, "row");
     let size = format_bytes(bytes);
@@ -74,7 +75,7 @@ pub(crate) fn of_parts(
 
 /// Extrapolates the time and size of a trial with `--limit` to a million images. The job's startup
 /// and the table's footer are left out, because they dominate a trial, and do not grow with the
-/// job.
+/// job. Returns `None` if the trial has only error rows, or no usable timings.
 pub(crate) fn estimate_million(ended: &JobSummary, written: &WrittenTable) -> Option<String> {
     // Error rows say nothing about the time of the model.
     if ended.stats.errors == ended.stats.count {

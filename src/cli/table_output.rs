@@ -221,6 +221,8 @@ impl Write for MeasuredSink<'_> {
     }
 }
 
+/// Recovers the `CommandError` that `MeasuredSink` has wrapped in `error`. Any other error comes
+/// from the table's encoder.
 fn unwrap_error(error: io::Error) -> CommandError {
     error.downcast().unwrap_or_else(|error| EncodeError(error).into())
 }

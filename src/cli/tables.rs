@@ -44,6 +44,8 @@ pub(crate) fn cell(value: &impl Serialize) -> String {
     }
 }
 
+/// Renders `lines`, the first of which is the header, and transposes the table if it is wider than
+/// `width` characters. `None` means no limit.
 fn fit(lines: &[Vec<String>], width: Option<usize>) -> String {
     let table = draw(lines);
     let fits = |table: &str| {
@@ -99,7 +101,7 @@ pub(crate) fn process_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> Stri
     table(&["Process IDs"], ids.into_iter().map(|id| vec![id.clone()]))
 }
 
-/// Inserts `_vK` before the extension of the last component of `name`.
+/// Inserts `_v` and the version number before the extension of the last component of `name`.
 pub(crate) fn versioned(name: &str, version: Version) -> String {
     let base = name.rfind('/').map_or(0, |slash| slash + 1);
     // A leading dot starts a hidden file's name, not an extension.

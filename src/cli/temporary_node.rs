@@ -46,7 +46,8 @@ pub const NO_LANDLOCK: &str = "this kernel has no Landlock";
 const BYTES_MIN: u64 = 300 << 20;
 /// The free space, in bytes, that suffices to store a model of 2 GiB.
 const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
-/// An unused port. A node that starts its own cluster needs no introducer.
+/// A placeholder port for `--introducer`, on which nothing is expected to listen. A node that
+/// starts its own cluster needs no introducer.
 const NO_INTRODUCER_PORT: u16 = 1;
 /// The environment variables of a deployed node that a temporary node must not inherit.
 const IGNORED_VARIABLES: [&str; 8] = [
@@ -226,6 +227,7 @@ impl TemporaryNode {
         if free < BYTES_MIN {
             return Err(TemporaryNodeError::NoSpace { parent, free });
         }
+        // Mark the directory as secret, because it will hold the cluster key.
         dlc_util::secrets::register(path);
         let key_file = path.join("cluster.key");
         if let Cluster::Existing(invitation) = cluster {
@@ -239,7 +241,8 @@ impl TemporaryNode {
         let mut command = node_command(&program.with_file_name("node"), cluster, served);
         command.args(["--name", name.as_str()]).arg("--cluster-key").arg(key_file);
         command.arg("--data-dir").arg(path);
-        // Leave a debug log on standard error, because the log file is removed with the node.
+        // With debug logging, the node inherits standard error instead of writing to the log file,
+        // which is removed with the node.
         let filter = std::env::var("RUST_LOG").unwrap_or_default().to_lowercase();
         if !filter.contains("debug") && !filter.contains("trace") {
             command.stderr(log.try_clone().map_err(failed)?);

@@ -51,6 +51,7 @@ pub(crate) fn train_probe(
         // directory will remain.
         saved_probes::check_writable()?;
     }
+    // The classes that must still have examples once the images are embedded.
     let mut expected = BTreeSet::new();
     let mut path = PathBuf::from(folder);
     if path.is_dir() {
@@ -107,6 +108,8 @@ fn describe(
     command_output(lines.join("\n"), json)
 }
 
+/// Lists the labelled images in `folder`, with empty embeddings, so that their classes can be
+/// checked before the job runs.
 fn list_examples(folder: &Path) -> Result<Vec<Example>, LocalDatasetError> {
     let labels = Labels::load(Arc::new(Root::local(folder)?))?;
     let mut examples = Vec::new();

@@ -191,6 +191,7 @@ pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
     }
 }
 
+/// Returns the closing message for a completed job. Fails if it has stale rows or error rows.
 fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     let JobSummary { info, stats, .. } = ended;
     let JobStats { job, count: rows, errors, .. } = *stats;

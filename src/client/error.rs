@@ -80,8 +80,8 @@ pub enum ClientError {
     Operation(Box<dyn OperationError>),
 }
 
-/// An error that is defined beside its operation. A [`ClientError`] carries it as an
-/// [`std::io::Error`] carries its payload, so that this module depends on no operation.
+/// An error type of a single client operation, defined in that operation's module. A
+/// [`ClientError`] holds it as a boxed trait object, so that this module depends on no operation.
 pub trait OperationError: Error + Send + Sync + 'static {
     /// Returns the error's category.
     fn kind(&self) -> ErrorKind;

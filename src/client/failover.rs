@@ -67,7 +67,7 @@ impl Failover {
             result = action(client);
         }
         if result.is_ok() && self.fetched.is_some_and(|at| at.elapsed() >= REFRESH_PERIOD) {
-            // If the node has just failed, the next action shows that.
+            // The error is ignored: if the node has just failed, the next call fails over.
             let _ = self.refresh(client);
         }
         result

@@ -44,7 +44,7 @@ const POLL_PERIOD_MAX: Duration = Duration::from_millis(500);
 /// end of a short job is noticed promptly.
 const WAIT_PER_POLL_PERIOD: u32 = 50;
 
-/// A job whose columns are known, and that has not been submitted.
+/// A job whose output columns are known, and that has not been submitted.
 pub struct PreparedJob {
     /// The job's specification. [`OutputSpec::parameters`] is filled in at submission.
     pub spec: JobSpec,
@@ -176,8 +176,8 @@ fn check_second_model(request: &OutputRequest, manifest: &Manifest) -> Result<()
     Ok(())
 }
 
-/// Builds the zero-shot head that scores `labels` as transformers does. Labels that are not cached
-/// are embedded in a Python subprocess.
+/// Builds the zero-shot head (a linear layer on the image's embedding) that scores `labels` as
+/// transformers does. Labels that are not cached are embedded in a Python subprocess.
 fn embed_labels(
     origin: &ModelOrigin,
     manifest: &Manifest,

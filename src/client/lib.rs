@@ -186,6 +186,8 @@ impl Client {
         }
         let fallback = self.fallback.as_mut().expect("set above");
         let result = fallback.request_direct(&request);
+        // If the fallback has become unreachable, the next request tries this client's own node
+        // again.
         if matches!(&result, Err(error) if !matches!(error, ClientError::Refused(_))) {
             self.fallback = None;
         }

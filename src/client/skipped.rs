@@ -25,7 +25,7 @@ impl SkippedPaths {
     }
 
     /// Prints the skipped paths on stderr, grouped by reason. The shallowest paths come first,
-    /// because mount points are usually near the root.
+    /// because they are the most likely to be mount points whose file system is missing.
     pub(crate) fn print(self) {
         for (reason, mut paths) in self.by_reason {
             paths.sort_by_cached_key(|path| path.components().count());

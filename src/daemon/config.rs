@@ -177,7 +177,8 @@ impl NodeArguments {
         self.join || self.resume_join
     }
 
-    /// Whether an introducer on this machine will create the key file if it is missing.
+    /// Whether the node uses the default key file and all its introducers are on this machine. An
+    /// introducer then creates that file if it is missing.
     pub fn shares_key_with_introducer(&self) -> bool {
         self.key.cluster_key.is_none() && self.introducer.iter().all(HostPort::is_loopback)
     }
@@ -375,7 +376,8 @@ impl KeyArgument {
     /// file if only that file exists.
     fn path(&self) -> Result<PathBuf, KeyError> {
         if let Some(path) = &self.cluster_key {
-            // This process may export a model, and the exporter must not find the key.
+            // This process may convert an untrusted model to ONNX. Registering the key file as a
+            // secret hides it from the sandbox of that conversion.
             dlc_util::secrets::register(path);
             return Ok(path.clone());
         }

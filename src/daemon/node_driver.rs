@@ -44,6 +44,7 @@ pub(crate) const RESULTS_MAX: usize = 64;
 const MESSAGES_MAX: usize = 256;
 const REQUESTS_MAX: usize = 256;
 const EVENTS_MAX: usize = 16;
+/// The longest time that the event loop blocks while it waits for an input.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Retry interval for sends to a full channel.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -123,6 +124,7 @@ pub(crate) struct NodeDriver {
     peers: BTreeMap<ServerId, PeerHandle>,
     /// This node's address in the latest list of members.
     own_addr: Option<SocketAddr>,
+    /// The number N of the most recently started `peer-N` thread.
     last_peer_index: u64,
     /// Events for outputs that could not be handed to a thread, not yet passed to the state
     /// machine.

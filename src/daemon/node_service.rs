@@ -44,15 +44,15 @@ use crate::storage::scrub::Scrubber;
 use crate::thumbnails::Thumbnails;
 use crate::worker::local_models::LocalModels;
 
-/// A connection for file transfers is closed after this long without a request, because readers
-/// cache theirs indefinitely. Connections for client requests have no such limit: a client may be
-/// silent for as long as its job takes.
+/// A connection for file transfers is closed after this long without a request, because the other
+/// side keeps idle connections indefinitely. Connections for client requests have no such limit: a
+/// client may be silent for as long as its job takes.
 const BLOBS_IDLE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of downstream nodes in an upload request.
 const TARGETS_MAX: usize = 8;
 /// Interval of the keepalives sent to an uploader while downstream nodes have not responded.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a connection blocks on a full channel.
+/// How long a connection's thread waits for room in a queue to the node's state machine.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the progress reports sent to `fsck`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -205,7 +205,8 @@ impl NodeService {
         }
     }
 
-    /// Handles one request. Returns `None` if the client disconnects first.
+    /// Handles one request. `connection` is `None` for an in-process client. Returns `None` if the
+    /// client disconnects before the reply is ready.
     fn dispatch(
         &self,
         connection: Option<&mut Connection>,

@@ -30,7 +30,8 @@ pub(crate) enum PingCommand {
     },
     /// The configured hosts now resolve to these addresses.
     Resolved(ResolvedHosts),
-    /// The id of the first cluster that this node joins is durable.
+    /// This node is joining a cluster for the first time, and has now saved that cluster's id to
+    /// disk.
     ClusterSaved(ClusterId),
     Leave,
     /// Tells the members that this process is about to exit.

@@ -56,8 +56,8 @@ use dlc_util::priority::Priority;
 /// memory, where small entries take several times their encoded size.
 const SNAPSHOT_BYTES: usize = 4 << 20;
 
-/// The address that the node advertises at startup. Its IP address is unspecified if the machine
-/// is offline.
+/// Returns the address that the node advertises at startup. Its IP address is 0.0.0.0 if the
+/// machine is offline.
 pub fn initial_address(arguments: &NodeArguments, bound: &BoundSockets) -> SocketAddr {
     let resolved = ResolvedHosts::resolve_with(arguments, HostPort::literal);
     let unspecified = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), bound.listen.port());
@@ -423,6 +423,8 @@ impl Wiring<'_> {
     /// only checks the metadata of the replicas that were `listed` at startup.
     fn start_scrub(&self, listed: Vec<BlobId>) -> Result<(), SystemError> {
         let period = self.arguments.scrub_period();
+        // Begin at a random subdirectory of the blob store, so that a node that restarts often
+        // still covers them all.
         let [first_shard] = random_bytes()?;
         let scrubber = self.scrubber();
         self.shared.supervisor.spawn_temporary("scrub", move || {

@@ -259,10 +259,12 @@ fn fetch_uses_the_first_source_with_a_matching_digest() {
 #[test]
 fn a_repair_during_inference_also_pauses_for_its_work_after_the_last_chunk() {
     const WORK: Duration = Duration::from_millis(100);
+    // The percentage of the time for which a repair may work during inference.
     const DUTY_CYCLE: u32 = 10;
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let source = member("slow", listener.local_addr().expect("bound"));
-    // No chunk arrives, so the wait for this holder stands in for the commit of small files.
+    // This holder sends nothing. Waiting for it simulates work that no chunk follows, such as
+    // committing small files to disk.
     let holder = std::thread::spawn(move || {
         let _connection = listener.accept().expect("accepted");
         std::thread::sleep(WORK);
@@ -383,6 +385,7 @@ fn model_key() -> ModelKey {
     ModelKey { name: "m".parse().expect("a model name"), digest: Digest::of(b"weights") }
 }
 
+/// Returns a command to load a model. `counters` identifies the blobs of its manifest and weights.
 fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
     let files = ModelFiles {
         name: "m".parse().expect("a model name"),
@@ -737,5 +740,6 @@ fn log_skips_compaction_on_a_full_disk() {
     assert_eq!(recovered.entries, [1, 2, 3, 4].map(entry));
     disk.clear();
     journal.append(&compaction).expect("written");
+    // The log reserves five times the size of the snapshot's state.
     assert_eq!(journal.reserved_bytes(), FREE_BYTES_MIN + (100 << 20));
 }

@@ -23,8 +23,8 @@ impl Thumbnails {
         Thumbnails { shares, lookup: Arc::default() }
     }
 
-    /// Returns a reply with a JPEG thumbnail of `file`. The original file is never sent, because it
-    /// may be something other than an image.
+    /// Returns a reply with a JPEG thumbnail of `file`, at most `side` pixels wide and high. The
+    /// original file is never sent, because it may be something other than an image.
     pub(crate) fn make(&self, location: SharedLocation, file: String, side: u32) -> Reply {
         let image = match self.read(location, file) {
             Ok(image) => image,

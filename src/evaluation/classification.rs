@@ -15,7 +15,7 @@ use crate::job::{EndedJob, EvaluationError, incomplete_warning};
 use crate::metrics::{Evaluation, Evaluator, Prediction};
 use crate::spelling::list_labels;
 
-/// The number of mistakes that the evaluation of a job keeps.
+/// The maximum number of misclassified images that an evaluation keeps as examples.
 const MISTAKES_MAX: usize = 48;
 
 /// Evaluates the rows that have a true label. Returns `None` if there are none, or the job has not

@@ -1,4 +1,5 @@
-//! What an evaluation needs of a job, and why a job may not have it.
+//! The interface through which an evaluation reads a job, and the reasons why a job cannot be
+//! evaluated.
 
 use dlc_protocol::results::{ResultSummary, Row};
 use dlc_protocol::types::{JobId, ModelName};
@@ -53,7 +54,7 @@ pub enum EvaluationError {
          COCO format, or draw the detections with --report FILE.html"
     )]
     NoAnnotations(JobId),
-    /// True boxes were given for a job of another task.
+    /// True boxes were given for a job that is not a detection job.
     #[error(
         "job {job} has no boxes to compare with --annotations, because it did not run the model \
          {model} as a detector: omit the option, or run `infer` with a detector"

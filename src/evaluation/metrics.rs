@@ -2,7 +2,7 @@
 //!
 //! The definitions are scikit-learn's, with `labels` set to the sorted true classes and
 //! `zero_division=0`. A prediction that is no true class is wrong, and lowers no class's precision.
-//! The confusion matrix has one more column for these, which includes error rows, so that
+//! The confusion matrix has one more column for such predictions and for failed images, so that
 //! each of its rows adds up to the class's support.
 //!
 //! Predictions are streamed. Memory grows only with the nonzero cells of the matrix.
@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, HashMap};
 use dlc_util::terminal::counted;
 use indicatif::HumanCount;
 
-/// The title of the confusion matrix's last column.
+/// The title of the confusion matrix's last column, which counts failed images and predictions that
+/// are not a true class.
 pub const OTHER: &str = "other";
 /// Maximum number of true classes. It bounds memory if every file has a label of its own.
 pub const CLASSES_MAX: usize = 100_000;
@@ -178,7 +179,7 @@ impl Evaluator {
     /// Counts the prediction for the image `file`, whose true label is `truth`.
     ///
     /// # Errors
-    /// `truth` would be one class too many.
+    /// `truth` is a new class, and there are already `CLASSES_MAX` classes.
     pub fn add(
         &mut self,
         file: &str,
@@ -251,12 +252,13 @@ impl Evaluator {
 #[derive(Clone, Default)]
 struct PredictedLabel {
     name: String,
-    /// The index of the true class with this name.
+    /// The index of the true class with this name, or `None` if no image has this true label.
     column: Option<usize>,
 }
 
 impl Tally {
-    /// Fills in everything but [`Class::predicted`]. `labels` is indexed by id.
+    /// Returns the results for the class `truth`. [`Class::predicted`] stays 0, because it depends
+    /// on the other classes. `labels` is indexed by label id.
     fn into_class(self, truth: String, labels: &[PredictedLabel]) -> Class {
         let Tally { labels: counts, errors } = self;
         let support = errors + counts.values().sum::<u64>();
@@ -276,7 +278,7 @@ impl Tally {
     }
 }
 
-/// Formats a ratio from 0 to 1, which may be undefined.
+/// Formats a ratio from 0 to 1 as a percentage, and `None` as `-`.
 pub fn percent(ratio: impl Into<Option<f64>>) -> String {
     ratio.into().map_or("-".into(), |ratio| format!("{:.1} %", 100.0 * ratio))
 }

@@ -18,7 +18,7 @@ pub const FOLDS: usize = 5;
 /// flowers dataset, that flags 37 of 40 mislabeled images and 5 of the 760 others.
 const MISLABELED_THRESHOLD: f32 = 0.7;
 
-/// Fits a head to the training split.
+/// Fits a linear classifier to the embeddings of all images outside the test split.
 pub fn fit(examples: &Examples) -> LinearHead {
     fit_to(examples, &Fold::given(examples).training)
 }
@@ -56,7 +56,8 @@ fn embeddings(examples: &Examples, images: &[usize]) -> Array2<f32> {
     stack_rows(&rows).expect("all examples have the same dimension")
 }
 
-/// Returns the mistakes whose true label is probably wrong, the most confident first.
+/// Returns the misclassified images whose label in the dataset is probably wrong, with the most
+/// confident prediction first.
 pub fn mislabeled(evaluation: &Evaluation) -> impl Iterator<Item = &Mistake> {
     evaluation.mistakes.iter().filter(|mistake| {
         // Predictions for a class with low recall are no evidence of mislabeling.

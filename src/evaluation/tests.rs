@@ -43,7 +43,7 @@ fn summary(rows: usize) -> ResultSummary {
     }
 }
 
-/// Builds a row. `-` is a missing true label, and `!` an error row.
+/// Builds a row. A `truth` of `-` means no true label, and a `label` of `!` gives an error row.
 fn row(truth: &str, label: &str) -> Row {
     let outcome = match label {
         "!" => Outcome::Error("not an image".into()),
@@ -94,6 +94,7 @@ fn everything_but_a_true_class_is_wrong_in_the_last_column() {
     let expected = [("cat", 4, Some(0.5), 0.5), ("dog", 4, Some(1.0), 0.25), ("owl", 1, None, 0.0)];
     assert_eq!(metrics.collect::<Vec<_>>(), expected);
     let matrix: Vec<_> = classes.iter().map(|class| evaluation.confusion_row(class)).collect();
+    // The columns are cat, dog, owl, and one for errors and for all other predictions.
     assert_eq!(matrix, [[2, 0, 0, 2], [1, 1, 0, 2], [1, 0, 0, 0]]);
     assert_eq!(classes[0].errors, 2);
     let confused: Vec<_> = classes.iter().map(|class| class.confused_with.as_deref()).collect();
@@ -153,6 +154,7 @@ fn true_labels_that_the_model_lacks_are_named() {
     let evaluation = evaluate_pairs(&truths.map(|truth| (truth, "!"))).unwrap();
     let labels = strings(&["daisy", "rose"]);
     assert_eq!(unknown_labels(&evaluation, &labels), ["07", "7", "Daisy"]);
+    // A model without class names predicts class numbers, such as "7".
     assert_eq!(unknown_labels(&evaluation, &[]), ["07", "Daisy", "rose"]);
 }
 

@@ -63,10 +63,10 @@ fn is_loopback_host(host: &str) -> bool {
     ["localhost", "127.0.0.1", "[::1]"].contains(&name)
 }
 
-/// Answers the dashboard's challenge, by which the browser checks that this server knows its token,
-/// with an HMAC of the port and nonce under each token. Including the port stops an impostor from
-/// relaying the challenge to a real node on another port. A page with an expiring token names its
-/// `expiry`.
+/// Answers the challenge by which the dashboard checks that this server knows the dashboard's
+/// token. The answer has an HMAC of the port and the nonce, keyed with each token in turn.
+/// Including the port stops an impostor from relaying the challenge to a real node on another port.
+/// If the request has the parameter `expiry`, the tokens with that expiry replace the API tokens.
 pub(crate) fn answer_challenge(keyring: &Keyring, port: u16, request: &Request) -> Response {
     let nonce = request.parameter("nonce").unwrap_or_default();
     let sign = |token: String| {
@@ -104,8 +104,9 @@ pub(crate) fn authorize(
         ["api", "jobs"] if !is_read => Clearance::Api,
         ["api", "jobs", ..] => Clearance::Viewer,
         _ if !is_read => Clearance::Api,
-        // These requests cannot carry the token: a browser does not send the URL's fragment, and
-        // the page withholds the token until the server has answered its challenge.
+        // These requests cannot carry the token. It is in the fragment of the dashboard's URL,
+        // which a browser does not send, and the page withholds it until the server has answered
+        // its challenge.
         ["static", ..] | ["dashboard"] | ["api", "proof"] => Clearance::Unauthenticated,
         ["metrics"] => Clearance::Metrics,
         _ => Clearance::Local,

@@ -189,12 +189,13 @@ impl Fields {
         Ok(IdempotencyKey { key: Digest::of(key), request: Digest::of(&sorted) })
     }
 
+    /// Fails if a field is left unread, because the API does not know that field.
     fn finish(self) -> Result<(), JobsError> {
         self.0.into_iter().next().map_or(Ok(()), |(name, _)| Err(JobsError::UnknownField(name)))
     }
 }
 
-/// The values of `--output`.
+/// The request's field `output`, which names the model's output tensors to use, like `--output`.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "output must be a name, or a list of names")]
 enum OutputNames {
@@ -327,8 +328,8 @@ pub(crate) fn list(client: &mut Client) -> Result<Value, HttpError> {
 /// `GET /api/jobs/ID`: describes one job, with its errors, skipped paths and stage times.
 pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError> {
     match jobs::progress(client, job) {
-        // No node can load the model, so the job would wait forever, which is no fault of this
-        // server.
+        // No node can load the model, so the job would wait forever. Answer with 409 and not with a
+        // 5xx status, because this server is not at fault.
         Err(error @ ClientError::Refused(Refusal::ModelNotLoaded { .. })) => {
             Err(HttpError::new(409, "model_not_loaded", error))
         }

@@ -51,7 +51,7 @@ const FALLBACK_PORTS: u16 = 100;
 /// Why the server cannot open an endpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The primary address cannot be bound.
+    /// The listen address cannot be bound.
     #[error(
         "the dashboard cannot listen on {addr}: {source}: choose another address with --http, or \
          use --http off"
@@ -74,7 +74,7 @@ pub enum ServerError {
 }
 
 /// Starts the web server for the node that `client` is connected to. It runs until the process
-/// exits.
+/// exits. `commands` executes the commands that paths below `/api` name.
 ///
 /// The server listens on `listen_addr`, or by default on the first free loopback port from 6080. It
 /// uses TLS unless the address is a loopback address. On the wildcard address, URLs and the

@@ -64,7 +64,8 @@ pub(crate) struct Response {
     pub(crate) content_type: &'static str,
     /// The response body.
     pub(crate) body: Arc<[u8]>,
-    /// The hash of a page's import map, which browsers treat as an inline script.
+    /// The hash of an HTML page's import map, if it has one. Browsers treat the map as an inline
+    /// script, so the Content Security Policy must list its hash.
     pub(crate) import_map_hash: Option<String>,
 }
 

@@ -33,6 +33,7 @@ pub(crate) type CommandRunner = fn(&mut Client, &[String], bool) -> (u16, Value)
 pub(crate) struct Routes {
     run_command: CommandRunner,
     client: Client,
+    /// The responses, by path segments and by whether the request has a dashboard or API token.
     cache: Mutex<HashMap<(Vec<String>, bool), CachedResponse>>,
     stored_bytes: Mutex<Option<(Instant, u64)>>,
 }
@@ -129,7 +130,7 @@ impl Routes {
             }
             None => false,
         };
-        // Without a quorum, the reads would outlast the scrape.
+        // Without a quorum, reading the cluster's state would block until Prometheus times out.
         let can_read = is_coordinator && log.as_ref().is_some_and(|log| log.has_quorum);
         let count = |state| members.iter().filter(|member| member.state == state).count();
         Ok(NodeSnapshot {

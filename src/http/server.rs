@@ -46,6 +46,7 @@ struct Server {
     /// A client of this node, which each request clones.
     client: Client,
     gallery: Gallery,
+    /// The open connections. Each holds a slot, which enforces its deadline.
     slots: Slots,
 }
 

@@ -138,9 +138,9 @@ fn is_heif(bytes: &[u8]) -> bool {
     BRANDS.iter().any(|known| brand.starts_with(known))
 }
 
-/// Decodes an image in its stored orientation. `inputs` describe the models that will get the
-/// image. If there are any, a JPEG is decoded only at the scale and in the region that they need:
-/// see [`jpeg::decode`].
+/// Decodes an image without applying its EXIF orientation. `inputs` describe the models that will
+/// get the image. If there are any, a JPEG is decoded only at the scale and in the region that they
+/// need: see [`jpeg::decode`].
 pub(crate) fn decode_for(
     bytes: &[u8],
     inputs: &[&InputSpec],
@@ -237,7 +237,8 @@ fn decode_verified_png(
     Ok(decoded.with_sample_bits(reader.info().bit_depth as u16))
 }
 
-/// Returns the mode that Pillow gives the file, if the expanded pixels do not show it.
+/// Returns Pillow's image mode for a PNG with a palette, a transparent color or 1-bit pixels, which
+/// decoding expands. Returns `None` if the mode follows from the decoded pixels.
 fn png_mode(info: &png::Info) -> Option<Mode> {
     // Pillow uses a color key if one entry is fully transparent and all others are opaque.
     let is_key = |alphas: &[u8]| alphas.iter().filter(|alpha| **alpha < u8::MAX).eq([&0]);

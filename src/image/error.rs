@@ -19,7 +19,7 @@ pub enum ImageError {
     /// The image has floating-point samples far above 1, which is the value of white.
     #[error("the image has floats far above 1: scale them to 0 to 1, or convert it to 8 bits")]
     FloatRange,
-    /// The file is HEIC or AVIF, and must pass [`crate::convert`] first.
+    /// The file is HEIC or AVIF, and must first be transcoded by [`crate::convert`].
     #[error("HEIC and AVIF images are not decoded directly: convert the file to JPEG")]
     Heif,
     /// libjpeg-turbo could not be loaded, for the given reason.

@@ -148,6 +148,7 @@ fn has_number(tags: &[Tag], number: u32) -> bool {
 /// Returns the offsets of the top directories, each of which ends with the offset of the next.
 fn top_directories(block: &[u8]) -> Vec<usize> {
     let mut directories = Vec::new();
+    // The position of the next offset. The first offset is at byte 4 of the TIFF header.
     let mut link = 4;
     while directories.len() < CHAIN_LENGTH_MAX
         && let Some(bytes) = block.get(link..link + 4)
@@ -177,6 +178,8 @@ mod tests {
     /// Parses a block with a date of `date_bytes`, and with this many `pointers` to a directory of
     /// 100 entries.
     fn time_of(date_bytes: u32, pointers: u32) -> Option<i64> {
+        // The date follows the header (8 bytes) and the directory (6 bytes, plus 12 per entry). The
+        // tag 0x9003 is `DateTimeOriginal`, and 0x8769 is `ExifIFDPointer`.
         let date_offset = 26 + 12 * pointers;
         let mut entries = vec![(0x9003, 2, date_bytes, date_offset)];
         entries.extend((0..pointers).map(|_| (0x8769, 4, 1, date_offset + 20)));

@@ -18,7 +18,7 @@ use crate::pixels::from_pixels;
 
 /// The value of `PlanarConfiguration` for separate planes.
 const PLANAR: u16 = 2;
-/// The value of `Predictor` for none.
+/// The value of the `Predictor` tag if samples are stored as they are, and not as differences.
 const NO_PREDICTOR: u16 = 1;
 
 /// A TIFF file with a layout that the `tiff` crate misreads. Its *chunks* are its strips or tiles.
@@ -28,7 +28,7 @@ pub(crate) struct GeoTiff<'a> {
     is_planar: bool,
     /// The number of bands in the file, if the crate applies the predictor wrongly.
     mispredicted_bands: Option<usize>,
-    /// The size of each chunk in the file.
+    /// The stored size in bytes of each strip or tile. It is 0 if a sparse file omits that chunk.
     lengths: Vec<u64>,
 }
 
@@ -38,6 +38,7 @@ impl<'a> GeoTiff<'a> {
     pub(crate) fn open(file: MeteredReader<'a>) -> TiffResult<Option<GeoTiff<'a>>> {
         let mut decoder = Decoder::new(file)?;
         let color = decoder.colortype()?;
+        // The default of all three tags is 1.
         let mut tag = |tag| decoder.find_tag_unsigned::<u16>(tag).map(|value| value.unwrap_or(1));
         let bands = tag(Tag::SamplesPerPixel)?;
         let is_planar = tag(Tag::PlanarConfiguration)? == PLANAR && bands > 1;
@@ -47,12 +48,14 @@ impl<'a> GeoTiff<'a> {
         let lengths = decoder.get_tag_u64_vec(lengths)?;
         let drops_bands = !is_planar && bands > color.num_samples();
         let mispredicted_bands = (drops_bands && has_predictor).then_some(bands.into());
-        // Without a predictor, the crate lets the padding of tiles overwrite other pixels.
+        // A file with extra bands is misread even without a predictor, because the crate then lets
+        // the padding of tiles overwrite other pixels.
         let is_misread = drops_bands || is_planar && is_tiled || lengths.contains(&0);
         Ok(is_misread.then_some(GeoTiff { decoder, color, is_planar, mispredicted_bands, lengths }))
     }
 
-    /// Returns the high bytes of the samples, and the number of bits that they have in the file.
+    /// Decodes the image to 8 bits per sample, by keeping the high byte of 16-bit samples. Also
+    /// returns the file's bits per sample.
     pub(crate) fn decode(mut self) -> TiffResult<(DynamicImage, u16)> {
         use ColorType::{Gray, RGB, RGBA};
         let (Gray(bits @ (8 | 16)) | RGB(bits @ (8 | 16)) | RGBA(bits @ (8 | 16))) = self.color
@@ -97,7 +100,8 @@ impl<'a> GeoTiff<'a> {
         let chunk = self.decoder.read_chunk(index)?;
         let row_length = self.decoder.chunk_data_dimensions(index).0 as usize * channels / stride;
         let rows: &mut dyn Iterator<Item = Vec<u16>> = match &chunk {
-            // In the high byte, sums wrap around as they do in 8 bits.
+            // 8-bit samples move to the high byte, so that the 16-bit sums in `correct_prediction`
+            // wrap around as 8-bit sums would.
             DecodingResult::U8(samples) => &mut samples
                 .chunks(row_length)
                 .map(|row| row.iter().map(|sample| u16::from(*sample) << 8).collect()),

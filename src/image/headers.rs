@@ -7,8 +7,8 @@ use image::ImageFormat;
 
 use crate::modes::Mode;
 
-/// Returns whether `bytes` begin like a PBM, PGM, PPM or PAM file, as far as they go. A text may
-/// begin with `P1` too, but not go on with two numbers.
+/// Returns whether `bytes`, which may be truncated, begin like a PBM, PGM, PPM or PAM file. Plain
+/// text may begin with `P1` too, so the first fields of the header are also checked.
 pub(crate) fn is_pnm(bytes: &[u8]) -> bool {
     const EXAMINED_BYTES: usize = 32;
     const PAM_KEYWORDS: [&[u8]; 5] = [b"WIDTH", b"HEIGHT", b"DEPTH", b"MAXVAL", b"TUPLTYPE"];

@@ -245,8 +245,8 @@ pub fn transcode(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
 /// Returns the EXIF block of the primary image, which is empty if the image has none.
 fn read_exif(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     let libheif = Libheif::get()?;
-    // SAFETY: `bytes` outlives both objects, and each buffer has the size that libheif is told or
-    // has asked for.
+    // SAFETY: `bytes` outlives both objects, and the buffers are large enough: `id` for the one id
+    // that is requested, and `item` for the size that libheif reports.
     let item = unsafe {
         let (_context, handle) = libheif.open(bytes)?;
         let mut id = 0;
@@ -304,7 +304,8 @@ fn request(kind: u8, bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
         (0..count).map(|_| OnDemandSandbox::new(WORKLOAD).into()).collect()
     });
     static WAITS: AtomicUsize = AtomicUsize::new(0);
-    // A process starts on its first request, so taking the first free sandbox starts the fewest.
+    // A process starts on its first request, so taking the first free sandbox starts the fewest
+    // processes.
     let mut sandbox = SANDBOXES.iter().find_map(Mutex::try_lock).unwrap_or_else(|| {
         // All sandboxes are busy. Spread the waiting threads over them round-robin.
         let index = WAITS.fetch_add(1, Ordering::Relaxed) % SANDBOXES.len();
@@ -312,7 +313,8 @@ fn request(kind: u8, bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     });
     let result = sandbox.request(&[&[kind], bytes]);
     if let Err(HeifError::NotInstalled | HeifError::MissingFunction(_)) = result {
-        // A confined process cannot load a library that is installed later.
+        // A confined process cannot load a library that is installed later, so the next request
+        // gets a new process.
         *sandbox = OnDemandSandbox::new(WORKLOAD);
     }
     result

@@ -1,8 +1,8 @@
 //! An image at the size of a model's input, and its conversion to floats.
 //!
 //! Pixels stay 8-bit from the decoder to the runner (the process that runs the model), which
-//! converts each batch just before it runs. They take a third of the memory, and the floats are
-//! still in the processor's cache.
+//! converts each batch just before it runs. Such pixels take at most a third of the memory of RGB
+//! floats, and the floats are still in the processor's cache when the model reads them.
 
 use std::borrow::Cow;
 
@@ -177,8 +177,9 @@ impl Normalization {
         self.convert(images, |_, level| level, to_level)
     }
 
-    /// Returns the scale and the shift of each channel. Returns `None` if the padding's value is
-    /// not an integer from 0 to 255.
+    /// Returns `[scale, shift]` for each channel, which normalize a pixel as
+    /// `pixel * scale + shift`. Returns `None` if 8-bit pixels cannot hold the padding's value,
+    /// because it is not an integer from 0 to 255.
     pub fn affine(&self) -> Option<Vec<[f32; 2]>> {
         if self.planes.iter().any(|plane| f32::from(plane.fill as u8) != plane.fill) {
             return None;
@@ -256,8 +257,8 @@ fn append_color<T: Copy>(
     let pixels = pixels.as_chunks::<4>().0;
     values.reserve(pixels.len());
     // Extracting the color from a 32-bit word with an unchecked shift lets the compiler vectorize
-    // the loop. `Vec::extend` would not be inlined, and so would not get the features of the
-    // caller.
+    // the loop. `Vec::extend` would not be inlined, and so would be compiled without the caller's
+    // AVX2 target feature.
     for (value, pixel) in values.spare_capacity_mut().iter_mut().zip(pixels) {
         value.write(convert(u32::from_le_bytes(*pixel).wrapping_shr(8 * color as u32) as u8));
     }

@@ -41,8 +41,8 @@ pub struct InputSpec {
     /// The resampling filter.
     #[serde(default, skip_serializing_if = "is_default")]
     pub filter: Filter,
-    /// Whether a half-pixel crop margin is rounded down, as Hugging Face does, rather than to
-    /// even, as torchvision does.
+    /// Whether the offset of a center crop, if it falls on half a pixel, is rounded down, as
+    /// Hugging Face does, rather than to even, as torchvision does.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rounds_down: bool,
     /// Whether the channel order is BGR. Its TOML key is `bgr`.

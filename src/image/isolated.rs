@@ -60,8 +60,8 @@ struct PixelsHeader {
     warning: Option<Warning>,
 }
 
-/// Why an image was not decoded, in a sandbox or not. The message goes into the image's row of the
-/// result table.
+/// Why an image could not be decoded, whether in a sandbox or in the node's own process. The
+/// message goes into the image's row of the result table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes of the file are at fault, so any machine would give this message.
@@ -199,7 +199,8 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
 /// retried, because CPU time does not depend on the other sandboxes.
 fn request(request: &Request, file: &[u8]) -> Result<Vec<u8>, DecodeError> {
     static RUNNING: RwLock<()> = RwLock::new(());
-    // libheif has its own sandboxes, and one sandbox cannot start another.
+    // Convert HEIC and AVIF before sending the file, because libheif runs in sandboxes of its own,
+    // and one sandbox cannot start another.
     let file = match Format::detect(file)? {
         Format::Heif => convert(file)?,
         _ => Cow::Borrowed(file),

@@ -75,8 +75,9 @@ pub(crate) fn suits(image: &DecodedImage, input: &InputSpec) -> bool {
 }
 
 /// Decodes a JPEG in its stored orientation. `inputs` describe the models that will get the image.
-/// If there are any, it uses the [`JpegSettings`] of the first input, and skips what is beside and
-/// below the crops of all inputs with those settings.
+/// The first one determines the [`JpegSettings`]. Pixels to the left of, to the right of and below
+/// the crops of all models with those settings may be left black. Without `inputs`, the whole image
+/// is decoded at full size.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
 pub(crate) fn decode(
@@ -112,7 +113,8 @@ pub(crate) fn decode(
     Ok(DecodedImage { mode: Mode::Opaque, original_size, jpeg_settings: settings, ..decoded })
 }
 
-/// Returns the decoded columns and rows that the `inputs` with these `settings` need together.
+/// Returns the column and row ranges of the decoded image that cover the crops of all `inputs` with
+/// these `settings`, or `None` if no input has them.
 fn region_needed(
     inputs: &[&InputSpec],
     settings: JpegSettings,
@@ -182,6 +184,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// Chooses the color space, the inverse DCT and the scale, and computes the output size.
+    /// Without `settings`, the image keeps its full size and the default inverse DCT.
     fn configure(&mut self, settings: Option<JpegSettings>) -> Result<(), ImageError> {
         // SAFETY: `self` is borrowed exclusively, and libjpeg is not running.
         let state = unsafe { &mut *self.as_ptr() };

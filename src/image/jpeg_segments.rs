@@ -47,6 +47,7 @@ fn lenient_segments(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
             rest = &rest[rest.iter().position(|byte| *byte == 0xff)? + 1..];
             match rest {
                 [0xd9, ..] => return None,
+                // These markers are followed by a length, which includes its own two bytes.
                 [marker @ (0xc0..=0xcf | 0xda..=0xfe), high, low, after @ ..] => {
                     let length = u16::from_be_bytes([*high, *low]).saturating_sub(2);
                     let (payload, after) = after.split_at_checked(length.into())?;

@@ -56,6 +56,7 @@ pub(crate) fn decode(file: &[u8], pixels_max: u64) -> Result<DecodedImage, Image
     for (index, content) in (0..).zip(contents) {
         let left = index % columns * tile_width;
         let top = index / columns * tile_height;
+        // `head` replaces the tile's first two bytes, its start-of-image marker.
         let stream = [&head, content.get(2..).unwrap_or_default()].concat();
         let tile_pixels = u64::from(tile_width) * u64::from(tile_height);
         if pixel_count(&stream).is_none_or(|pixels| pixels > tile_pixels) {

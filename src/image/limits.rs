@@ -7,7 +7,8 @@ use dlc_util::memory::available_memory;
 use crate::error::ImageError;
 use crate::permit::Permit;
 
-/// Maximum size in bytes of an image that is downloaded, or read together with others.
+/// Maximum size in bytes of an image file that is downloaded, or held in memory together with other
+/// files. Larger files in a directory or in SDFS can still be read on their own.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum width or height of an image in pixels.
 pub(crate) const SIDE_MAX: u32 = 65_535;
@@ -15,7 +16,8 @@ pub(crate) const SIDE_MAX: u32 = 65_535;
 pub(crate) const PIXELS_MAX: u64 = 64 << 20;
 /// Maximum number of pixels of a decoded image that is cut into regions, such as tiles.
 pub(crate) const TILED_PIXELS_MAX: u64 = 400 << 20;
-/// Maximum memory per pixel of a decoded image and the decoder's buffers: two copies of 16 bytes.
+/// Maximum memory in bytes per pixel for a decoded image and the decoder's buffers. It allows two
+/// copies of a pixel with four 32-bit channels.
 const BYTES_PER_PIXEL_MAX: u64 = 32;
 /// Maximum memory in bytes for decoding an image that is not cut into regions.
 pub const DECODED_BYTES_MAX: u64 = BYTES_PER_PIXEL_MAX * PIXELS_MAX;
@@ -26,8 +28,8 @@ const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
 /// and write pixels far faster.
 const BYTES_PER_SECOND_MIN: f64 = (4 << 20) as f64;
 
-/// Returns the CPU time after which the decoder of `file` is given up, whatever it is doing. The
-/// slowest valid images, WebP files of 64 megapixels, take about 10 s and have many megabytes.
+/// Returns the CPU time limit for decoding `file`, which grows with the file's size. The slowest
+/// valid images, WebP files of 64 megapixels, take about 10 s and have many megabytes.
 pub fn decoding_time_max(file: &[u8]) -> Duration {
     let mebibytes = file.len() as u64 >> 20;
     Duration::from_secs((20 + 2 * mebibytes).min(180))
@@ -64,7 +66,8 @@ pub(crate) fn check_size(
     Ok(permit)
 }
 
-/// Checks that there is room for `bytes` of a large image, or of its file.
+/// Checks that enough memory is free to allocate `bytes` for an image or its file. Sizes up to 64
+/// MiB always pass.
 ///
 /// # Errors
 ///

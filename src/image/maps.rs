@@ -17,8 +17,9 @@ pub enum Bits {
     Sixteen,
 }
 
-/// Encodes a segmentation or depth map of this width and height as a PNG. `fill_line` gets each
-/// line in turn, from the top, so that the whole map is never in memory.
+/// Encodes a segmentation or depth map of this width and height as a PNG. `fill_line` is called
+/// with the index of each row, from the top, and a buffer for its values, so that the whole map is
+/// never in memory.
 ///
 /// # Errors
 ///
@@ -93,6 +94,7 @@ impl Map {
         let image = image::load_from_memory_with_format(thumbnail, ImageFormat::Jpeg).ok()?;
         let mut image = image.into_rgb8();
         let (width, height) = image.dimensions();
+        // Converts a thumbnail coordinate to the map coordinate under that pixel's center.
         let nearest = |position: u32, length: u32, own_length: u32| {
             (2 * position as usize + 1) * own_length as usize / (2 * length as usize)
         };

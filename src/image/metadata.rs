@@ -24,8 +24,8 @@ pub struct FileMetadata {
     pub bytes: u64,
     /// The SHA-256 of the file, in 64 lowercase hexadecimal digits.
     pub sha256: String,
-    /// The time and the position in the EXIF block. Both are `None` if the block is missing or
-    /// unreadable.
+    /// When and where the photograph was taken, according to its EXIF block. Both are `None` if the
+    /// block is missing or unreadable.
     pub capture: Capture,
 }
 
@@ -39,7 +39,7 @@ impl FileMetadata {
     pub fn read(file: &[u8]) -> Result<FileMetadata, ConvertError> {
         let format = Format::detect(file)?;
         let block = find_exif(format, file)?;
-        // The parser needs a copy, and the block of a TIFF file is the whole file.
+        // The EXIF parser needs a copy of the block, which for TIFF is the whole file.
         check_memory(block.len() as u64)?;
         let hash = digest(&SHA256, file);
         Ok(FileMetadata {
@@ -70,8 +70,8 @@ fn pillow_name(format: Format, file: &[u8]) -> &'static str {
     }
 }
 
-/// Returns whether a JPEG file has further pictures. Pillow does not count the gain map of Ultra
-/// HDR.
+/// Returns whether a JPEG file contains several pictures (the MPO format). As in Pillow, an Ultra
+/// HDR file does not count, although its gain map is stored as a second picture.
 fn is_multi_picture(jpeg: &[u8]) -> bool {
     const NUMBER_OF_IMAGES: u32 = 0xb001;
     let count = find_picture_index(jpeg).and_then(|index| tiff_integer(index, NUMBER_OF_IMAGES));

@@ -50,8 +50,8 @@ impl Meter {
     pub(crate) fn admit(&self, size: (u32, u32), bytes: u64) -> Result<DecodePermit, ImageError> {
         let permit = check_size(size, bytes, self.pixels_max)?;
         self.time_left.update(|left| left + time_for(bytes));
-        // Allow four times the size: a page counts again if the kernel moves it, or if it is read
-        // before it is written.
+        // Allow four times the size, because the measurement counts a memory page again if the
+        // kernel moves it, or if it is read before it is written.
         self.bytes_left.update(|left| left.saturating_add(4 * bytes));
         Ok(permit)
     }

@@ -63,7 +63,7 @@ pub enum Treatment {
     /// The alpha channel is dropped only after the resize. Pillow then weights colors by their
     /// alpha, and resizes a palette or bilevel image with the nearest pixel.
     ResizeFirst,
-    /// The image is composited onto this red, green and blue.
+    /// The image is composited onto a background of this RGB color.
     Background([u8; 3]),
 }
 

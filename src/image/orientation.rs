@@ -18,8 +18,8 @@ pub(crate) fn orientation_from_metadata(exif: &[u8], xmp: &[u8]) -> Orientation 
     found.unwrap_or(Orientation::NoTransforms)
 }
 
-/// Returns an EXIF block without the signature of JPEG's segment, which some programs write into
-/// other formats too. Pillow does so in animated WebP files.
+/// Returns an EXIF block without the `Exif` prefix that it has in a JPEG file, which some programs
+/// write into other formats too. Pillow does so in animated WebP files.
 pub(crate) fn without_signature(mut exif: &[u8]) -> &[u8] {
     while let Some(rest) = exif.strip_prefix(EXIF) {
         exif = rest;
@@ -87,7 +87,7 @@ pub(crate) fn exif_from_png_text(info: &Info) -> Result<Vec<u8>, ImageError> {
     Ok(digits.as_chunks::<2>().0.iter().map(|[high, low]| high << 4 | low).collect())
 }
 
-/// Returns the value of an integer TIFF tag.
+/// Returns the value of an integer tag in `bytes`, which are a TIFF file or an EXIF block.
 pub(crate) fn tiff_integer(bytes: &[u8], tag_id: u32) -> Option<u32> {
     let value = tiff_value(bytes, tag_id)?;
     (value.len() <= 4).then(|| read_integer(bytes, value))

@@ -10,13 +10,14 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::error::ImageError;
 
-/// The ratio of the available memory to the budget for large images.
+/// The available memory is divided by this number to get the budget for large images.
 const MEMORY_DIVISOR: u64 = 4;
 
 static BUDGET: Budget = Budget::new();
 
 struct Budget {
     state: Mutex<State>,
+    /// Notified whenever a permit is dropped or revoked.
     returned: Condvar,
     /// The lock held by the thread that is served next, so that smaller images cannot starve a
     /// larger image.

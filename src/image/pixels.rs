@@ -34,6 +34,7 @@ impl fmt::Display for Warning {
 pub struct DecodedImage {
     /// The pixels, in the orientation in which the file stores them.
     pub(crate) image: DynamicImage,
+    /// The kind of pixels that the file stores, such as palette indexes or colors with alpha.
     pub(crate) mode: Mode,
     /// Width and height declared in the file.
     pub(crate) original_size: (u32, u32),

@@ -12,13 +12,13 @@ use crate::steps::{Filter, Step};
 /// The resize, and the crop or padding, of one step along one axis of the upright image.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Placement {
-    /// The number of pixels before the step.
+    /// The image's width or height before the step, in pixels.
     pub(crate) source: u32,
-    /// The number of pixels after the resize, which may be fractional.
+    /// The image's width or height after the resize, in pixels. It may be fractional.
     pub(crate) resized: f64,
     /// Where the result begins, in resized pixels. Negative if padding precedes the image.
     pub(crate) offset: f64,
-    /// The number of pixels of the result.
+    /// The image's width or height after the crop or padding, in pixels.
     pub(crate) length: u32,
 }
 
@@ -41,7 +41,8 @@ impl Placement {
         f64::from(self.source) / self.resized
     }
 
-    /// Returns whether the pixels of the result are not simply pixels of the source.
+    /// Returns whether this axis needs interpolation, because it is resized, or shifted by a
+    /// fraction of a pixel.
     pub(crate) fn resamples(&self) -> bool {
         self.resized != f64::from(self.source) || self.offset.fract() != 0.0
     }
@@ -53,10 +54,12 @@ pub(crate) struct Stage {
     pub(crate) rows: Placement,
     pub(crate) columns: Placement,
     pub(crate) filter: Filter,
+    /// The red, green and blue of the padding, from 0 to 255.
     pub(crate) fill: [f32; 3],
 }
 
 impl Stage {
+    /// Applies `step` to the size `source`, which is `[height, width]` in pixels.
     fn new(step: &Step, source: [u32; 2]) -> Stage {
         let size = source.map(f64::from);
         let resized = step.resize.map_or(size, |scaling| scaling.apply(size));
@@ -163,7 +166,7 @@ impl Plan {
             let length = f64::from(placement.length);
             let [start, end] = [extent.start, extent.end]
                 .map(|share| share * placement.resized - placement.offset);
-            // A fraction of a pixel is lost where a size is rounded.
+            // Rounding a size can cut off less than half a pixel, which does not count as a crop.
             (start > -0.5 && end < length + 0.5).then_some(start / length..end / length)
         };
         let mut across = 0.0..1.0;

@@ -13,7 +13,8 @@ const CANDIDATES_MAX: usize = 1 << 16;
 
 /// Returns the largest JPEG embedded in a raw file, tagged with the raw file's orientation.
 ///
-/// Returns `None` if there is none, or if the file is an ordinary TIFF or has a larger image.
+/// Returns `None` if there is no embedded JPEG, if the file is an ordinary TIFF, or if its first
+/// TIFF image has more pixels than the JPEG.
 pub(crate) fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
     if is_ordinary_tiff(bytes) {
         return None;

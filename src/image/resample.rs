@@ -60,8 +60,8 @@ impl StoredAxis {
         self.placement.content().len() as u32
     }
 
-    /// Returns the decoded pixels that the output covers. The last pixel of a JPEG that the decoder
-    /// has downscaled may stand for fewer pixels than the others, so its side is fractional here.
+    /// Returns the range of decoded pixels that the output covers. If the decoder has downscaled a
+    /// JPEG whose size is no multiple of the factor, the last pixel counts only as a fraction.
     fn span(&self) -> Span {
         let scale = self.placement.scale() / f64::from(self.reduction);
         let extent = f64::from(self.placement.source) / f64::from(self.reduction);
@@ -149,7 +149,8 @@ impl Resampling {
     pub(crate) fn apply(&self, image: Cow<DynamicImage>) -> Result<DynamicImage, ImageError> {
         let size = (self.columns.count(), self.rows.count());
         let mut content = if self.stage.resamples() {
-            // Between two passes, an image of 1 x 65,535 pixels is far larger than before or after.
+            // Reserve memory for the intermediate image between the two passes. For a source of 1 x
+            // 65,535 pixels, it is far larger than both the source and the result.
             let area = |width: u32, height: u32| u64::from(width) * u64::from(height);
             let pixels = area(size.0, image.height().max(size.1)).max(area(image.width(), size.1));
             let _permit =
@@ -198,7 +199,8 @@ impl Resampling {
         if self.stage.filter != Filter::Box {
             return apply(image, &columns, &rows);
         }
-        // Pillow rounds after its horizontal pass too, which shows in nearly transparent pixels.
+        // Pillow rounds to 8 bits between its two passes, which shows in nearly transparent pixels.
+        // To match it, resize one axis at a time.
         let identity =
             |count| Vec::from_iter((0..count).map(|index| vec![Tap { index, weight: 1.0 }]));
         let (is_transposed, ..) = decompose_orientation(self.orientation);

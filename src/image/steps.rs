@@ -32,8 +32,8 @@ pub struct Scaling {
     /// Keeps the aspect ratio, and makes the image just fit this size. If `cover` is set too, the
     /// smaller scale wins.
     pub within: Option<[u32; 2]>,
-    /// Keeps the aspect ratio, and gives this size to the side that must change by less, as DPT
-    /// does.
+    /// Keeps the aspect ratio, and scales the image to this height or to this width, whichever
+    /// needs the factor closer to 1. The DPT depth models resize this way.
     #[serde(skip_serializing_if = "is_default")]
     pub closest: Option<[u32; 2]>,
     /// Whether an image keeps its size instead of being enlarged.
@@ -47,7 +47,7 @@ pub struct Scaling {
     pub exact_side: Option<Side>,
     /// How a resized side is rounded to whole pixels.
     pub rounding: Rounding,
-    /// A number of pixels to a multiple of which both resized sides are rounded.
+    /// If set, both resized sides are rounded to a multiple of this many pixels.
     pub multiple_of: Option<u32>,
     /// How the sides are rounded to a multiple of `multiple_of`.
     #[serde(skip_serializing_if = "is_default")]
@@ -170,8 +170,9 @@ pub struct Window {
     /// model that pads after it normalizes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fill: [f32; 3],
-    /// Rounds the image's center instead of the margin, as in `side // 2 - length // 2`. Then
-    /// `crop` rounds the half of the length, and `pad` has no effect.
+    /// If set, the window starts half its length before the image's center, as in `side // 2 -
+    /// length // 2`. This field then rounds the center, `crop` rounds the half length, and `pad`
+    /// has no effect.
     #[serde(default, skip_serializing_if = "is_default")]
     pub center: Option<Rounding>,
     /// Where the rectangle ends. Only a size that is a fraction of the image can have this setting.
@@ -204,9 +205,9 @@ fn center() -> [f64; 2] {
 pub enum Extent {
     /// A fixed size.
     Pixels([u32; 2]),
-    /// A square of this fraction of the image's shorter side.
+    /// A square whose side is this fraction of the image's shorter side.
     Shorter(f64),
-    /// A square of this fraction of the image's longer side.
+    /// A square whose side is this fraction of the image's longer side.
     Longer(f64),
     /// This fraction of each side.
     Each(f64),
@@ -303,6 +304,7 @@ impl Scaling {
             Formula::Exact | Formula::Twice | Formula::Detr => size[axis] * target / reference,
             Formula::Scale => size[axis] * (target / reference),
             Formula::Ratio => size[axis] / (reference / target),
+            // This computes the height when the width determines the scale.
             Formula::WidthOverHeight if axis < factor.axis => target / (reference / size[axis]),
             Formula::Aspect | Formula::WidthOverHeight => size[axis] / reference * target,
         };

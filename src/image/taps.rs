@@ -1,7 +1,8 @@
-//! The weights of the filters that `fast_image_resize` lacks, or whose ties it decides differently.
+//! The weights of the resampling filters that `fast_image_resize` lacks, or for which it picks
+//! another source pixel than the original library does when two are equally near.
 //!
-//! The formulas keep the order of operations and the precision of their libraries, because those
-//! decide which pixel is the nearest one. Pixels beyond an edge repeat the edge.
+//! The formulas keep the order of operations and the precision of Pillow, OpenCV and PyTorch,
+//! because rounding decides which pixel is the nearest one. Pixels beyond an edge repeat the edge.
 //!
 //! A *tap* is a source pixel with its weight. A `Placement` describes the resize and crop along one
 //! axis.
@@ -41,7 +42,8 @@ pub(crate) fn taps(placement: &Placement, filter: Filter, enlarges: bool) -> Vec
     positions.map(|position| to_taps(weights(placement, filter, enlarges, position))).collect()
 }
 
-/// Returns pairs of an index and a weight for the resized pixel that begins at `position`.
+/// Returns the index and the weight of each source pixel that contributes to the resized pixel at
+/// `position`. The indices may lie outside the image, and the weights are not yet normalized.
 fn weights(
     placement: &Placement,
     filter: Filter,
@@ -68,6 +70,7 @@ fn weights(
         }
         Filter::Area => overlaps(position * scale, (position + 1.0) * scale),
         Filter::Box => covered_centers(center, scale.max(1.0), placement.source),
+        // `Filter::Linear`. The remaining filters never reach this function.
         _ => interpolate(center, 1, |x| 1.0 - x),
     }
 }
@@ -98,6 +101,7 @@ fn overlaps(start: f64, end: f64) -> Vec<(f64, f64)> {
 }
 
 /// Gives the same weight to each pixel whose center lies in a box of `width` around `center`.
+/// `source` is the number of source pixels along this axis.
 fn covered_centers(center: f64, width: f64, source: u32) -> Vec<(f64, f64)> {
     let bound = |edge: f64| ((edge + 0.5) as u32).min(source);
     let indices = (bound(center - width / 2.0)..bound(center + width / 2.0)).map(f64::from);

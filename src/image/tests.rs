@@ -57,6 +57,7 @@ fn gradient(width: u32, height: u32) -> RgbImage {
     })
 }
 
+/// Returns the tensor element to which `normalization` maps an 8-bit level.
 fn value(byte: u8) -> f32 {
     f32::from(byte) * (1.0 / (255.0 * 0.25)) - 0.5 / 0.25
 }
@@ -193,6 +194,7 @@ fn jpeg(image: &DynamicImage) -> Vec<u8> {
 
 fn png_with_orientation(image: &DynamicImage, orientation: u8) -> Vec<u8> {
     let mut bytes = png(image.clone());
+    // The signature and the `IHDR` chunk take the first 33 bytes.
     bytes.splice(33..33, forge::chunk(b"eXIf", &forge::exif(orientation)));
     bytes
 }
@@ -305,6 +307,7 @@ fn palettes_are_expanded_and_animations_use_the_first_frame() {
         forge::chunk(b"IDAT", &forge::deflate(&[0, 1, 1, 1, 1].repeat(4))),
     ];
     assert_flat(&forge::png(&palette), &[70, 80, 90]);
+    // The frame control chunk of an animated PNG, with a width and a height of 4.
     let mut control = [0; 26];
     control[7] = 4;
     control[11] = 4;
@@ -620,6 +623,7 @@ fn png_with_a_damaged_pixel_is_rejected() {
     let file = |pixels: &[u8]| [&start, pixels, &forge::chunk(b"IEND", &[])].concat();
     let mut chunk = forge::chunk(b"IDAT", &stream);
     assert_eq!(decode(&file(&chunk)).expect("intact").as_bytes(), [7]);
+    // Change the pixel without updating either checksum.
     chunk[16] = 8;
     assert!(matches!(decode(&file(&chunk)), Err(ImageError::Corrupt { .. })));
 
@@ -660,6 +664,7 @@ fn every_kind_of_pnm_is_decoded() {
 
 #[test]
 fn other_files_are_not_taken_for_pnm_or_tga() {
+    // The header of a Windows cursor file (.cur) begins like that of a TGA file.
     let cursor = b"\0\0\x02\0\x01\0\x20\x20\0\0\0\0\x10\0\xa8\x10\x18\0\x16\0";
     for file in [&b"P1 is the first priority"[..], b"P3,P4\n1,2", b"P7 notes", &[0; 64], cursor] {
         assert_eq!(Format::detect(file), Err(ImageError::NotAnImage), "{file:?}");

@@ -27,7 +27,7 @@ use crate::steps::Filter;
 pub struct View {
     /// The pixels, at the size of the model's input.
     pub image: InputImage<'static>,
-    /// The region, before it was resized and cropped or padded.
+    /// The position and size of the region in the original image.
     pub geometry: Geometry,
     /// The decoder's warning about the file, if any.
     pub warning: Option<Warning>,
@@ -77,6 +77,7 @@ impl DecodedImage {
     ) -> Result<View, ImageError> {
         let plan = Plan::checked(input, geometry.size())?;
         let treatment = input.modes.treatment(self.mode);
+        // Transparency and palettes affect the resize only if the model converts to RGB afterwards.
         let resized_mode =
             if treatment == Treatment::ResizeFirst { self.mode } else { Mode::Opaque };
         if treatment.changes(&image) {
@@ -88,7 +89,8 @@ impl DecodedImage {
         let mut orientation = self.orientation;
         let mut reduction = self.reduction();
         let mut permits = Vec::new();
-        // A step may pad the whole image before it is resized.
+        // A step may pad the whole image before it is resized, so a stage of an image that is
+        // already above the usual pixel limit needs the higher limit.
         let is_huge = u64::from(image.width()) * u64::from(image.height()) > PIXELS_MAX;
         let pixels_max = if is_huge { TILED_PIXELS_MAX } else { PIXELS_MAX };
         for stage in &plan.stages {

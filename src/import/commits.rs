@@ -77,12 +77,13 @@ impl<'a> Snapshot<'a> {
         Some(Snapshot { repository: pinned, commit })
     }
 
-    /// Returns the commit, unless the hub has named none.
+    /// Returns the commit, or `None` if the server did not report it.
     pub fn commit(&self) -> Option<HubCommit> {
         self.pinned().pinned_commit()
     }
 
-    /// Returns the revision from which the files are downloaded.
+    /// Returns the repository to download from: at the resolved commit if that is known, and
+    /// otherwise at the requested revision.
     pub(crate) fn pinned(&self) -> Repository<'_> {
         self.commit.as_ref().map_or(self.repository, |commit| self.repository.at(commit))
     }

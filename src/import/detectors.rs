@@ -6,9 +6,10 @@
 //! | [`lists`] | a list each of boxes, confidences and classes | torchvision, D-FINE |
 //! | [`yolo`] | one matrix with everything, and perhaps mask prototypes | YOLO |
 //!
-//! What the user or the exporter has declared comes first. Shapes and labels come next, and then
-//! the values for a test image. Names only break a tie. Whatever remains ambiguous is refused, with
-//! the [`DetectorSettings`] that would settle it.
+//! What the user or the exporter has declared takes precedence. The outputs' shapes and the model's
+//! labels come next, and then the outputs' values for a test image. The outputs' names only break a
+//! tie. Whatever remains ambiguous is refused, and the error names the [`DetectorSettings`] that
+//! would settle it.
 //!
 //! A layout is the output format of one family of detectors. The evidence is all that is known
 //! about the model: its graph, its metadata, the user's settings, and any outputs for a test image.

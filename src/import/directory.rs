@@ -93,6 +93,7 @@ impl ModelDirectory {
             let (file, length) = self.open_external_data(&external)?;
             Ok(read(file, length)?)
         });
+        // `None` means that there is no external data to inline.
         Ok(packed?.map(|parts| parts.concat()).unwrap_or(file))
     }
 
@@ -140,11 +141,13 @@ impl ModelDirectory {
         if !is_blob && !relative_paths.any(|relative| may_lead_to(name, relative)) {
             return Err(ModelFileError::LinkOutside);
         }
-        // Tools that deduplicate a cache give the blobs of several repositories one inode.
+        // Allow hard links to a world-readable blob, because tools that deduplicate a cache create
+        // them between repositories.
         if is_blob && metadata.mode() & PUBLIC_READ != 0 {
             return Ok(target);
         }
-        // An unpacked archive can contain a hard link to one of the user's existing files.
+        // An unpacked archive can contain a hard link to one of the user's existing files. So a
+        // file that only its owner can read may have no second link.
         let links_max = if metadata.mode() & SHARED_READ == 0 { 1 } else { self.hard_links };
         if metadata.nlink() > links_max && !is_parsed(name) {
             return Err(ModelFileError::HardLink);

@@ -122,7 +122,7 @@ pub(crate) fn of_repository(
     Ok(Some(export.read()?))
 }
 
-/// Returns the model in `directory`, whose path is absolute, and exports it if necessary.
+/// Returns the model in the directory at the absolute `path`, and exports it if necessary.
 ///
 /// # Errors
 /// The directory has no model, or its model cannot be exported, or the export differs from the
@@ -218,6 +218,8 @@ impl Export {
         self.entry.path().join(format!("{}.onnx", self.name))
     }
 
+    /// Reads the cached export. Beside its ONNX file, `NAME.txt` says how it was verified, and an
+    /// optional `NAME.warning` is printed at every use.
     fn read(&self) -> Result<PreparedModel, ExportError> {
         let mut prepared = prepare(&self.file(), &OutputRequest::default())?;
         let path = self.file().with_extension("txt");
@@ -264,6 +266,8 @@ impl Export {
         Ok(manifest.text_encoder)
     }
 
+    /// Puts the checkpoint's weights into an ONNX graph that ships with dlc, which needs no Python.
+    /// Returns `None` if no such graph fits the checkpoint.
     fn bind_shipped_graph(
         &self,
         checkpoint: &Checkpoint,
@@ -318,6 +322,7 @@ impl VerifiedModel {
 }
 
 /// Reads the exported ONNX file at `path`, and verifies it with the exporter's files beside it.
+/// `revision` is the checkpoint's commit or digest, or empty for a model from `dlc.Model.save`.
 fn prepare_verified(revision: &str, path: &Path) -> Result<VerifiedModel, ExportError> {
     let directory = checkpoint::open_directory(&path.with_file_name(""))?;
     let (description, text) = Description::read(&directory)?;

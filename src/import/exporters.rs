@@ -133,7 +133,8 @@ impl ExportMetadata {
         layout: Layout,
         model: &GraphInfo,
     ) -> Result<(), MetadataError> {
-        // Only its names tell an early export of RF-DETR from RT-DETR, which does not normalize.
+        // Only the output names tell an early export of RF-DETR from RT-DETR. The difference
+        // matters, because RT-DETR does not normalize its input.
         let is_rf_detr = layout == Layout::RfDetr
             || layout == Layout::RtDetr && model.outputs.iter().any(|output| output.name == "dets");
         let (value, source) = match layout {
@@ -154,7 +155,8 @@ impl ExportMetadata {
                 json!({ "image_processor_type": "RTDetrImageProcessor" }),
                 "a guess, as for RT-DETR",
             ),
-            // This class has the sizes and the filter with which those models resize by default.
+            // RF-DETR's processor class is borrowed here, because it has the sizes and the filter
+            // with which torchvision's detectors resize by default.
             Layout::Torchvision => (
                 json!({ "image_processor_type": "RfDetrImageProcessor", "do_normalize": false }),
                 "a guess, as for torchvision's detectors",
@@ -219,6 +221,8 @@ fn keras_hub_settings(config: &Value) -> Option<Value> {
     let mean: Vec<f64> =
         offsets.iter().zip(&scales).map(|(offset, scale)| -offset / scale).collect();
     let std: Vec<f64> = scales.iter().map(|scale| scale.recip()).collect();
+    // In dlc, "bilinear" is Pillow's antialiased filter. Keras does not antialias, which dlc calls
+    // "linear".
     let filter = config["interpolation"].as_str().filter(|filter| *filter != "bilinear");
     Some(json!({
         "size": [height as u32, width as u32], "crop_pct": (config["crop_to_aspect_ratio"] != false).then_some(1.0),

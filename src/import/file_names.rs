@@ -10,11 +10,13 @@ pub(crate) const HUB_ONNX_FILES: [&str; 3] =
 /// Optional configuration files in the root of the repository.
 pub(crate) const CONFIG_FILES: [&str; 3] =
     ["config.json", "preprocessor_config.json", "processor_config.json"];
-/// Where a directory may have an ONNX file of its own.
+/// The relative paths at which a model's local directory may have a ready ONNX file, in order of
+/// precedence.
 pub const ONNX_FILES: [&str; 3] = ["model.onnx", "onnx/vision_model.onnx", "onnx/model.onnx"];
 /// The path of the ONNX file within a directory that Python's `dlc.Model.save` has written.
 pub(crate) const MODULE_FILE: &str = "dlc-export/model.onnx";
-/// The weights of transformers and timm, in their order of precedence. An index lists shards.
+/// The names of the weight files of transformers and timm, in order of precedence. An `.index.json`
+/// file lists the files of a checkpoint that is split into several.
 pub(crate) const WEIGHTS: [&str; 4] = [
     "model.safetensors",
     "model.safetensors.index.json",

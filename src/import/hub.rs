@@ -93,8 +93,9 @@ impl<'a> Repository<'a> {
         Some(HubCommit { repository: self.id(), commit: parse_commit(self.revision)? })
     }
 
-    /// Asks the hub for the commit of the revision. Returns `None` if it names no commit.
-    /// With `HF_HUB_OFFLINE`, the cache of the Hugging Face libraries answers.
+    /// Asks the hub for the commit of the revision. Returns `None` if the response lacks the
+    /// commit, as with some mirrors. `timeout` defaults to the stall timeout of downloads. With
+    /// `HF_HUB_OFFLINE`, the cache of the Hugging Face libraries answers.
     pub(crate) fn commit(&self, timeout: Option<Duration>) -> Result<Option<String>, HubError> {
         if let Some(commit) = parse_commit(self.revision) {
             return Ok(Some(commit));
@@ -105,6 +106,7 @@ impl<'a> Repository<'a> {
         if let Some(name) = self.file {
             return Ok(self.head(name, timeout)?.ok_or(HubError::NoFile)?.commit);
         }
+        // The hub reports the commit in a header of any file, so find one file that exists.
         for name in
             [CONFIG_FILES[0], OPEN_CLIP_CONFIG, ADAPTER_CONFIG].into_iter().chain(HUB_ONNX_FILES)
         {
@@ -157,8 +159,8 @@ impl<'a> Repository<'a> {
         DownloadError { repository: self.to_string(), cause }
     }
 
-    /// Returns the ONNX file that the user has named, or else the usual file that the repository
-    /// has.
+    /// Returns the ONNX file that the user has named, or else the first conventional path, such as
+    /// `onnx/model.onnx`, that exists in the repository.
     pub(crate) fn find_onnx_file(&self) -> Result<Option<&'a str>, DownloadError> {
         if self.file.is_some() {
             return Ok(self.file);
@@ -319,7 +321,8 @@ struct RemoteFile {
 
 /// Requests a file. Returns `None` if the repository does not have it.
 ///
-/// This follows the redirects itself, because they carry the digests of large files.
+/// Redirects are followed here instead of by `ureq`, because their headers carry the digests of
+/// large files.
 fn request(
     method: &Method,
     url: &str,

@@ -30,12 +30,14 @@ use serde_json::{Value, json};
 /// Returns the digests of everything that determines a model's results, by which a rerun tells
 /// whether the model has changed. `weights` is the digest of the model's file.
 pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
+    // Write out the preprocessing as explicit steps before it is hashed.
     let input = manifest.input.with_steps(manifest.input.steps().into());
     // Leave out the declared shapes, which depend on the exporter's version.
     let outputs = manifest.outputs.iter();
     let outputs = outputs.map(|output| (&output.name, (output.role, output.activation)));
     let outputs = BTreeMap::from_iter(outputs);
-    // The empty values stand for fields that manifests no longer have, but stored digests cover.
+    // `json!({})` and `Value::Null` below are placeholders for fields that manifests no longer
+    // have. They keep the digests equal to those in existing tables.
     let mut aspects = BTreeMap::from([
         ("weights".into(), weights.to_string()),
         ("preprocessing".into(), digest_of(&(input, &manifest.mean, &manifest.std))),

@@ -65,6 +65,7 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
     if let Some(range) = &graph.integer_range {
         check_pixel_range(&manifest, range)?;
     }
+    // If the preprocessing may pad images, a `pixel_mask` input of the graph must mark the padding.
     graph.form.masks_padding =
         manifest.input.fit == Fit::Letterbox || !manifest.input.steps.is_empty();
     let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
@@ -74,7 +75,8 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
 /// A manifest that only settles how a detector is decoded, and leaves the rest to the other files.
 #[derive(Deserialize)]
 struct PartialManifest {
-    // `models show > NAME.toml` creates the file before it has any content.
+    // An empty manifest must be valid: in `dlc models show ... > NAME.toml`, the shell creates the
+    // file before dlc reads the model.
     #[serde(default)]
     detector: DetectorSettings,
 }
@@ -157,7 +159,8 @@ fn derive_manifest(
     Ok(Interpretation { manifest, note, is_guess, is_chosen: meaning.is_chosen })
 }
 
-/// Turns a letterbox into the smallest rectangle that suits the model, as Ultralytics does.
+/// Changes a `letterbox` to pad each side only to the next multiple of `stride` pixels, rather than
+/// to a fixed size, as Ultralytics does.
 fn padded_to_stride(letterbox: &InputSpec, stride: u32) -> InputSpec {
     let height = letterbox.height.checked_next_multiple_of(stride).unwrap_or(u32::MAX);
     let width = letterbox.width.checked_next_multiple_of(stride).unwrap_or(u32::MAX);
@@ -206,7 +209,7 @@ fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced
     }
 }
 
-/// Returns the labels of ImageNet, if there are as many `classes`.
+/// Returns the labels of ImageNet if the model has exactly 1,000 `classes`.
 pub(crate) fn imagenet_labels(classes: Option<u64>) -> Option<Vec<String>> {
     if classes != Some(IMAGENET_CLASSES) {
         return None;

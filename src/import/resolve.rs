@@ -99,6 +99,7 @@ pub fn resolve(name: &str, request: &OutputRequest) -> Result<Option<ImportedMod
 /// Returns the repository on Hugging Face that `name` stands for. A local path takes precedence.
 pub fn hub_repository(name: &str) -> Option<Repository<'_>> {
     let repository = Repository::parse(name)?;
+    // `DIR/NAME.onnx` looks like `OWNER/NAME`, but counts as a local path even if it is missing.
     let is_local = Path::new(name).exists() || is_onnx_path(name) && repository.file().is_none();
     (!is_local).then_some(repository)
 }
@@ -182,11 +183,11 @@ fn read_onnx(path: &Path, request: &OutputRequest) -> Result<PreparedModel, Prep
     Ok(prepared)
 }
 
-/// Returns the head that computes the logits of `labels` from the unit image embeddings of an
-/// exported CLIP or SigLIP model.
+/// Returns the linear head that computes the logits of `labels` from the L2-normalized image
+/// embeddings of an exported CLIP or SigLIP model.
 ///
 /// # Errors
-/// The labels are new, and the checkpoint is unavailable or Python fails.
+/// The labels' embeddings are not cached, and the checkpoint is unavailable or Python fails.
 pub fn zero_shot_head(
     origin: &ModelOrigin,
     encoder: &TextEncoder,

@@ -12,16 +12,16 @@ use dlc_protocol::model::OutputKind;
 use crate::exporters::ExportMetadata;
 
 /// The names of embedding outputs in transformers, in order of preference: CLIP has both
-/// `image_embeds`, which is in the space of its texts, and `pooler_output`.
+/// `image_embeds`, which is comparable with its text embeddings, and `pooler_output`.
 const KNOWN_EMBEDDINGS: [&str; 2] = ["image_embeds", "pooler_output"];
 /// Parts of the names that other exporters give to an embedding.
 const EMBEDDING_NAMES: [&str; 4] = ["feature", "embed", "pooler", "pooled"];
 /// Parts of the names of class scores.
 const SCORE_NAMES: [&str; 4] = ["logit", "prob", "score", "class"];
-/// The output of transformers with all tokens.
+/// The name that transformers gives to the output with one vector per token.
 const TOKENS: &str = "last_hidden_state";
-/// The prefixes of each `model_type` whose first token is an ordinary patch instead of a class
-/// token.
+/// Prefixes of `model_type` in `config.json`, for the architectures whose first token is an
+/// ordinary patch instead of a class token.
 const WITHOUT_CLASS_TOKEN: [&str; 9] =
     ["siglip", "swin", "donut", "focalnet", "levit", "hiera", "ijepa", "aimv2", "dinat"];
 /// The names of per-pixel outputs in transformers and torchvision, in order of preference.
@@ -121,6 +121,7 @@ pub(crate) fn assign_named_embedding(outputs: &mut [Output], metadata: &ExportMe
 
 fn keep_scores(candidates: &mut Vec<&Output>, metadata: &ExportMetadata) -> Result<(), RoleError> {
     candidates.retain(|output| is_vector(output));
+    // If the model has any label list, the number of scores must match one of its lists.
     if let Some(labels) = metadata.labels(None)
         && !candidates.is_empty()
     {

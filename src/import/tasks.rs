@@ -93,6 +93,7 @@ impl Meaning {
     /// each job can choose its task later. But the cluster accepts a model only if its default task
     /// works, and detection and per-pixel tasks need their own manifest settings.
     fn yields_to(&self, task: OutputKind, metadata: &ExportMetadata) -> bool {
+        // Whether the inferred task is sure to work when the model is loaded and tried.
         let is_certain = match (self.task, self.output(Role::Scores)) {
             (OutputKind::Detection, _) => false,
             (own, Some(scores)) if own.is_classifier() => {
@@ -117,6 +118,7 @@ impl Meaning {
         if let Some(sorted) = graph.outputs.iter().find(|output| output.ending == Ending::Sorted) {
             return Err(TaskError::Sorted(sorted.name.clone()));
         }
+        // `to_output` gives an activation only to vectors of floats.
         let vectors = self.outputs.iter().filter(|output| output.activation.is_some()).cloned();
         let (embeddings, mut candidates): (Vec<_>, Vec<_>) = vectors.partition(is_embedding);
         if candidates.is_empty() {
@@ -180,6 +182,8 @@ fn classifier_task(metadata: &ExportMetadata) -> OutputKind {
     if is_multi_label { OutputKind::MultiLabel } else { OutputKind::Classification }
 }
 
+/// Converts an output of the graph to its entry in the manifest. The activation is `None` if the
+/// output cannot be class scores, and `Some(Activation::None)` if it holds probabilities already.
 fn to_output(graph_output: &GraphOutput, metadata: &ExportMetadata) -> Output {
     let GraphOutput { name, shape, is_integer, ending } = graph_output.clone();
     let output = Output { name, shape, is_integer, ..Output::default() };
@@ -201,6 +205,7 @@ fn check_scores(scores: &Output, metadata: &ExportMetadata) -> Result<(), TaskEr
         scores.activation == Some(Activation::None) || metadata.config["problem_type"].is_string();
     match scores.length() {
         _ if is_declared => Ok(()),
+        // A single value counts as the logit of a binary classifier only if there are two labels.
         Some(1) if metadata.labels(Some(2)).is_none_or(|labels| labels.value.len() != 2) => {
             Err(TaskError::SingleValue)
         }

@@ -41,6 +41,7 @@ impl Gpus {
         }
     }
 
+    /// Implements `--device auto`: returns the NVIDIA GPUs if CUDA works, or `None` to use the CPU.
     fn find_any() -> Option<Gpus> {
         if NVIDIA_FILES.iter().any(|file| Path::new(file).exists()) {
             let gpus = Gpus::probe(Provider::Cuda, None);

@@ -19,7 +19,8 @@ const OUT_OF_MEMORY: [&str; 7] = [
 const LINE_CHARS_MAX: usize = 800;
 
 /// Returns a message as one line, without libtorch's C++ backtrace. The end is always kept, because
-/// a provider names the cause only after several paths and C++ signatures.
+/// an execution provider, such as CUDA, names the cause only after several paths and C++
+/// signatures.
 pub fn one_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
     let line = Vec::from_iter(text.split_whitespace()).join(" ");

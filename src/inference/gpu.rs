@@ -77,7 +77,7 @@ fn load_library(name: impl AsRef<Path>) -> bool {
     unsafe { Library::new(name.as_ref()) }.map(std::mem::forget).is_ok()
 }
 
-/// Returns the path of a provider's own library, which only ONNX Runtime may load.
+/// Finds the library file `name` in `LD_LIBRARY_PATH`, without loading it.
 fn find_library(name: &str) -> Option<PathBuf> {
     let directories = std::env::var_os("LD_LIBRARY_PATH")?;
     std::env::split_paths(&directories)

@@ -5,7 +5,7 @@
 //! | ONNX | the calling program, which is `node` | ONNX Runtime, which only the runner loads |
 //! | LeNet, ResNet-50 | `torch-runner` | libtorch, through `dlc_torch` |
 //!
-//! A model has one runner on the CPU, or one for each GPU (`device`, `gpu`).
+//! A model has one runner on the CPU, or one for each GPU: see the modules `device` and `gpu`.
 //!
 //! The HEIF decoder runs in a sandbox too. Manifests, the TOML files that describe models, are in
 //! `dlc_model`.

@@ -125,6 +125,7 @@ impl ModelLoader {
     }
 }
 
+/// Returns the options for a process that runs the model on `gpu`, or on the CPU for `None`.
 fn options(manifest: &Manifest, gpu: Option<Gpu>) -> RunnerOptions {
     RunnerOptions {
         architecture: manifest.architecture,

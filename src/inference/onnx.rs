@@ -18,8 +18,9 @@ pub(crate) use self::session::{
     SessionOptions, count_operators, environment, evaluate, preload, start_session, to_input,
 };
 
-/// Time limit for loading and warming up a model. It grows by one second for every
-/// [`FILE_BYTES_PER_SECOND`] of the file, and for every [`INPUT_VALUES_PER_SECOND`] of an image.
+/// The base time limit for loading and warming up a model. One second is added per
+/// [`FILE_BYTES_PER_SECOND`] bytes of the model's file, and per [`INPUT_VALUES_PER_SECOND`] values
+/// in the input tensor of one image.
 const WARM_UP_TIME: Duration = Duration::from_secs(8);
 const FILE_BYTES_PER_SECOND: u64 = 5 << 20;
 const INPUT_VALUES_PER_SECOND: u64 = 200_000;

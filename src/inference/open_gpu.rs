@@ -15,7 +15,7 @@ pub(crate) const PROBE_WORKLOAD: &str = "gpu-probe";
 
 /// A GPU that has run a test model in this process, and stays open while this value lives.
 pub(crate) struct OpenGpu {
-    /// The names of all GPUs that the provider sees.
+    /// The names of all GPUs that ONNX Runtime's execution provider, CUDA or WebGPU, sees.
     names: Vec<String>,
     /// A session that keeps the device open. The provider closes the device with its last session.
     _session: Session,
@@ -46,6 +46,7 @@ fn open(gpu: Gpu) -> Result<OpenGpu, BackendError> {
     let session = onnx::start_session(TEST_MODEL, options).map_err(unusable)?;
     let input = onnx::to_input(&[1, 1, 2, 2], vec![1.0_f32; 4])?;
     onnx::evaluate(&session, &[input], &["y"]).map_err(unusable)?;
+    // This fails if every operator has fallen back to the CPU.
     onnx::count_operators(&session)?;
     Ok(OpenGpu { names, _session: session })
 }

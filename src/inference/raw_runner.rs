@@ -28,6 +28,7 @@ impl RawRunner {
     ///
     /// Fails if the model is invalid or exceeds a limit, or if the process cannot start.
     pub fn start(file: &[u8]) -> Result<(RawRunner, Vec<u8>), BackendError> {
+        // The process needs no shared memory (0) and no directory of libraries (`None`).
         let runner = RawRunner(Sandbox::start(OWN_PROGRAM.as_ref(), &[WORKLOAD], 0, None)?);
         let signature = runner.0.request::<BackendError>(&[file])??;
         Ok((runner, signature))
@@ -67,7 +68,7 @@ pub(crate) fn serve() -> io::Result<()> {
     onnx::preload();
     let threads = compute_threads::count();
     let server = Server::enter(Hardware::Cpu)?;
-    // The runtime hangs if it cannot start a thread.
+    // ONNX Runtime hangs if it cannot start a thread, so ask only for as many as can be started.
     let threads = compute_threads::startable(threads, 1, 0);
     let mut loaded: Option<RawModel> = None;
     server.serve(|request| match &loaded {

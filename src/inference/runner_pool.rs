@@ -28,6 +28,7 @@ impl RunnerPool {
         RunnerPool::new(vec![runner], false, description)
     }
 
+    /// Creates a pool with one process per GPU. `gpus` describes those GPUs to the user.
     pub(crate) fn on_gpus(runners: Vec<Runner>, gpus: &str) -> RunnerPool {
         let description = match runners[0].readiness.operators {
             Some(Operators { on_gpu, total }) => format!("{gpus} ({on_gpu} of {total} operators)"),

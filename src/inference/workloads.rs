@@ -13,6 +13,9 @@
 //! | `cuda-init` | | | none |
 //! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
 //! | `decode` | an image file to decode and crop | the same | fixed |
+//!
+//! Two workloads take no requests. `exporter` confines itself and executes the Python model
+//! exporter. `cuda-init` initializes the CUDA driver and exits, and is not confined.
 
 use std::io;
 use std::time::Duration;
@@ -30,7 +33,7 @@ use crate::onnx::{self, CpuModel, GpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
 use crate::{gpu, open_gpu, raw_runner};
 
-/// The time limit of one request to an image decoder.
+/// The CPU time limit of one request to an image decoder, summed over its threads.
 const FIXED_TIME: Duration = Duration::from_secs(60);
 /// The memory limit of the HEIF decoder, enough for 64 megapixels.
 const HEIF_BYTES: u64 = 2 << 30;

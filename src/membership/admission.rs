@@ -21,8 +21,8 @@ pub(super) struct ReachabilityCheck {
     joined: WallTime,
     /// When the check started or completed.
     at: Time,
-    /// Whether the node receives datagrams, or why it must wait: the check is pending or has
-    /// failed.
+    /// `Ok` if the node is reachable over TCP, with whether UDP datagrams reach it too. `Err` while
+    /// the check is pending, or if it has failed.
     result: Result<bool, WaitReason>,
 }
 
@@ -90,8 +90,9 @@ impl Membership {
         }
     }
 
-    /// Rejects a node with this node's name or a clone of its data directory. This node may itself
-    /// still be joining.
+    /// Returns the reply that rejects a joining node with this node's own name, such as one that
+    /// runs on a clone of its data directory. Returns `None` if there is no conflict. This node may
+    /// itself still be joining.
     fn reject_duplicate(&mut self, now: Time, member: &Member) -> Option<MembershipReply> {
         let is_running = matches!(self.phase, Phase::Joining | Phase::Member);
         if member.node != self.me.node || !is_running {
@@ -155,7 +156,8 @@ impl Membership {
     }
 
     /// Handles a join under a name that a live member with another address or data directory holds.
-    /// The newcomer must retry until that member has acked a fresh probe or has been removed.
+    /// The newcomer must retry until that member has acked a fresh probe, which gets the newcomer
+    /// refused, or has been removed, which frees the name.
     fn probe_holder(&mut self, now: Time, holder: &Member, newcomer: &Member) -> MembershipReply {
         let since = self.holder_probes.get(&holder.node).copied();
         let since = since.filter(|since| now.since(*since) < config::CHECK_LIFETIME);

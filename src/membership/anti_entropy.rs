@@ -111,7 +111,8 @@ impl Membership {
             .map(|record| record.member.node.clone())
             .collect();
         let newest = self.members.tombstones().next_back().map(|(at, _)| *at);
-        // Former members not seen since startup may never return either, so back off for them too.
+        // If no member was removed, count from about the time of the join, so that the attempts to
+        // reach former members slow down too.
         let newest = newest.unwrap_or(self.joining.alone_at);
         let eager = now.since(newest) < RECONNECT_EAGER;
         let factor = if eager { 1 } else { 5 };

@@ -58,7 +58,7 @@ pub(crate) enum Action {
         target: NodeId,
         /// Sequence number of the probe.
         sequence: u64,
-        /// Round within the probe, from 0. Each round uses different helpers.
+        /// The number of earlier pings in this probe. Each round uses different helpers.
         round: u32,
         /// The target's connection was closed, so the helpers should try TCP immediately.
         connect: bool,
@@ -170,7 +170,8 @@ pub struct ProbeStats {
 pub(crate) struct Detector {
     targets: BTreeMap<NodeId, ProbeTarget>,
     sequence: u64,
-    /// The local health score, where 0 is healthy (see `config::LOCAL_HEALTH_STEP`).
+    /// The local health score, where 0 is healthy and each point lengthens the timeout of periodic
+    /// probes by `config::LOCAL_HEALTH_STEP`.
     local_health: u32,
     /// The last two distinct members that this node heard from, most recent first. Two are enough
     /// to tell when it last heard from anyone other than a given member.
@@ -333,9 +334,8 @@ impl Detector {
         self.actions.push(target.fail(now, ProbeFailure::Refused));
     }
 
-    /// Handles a TCP probe whose connection broke. If the target has just closed another
-    /// connection, it is probably exiting with its listener still open, and will refuse the next
-    /// attempt.
+    /// Handles a TCP probe whose connection broke. An urgent probe reconnects soon: a target that
+    /// has just closed another connection is probably exiting, and will refuse the next attempt.
     pub(crate) fn handle_broken_connection(&mut self, now: Time, server: &ServerId, sequence: u64) {
         let probe = target_mut(&mut self.targets, server).and_then(|target| target.probe.as_mut());
         if let Some(probe) = probe.filter(|probe| probe.sequence == sequence && probe.urgent) {

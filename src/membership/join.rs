@@ -37,7 +37,7 @@ pub(super) struct Contacts {
     /// previous address if it has changed: a process that responds there reveals this data
     /// directory as a clone.
     pub(super) former_members: Vec<SocketAddr>,
-    /// Whether the former members included any other node.
+    /// Whether `former_members` has any address besides this node's own previous address.
     pub(super) knows_others: bool,
 }
 
@@ -264,7 +264,8 @@ impl Membership {
         }
         let joining = &mut self.joining;
         joining.next_at = now;
-        // While a member repeats its reachability check, keep reporting the previous result.
+        // While a member checks again whether it can connect to this node, `join_status` keeps
+        // showing the previous reason to wait.
         let is_checking = matches!(result, Ok(MembershipReply::Wait(WaitReason::Connecting(_))));
         let last = joining.reasons.remove(&to);
         let last = if is_checking { last } else { None };
@@ -333,7 +334,8 @@ impl Membership {
         if self.me.is_worker {
             return self.abort_join(JoinRefusal::WorkerCannotBootstrap);
         }
-        // The founder needs no admission.
+        // The founder needs no admission. With no contacts left in the queue, it starts alone once
+        // the cluster id is saved.
         self.joining = JoinState::default();
         let cluster = ClusterId(self.rng.next_u128());
         self.save_cluster_id(cluster, true);

@@ -374,8 +374,8 @@ impl Membership {
         self.finish_input(now);
     }
 
-    /// Returns a peer that this node's address should be routable to, or `None` if it knows no
-    /// peer.
+    /// Returns a peer's address, so that the caller can advertise the local IP address that has a
+    /// route to it. Returns `None` if this node knows no peer.
     pub fn routing_peer(&self) -> Option<SocketAddr> {
         let own = &self.me.node;
         let mut members = self.members.view().members.values();
@@ -472,6 +472,7 @@ impl Membership {
             && self.is_predecessor(node, config::HELPER_CANDIDATES)
         {
             let server = member.server_id();
+            // Also try TCP at once (`true`). No other member has requested this probe (`None`).
             self.detector.probe_now(now, &server, true, None);
             self.run_detector(now);
         }
@@ -676,6 +677,7 @@ impl Membership {
     fn finish_input(&mut self, now: Time) {
         self.report_view_change(now);
         let due = self.poll_timeout().unwrap_or(Time::MAX);
+        // A deadline may move into the past without any pause, so such a deadline is not recorded.
         self.timer_due = if due > now { due } else { self.timer_due.min(now) };
     }
 

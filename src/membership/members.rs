@@ -101,7 +101,8 @@ impl MemberTable {
         if let Some(old) = self.records.get_mut(&member.node)
             && !supersedes(&old.member, &member)
         {
-            // The sender may have missed the removal, so full syncs must include it from now on.
+            // A stale update that reports the member as live may come from a node that has missed
+            // its removal, so full syncs must include the tombstone from now on.
             old.was_live |= is_live(member.state);
             return add_accuser(old, &member, by);
         }

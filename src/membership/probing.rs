@@ -39,7 +39,8 @@ impl Membership {
         }
     }
 
-    /// Asks some of the ring predecessors of `target` to probe it. `round` rotates through them.
+    /// Asks some of the ring predecessors of `target` to probe it. `round` rotates through them. If
+    /// `connect` is set, they also try TCP immediately.
     fn request_indirect_probes(
         &mut self,
         now: Time,

@@ -25,8 +25,8 @@ use crate::{INCARNATION_MAX, Membership, Output, Phase, UPDATES_MAX, config};
 const CLONE_DETECTION_WINDOW: Duration = Duration::from_secs(60);
 
 impl Membership {
-    /// Applies updates from `sender`, if known. A removed member cannot remove others, because it
-    /// may be the isolated one.
+    /// Applies updates from `sender`, which is `None` if it is unknown. A removed member cannot
+    /// remove others, because it may be the isolated one.
     pub(super) fn apply_updates_from(
         &mut self,
         now: Time,
@@ -75,7 +75,8 @@ impl Membership {
     }
 
     /// Merges an update about another member, queues it for gossip, records the event and
-    /// recomputes the successors. Returns whether anything changed.
+    /// recomputes the successors. `reason` is used only if the update removes the member. Returns
+    /// whether anything changed.
     fn merge(&mut self, now: Time, update: Update, reason: RemovalReason) -> bool {
         let member = update.member.clone();
         let by = update.source.clone();
@@ -135,8 +136,9 @@ impl Membership {
         }
     }
 
-    /// Handles a failed probe of `node`. An indirect probe only confirms another member's
-    /// accusation, either an existing one or one that arrives soon.
+    /// Handles a failed probe of `node`. `accuse` says whether this node may be the first to
+    /// declare `node` suspect. Otherwise the failure only confirms another member's accusation,
+    /// either an existing one or one that arrives soon.
     pub(super) fn handle_probe_failure(
         &mut self,
         now: Time,

@@ -137,6 +137,7 @@ fn send_updates(membership: &mut Membership, now: Time, updates: Vec<Update>) {
 #[test]
 fn updates_are_totally_ordered_as_in_swim() {
     use MemberState::{Alive, Failed, Left, Suspect};
+    // The old and the new (incarnation, state), and whether the new one supersedes the old one.
     let cases = [
         ((1, Alive), (1, Suspect), true),
         ((1, Suspect), (1, Alive), false),
@@ -265,6 +266,7 @@ fn members_tombstones_and_events_are_bounded() {
     });
     send_updates(&mut membership, now, updates.collect());
     assert_eq!(membership.view().members.len(), 4_096);
+    // Of the 6,000 live members, 4,095 fit beside this node.
     assert_eq!(membership.stats().refused_members, 1_905);
     assert_eq!(membership.take_events().len(), 1_000);
     membership.members.expire_tombstones(now);
@@ -357,7 +359,8 @@ fn run_due(detector: &mut Detector, now: Time) -> Vec<Action> {
     detector.take_actions()
 }
 
-/// Otherwise two monitors of one member would exchange thousands of requests per second.
+/// If a helper asked further helpers, two monitors of one member would exchange thousands of
+/// requests per second.
 #[test]
 fn indirect_probe_uses_no_further_helpers() {
     let target = server("target");
@@ -387,7 +390,7 @@ fn new_successors_are_probed_at_once() {
     }
 }
 
-/// Otherwise traffic would grow with the age of the cluster.
+/// With unbounded sequence numbers, traffic would grow with the age of the cluster.
 #[test]
 fn probe_sequence_number_always_encodes_as_one_byte() {
     let target = server("a");

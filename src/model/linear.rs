@@ -44,7 +44,7 @@ pub enum MatrixError {
         /// The decoder's error.
         source: base64::DecodeError,
     },
-    /// A row in a manifest ends within a value.
+    /// A row in a manifest ends in the middle of a 4-byte float.
     #[error(
         "matrix row {row} has {bytes} bytes, which is not a multiple of 4: use an intact copy of \
          the manifest"
@@ -167,8 +167,11 @@ impl LinearHead {
             residuals *= &sample_weights.view().insert_axis(Axis(1));
             let mut gradient = residuals.t().dot(samples);
             gradient.scaled_add(decay, &weights.lookahead);
+            // Nesterov's momentum schedule for convex functions, k / (k + 3).
             let momentum = iteration as f32 / (iteration + 3) as f32;
             weights.advance(&gradient, step, momentum);
+            // A bias has the constant input 1, so its curvature is at most 0.5, and a step of 1 is
+            // safe.
             biases.advance(&residuals.sum_axis(Axis(0)), 1.0, momentum);
         }
         LinearHead { weights: weights.value, biases: biases.value.to_vec() }

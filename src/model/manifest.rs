@@ -147,8 +147,8 @@ pub struct Manifest {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bundle {
-    /// The name of the first model, for messages. The manifest has the name of all the models
-    /// together.
+    /// The name of the first model, for messages. The enclosing manifest's `name` stands for the
+    /// combination of all the models.
     pub first_name: ModelName,
     /// Where the first model came from, so that a client can find its text encoder for zero-shot
     /// labels.
@@ -246,6 +246,7 @@ impl Manifest {
         if version != MANIFEST_VERSION {
             return Err(ManifestError::UnknownVersion { path: path.into(), version });
         }
+        // The built-in model `siglip` of release 0.1 no longer exists.
         if v1::needs_siglip(text) {
             return Err(ManifestError::Retired { path: path.into() });
         }

@@ -33,7 +33,7 @@ use self::schema::{
 
 /// Maximum size of an ONNX file with its weights, in bytes. Clients and nodes hold it in memory.
 pub const FILE_BYTES_MAX: u64 = 16_000_000_000;
-/// Maximum nesting depth of messages, to prevent a stack overflow.
+/// Maximum nesting depth of protobuf messages, to prevent a stack overflow.
 const DEPTH_MAX: usize = 100;
 
 /// The protobuf messages that can contain tensors.
@@ -169,8 +169,9 @@ fn inline_in_tensor<'a, E: From<OnnxError>>(
                 }
             }
             (tensor_proto::DATA_LOCATION, Value::Varint(location)) => {
-                // Protobuf truncates an enum to 32 bits and skips unknown values, so anything but
-                // the default may mean, or leave in effect, `EXTERNAL`.
+                // Treat every value but the default as `EXTERNAL`. ONNX Runtime's parser truncates
+                // an enum to 32 bits, so a large value can become `EXTERNAL`. It also skips unknown
+                // values, which leaves an earlier `EXTERNAL` in effect.
                 is_external |= location != data_location::DEFAULT;
             }
             _ => chunks.push(tensor[field.start..field.end].into()),

@@ -31,8 +31,8 @@ pub use self::request::{
 use crate::manifest::{Manifest, Output, Role};
 use crate::tensor::{NamedTensors, Tensor};
 
-/// The memory that a label takes on its way into a row, with its confidence and its box, in bytes.
-/// The longest label has 200 bytes, and is copied twice.
+/// The bytes that are charged to an image's memory budget for each class or box in its row. This
+/// covers the confidence, the box, and a label of up to 200 bytes that is copied twice.
 const LABELED_ITEM_BYTES: usize = 640;
 
 /// Turns the outputs of a model into rows.
@@ -114,7 +114,8 @@ pub enum OutputError {
          whole image, or pad it"
     )]
     Cropped,
-    /// The output with this name is one plane whose values have no known meaning.
+    /// The single-channel output with this name cannot be used as a mask, because its values are
+    /// neither logits nor opacities from 0 to 1.
     #[error(
         "the model's output {0:?} is neither logits nor values from 0 to 1: remove its final argmax \
          or scaling, or use --task raw"

@@ -62,13 +62,15 @@ impl Context {
         WallTime(self.started_wall.0 + self.now.since(self.started).as_millis() as u64)
     }
 
-    /// Returns the cluster's uptime. A new leader continues from the last applied entry.
+    /// Returns the cluster's uptime: the value in the last applied log entry, plus the time since.
+    /// It therefore continues across changes of the leader.
     pub(crate) fn uptime(&self) -> Duration {
         self.state.jobs.uptime + self.now.since(self.applied_at)
     }
 
-    /// Proposes a change to the log. The proposal is dropped silently if this node has just lost
-    /// its leadership, which Raft reports separately.
+    /// Proposes a change to the Raft log. `request` is the id that deduplicates a client's retries,
+    /// if there is one. The proposal is dropped silently if this node has just lost its leadership,
+    /// which Raft reports separately.
     pub(crate) fn propose(&mut self, request: Option<RequestId>, change: impl Into<Change>) {
         let command = self.encode_command(request, change.into());
         let _ = self.raft.propose(self.now, command);

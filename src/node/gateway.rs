@@ -53,8 +53,9 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// Creates a gateway that knows no leader. Tokens count up from `base`, which must be random so
-    /// that replies meant for an earlier process are ignored.
+    /// Creates a gateway that knows no leader. The tokens that match replies to forwarded requests
+    /// count up from `base`, which must be random so that replies meant for an earlier process are
+    /// ignored.
     pub(crate) fn new(base: u64, now: Time) -> Gateway {
         Gateway { last_token: base, pending: BTreeMap::new(), leaderless_since: Some(now) }
     }
@@ -146,8 +147,8 @@ impl Node {
             }
         }
         for client in self.gateway.take_expired(now) {
-            // A node in a minority must say so instead of hanging (guarantee P10). A change that
-            // was forwarded may still be committed.
+            // A node in a minority partition must say so instead of hanging. A change that was
+            // forwarded may still be committed.
             let refusal = Refusal::NoQuorum(self.missing_voters());
             self.ctx.reply(client, Reply::Refused(refusal));
         }

@@ -28,6 +28,7 @@ pub(super) struct Loss {
 
 impl Node {
     fn health(&self) -> Health {
+        // `losses` has the newest first, so this is the oldest of the last `LOSSES_MAX` losses.
         let first_loss = self.losses.get(LOSSES_MAX - 1);
         // Hanging takes precedence, because it is what stops the others from waiting for this disk.
         let disk = if self.ctx.raft.is_disk_stalled(self.ctx.now) {
@@ -39,7 +40,8 @@ impl Node {
         } else {
             self.disk
         };
-        // The coordinator gives up the rows of a leaving node, so those are stored first.
+        // The coordinator treats the result rows in a leaving node's memory as lost. So the node
+        // announces that it is leaving only after it has finished storing them.
         let is_leaving = self.leaving.is_some() && self.drain == Drain::Ended;
         Health { is_leaving, disk, is_slow: self.is_slow }
     }

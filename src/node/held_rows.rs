@@ -48,6 +48,7 @@ impl Node {
             }
         }
         if is_cancelled {
+            // The parts of a cancelled job get only a limited time for their encoding.
             self.ctx.outputs.push_back(Output::LimitParts(job));
         }
     }
@@ -67,8 +68,8 @@ impl Node {
         if self.drain != Drain::NotBegun {
             return;
         }
-        // Even a node without rows waits, because the parts of other nodes may need its vote.
-        // Only rows that go through the Raft log are safe without a part.
+        // Wait if any job holds rows in its workers' memory. Even a node without rows waits,
+        // because committing the parts of other nodes may need its Raft vote.
         let may_lose_rows = self.ctx.state.jobs.unfinished().any(|job| !job.logs_rows());
         let must_wait = may_lose_rows && self.joining.member.is_some();
         let now = self.ctx.now;

@@ -69,7 +69,7 @@ pub enum NodeEvent {
     PrepareJoin {
         /// The cluster to join.
         cluster: ClusterId,
-        /// This node creates the cluster, and must therefore bootstrap its log.
+        /// Whether this node creates the cluster, and must therefore bootstrap its Raft log.
         bootstrap: bool,
     },
     /// This node has become a member.
@@ -205,7 +205,8 @@ pub struct JobFileUpload {
 }
 
 impl JobFileUpload {
-    /// Returns the bytes of the file. A summary gets the `labels` of the job's model.
+    /// Returns the bytes of the file. `labels` are the class names of the job's model, which are
+    /// stored only if the file is the job's result summary.
     ///
     /// # Errors
     /// The rows do not fit the columns of their Parquet file.
@@ -296,7 +297,8 @@ pub enum Output {
     /// List a page of a job's directory. Completes with [`NodeEvent::Listed`], even if the mount
     /// hangs.
     List(ListRequest),
-    /// Start and drop downloads. Completes at once with [`NodeEvent::Downloads`].
+    /// Download the URLs of a job that this order names, and drop the downloads that it no longer
+    /// needs. Completes at once with [`NodeEvent::Downloads`], which has their current states.
     Download(DownloadOrder),
     /// Give these instructions to the writer of the job's output table, which starts if there is
     /// none. It sends [`NodeEvent::Writer`] until it is stopped.

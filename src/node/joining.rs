@@ -48,7 +48,8 @@ impl Node {
         self.joining.member.as_ref().is_some_and(|member| member.is_worker)
     }
 
-    /// Handles a client's request to join.
+    /// Handles a client's request to join. With `is_new`, the node bootstraps a new cluster, unless
+    /// it already belongs to one.
     pub(super) fn join(&mut self, client: RequestToken, is_new: bool) {
         let deadline = self.ctx.now + JOIN_TIMEOUT;
         self.joining.clients.push(WaitingClient { token: client, deadline });
@@ -82,7 +83,8 @@ impl Node {
     /// Persists the cluster id once the log is ready, and replies to the waiting clients.
     pub(super) fn advance_join(&mut self) {
         // A node that bootstraps the cluster must persist the log first. Otherwise a crash could
-        // leave a cluster without a log.
+        // leave a cluster without a log. It has done so once it is the leader. A node that joins an
+        // existing cluster has an empty log, and need not wait.
         let raft = &self.ctx.raft;
         let is_ready = raft.last_index() == Index(0) || raft.role() == Role::Leader;
         if is_ready && let Some(cluster) = self.joining.cluster.take() {
@@ -115,8 +117,9 @@ impl Node {
         }
     }
 
-    /// Explains the delay if this node has not received the cluster's log yet. If all voters have
-    /// failed, such a member would otherwise look healthy although no command works.
+    /// Returns why this node has not received the cluster's Raft log yet, or `None` if it has.
+    /// Without this check, joining a cluster whose voters have all failed would seem to succeed,
+    /// although no command works.
     fn missing_log_reason(&self) -> Option<JoinStatus> {
         if self.ctx.raft.commit() > Index(0) {
             return None;

@@ -82,6 +82,7 @@ impl Node {
         // A client asks again after each progress reply, which must not restart the deadline.
         let leaving = self.leaving.get_or_insert(Leaving {
             clients: Vec::new(),
+            // The count is unknown until the first check, which then counts as progress.
             needed: NeededReplicas { under_replicated: usize::MAX, ..NeededReplicas::default() },
             copied_bytes: 0,
             check_at: now,
@@ -100,7 +101,8 @@ impl Node {
         if leaving.check_at <= now {
             leaving.check_at = now + CHECK_INTERVAL;
             let needed = self.needed_replicas();
-            // A full disk may take hours to hand off, so only the time without progress is limited.
+            // Handing off many replicas may take hours, so only the time without progress is
+            // limited.
             if needed.under_replicated < leaving.needed.under_replicated {
                 leaving.deadline = now + STALL_TIMEOUT;
             }

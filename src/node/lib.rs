@@ -104,13 +104,14 @@ pub struct Node {
     lost_replicas: u64,
     /// The replicas that were most recently found corrupt or missing, newest first.
     losses: VecDeque<Loss>,
-    /// The files of a discarded log that the cluster's catalog may never have contained.
+    /// The file versions salvaged from this node's old log after `rebuild` has replaced it. They
+    /// are reported to the coordinator until the new catalog knows them.
     discarded: Vec<LocatedVersion>,
     /// The state of this node's disk, from the last [`NodeEvent::Disk`].
     disk: DiskState,
     /// Whether this node's link is slow, from the last [`NodeEvent::SlowLink`].
     is_slow: bool,
-    /// See [`StartupState::snapshot_bytes`].
+    /// The minimum size of the applied log entries, in bytes, that triggers a snapshot.
     snapshot_bytes: usize,
 }
 
@@ -412,7 +413,7 @@ impl Node {
         }
     }
 
-    /// Starts the checks that are due of whether this node can read each job's input directory.
+    /// Checks whether this node can read the input directory of each job whose check is due.
     fn check_sources(&mut self) {
         let ctx = &mut self.ctx;
         while let Some((job, source)) = self.worker.sources.next_check(ctx.now, &ctx.state.jobs) {
@@ -420,7 +421,7 @@ impl Node {
         }
     }
 
-    /// Frees this node if the job of its task was cancelled, has failed or has all its rows.
+    /// Stops the running task if its job was cancelled, has failed or has all its rows.
     fn stop_needless_task(&mut self) {
         // A job that this node does not know yet may be in a log entry that is still on its way.
         let jobs = &self.ctx.state.jobs;
@@ -593,8 +594,8 @@ impl Node {
                         request,
                     );
                 }
-                // The sender asks again once it knows better. Passing the request on could loop
-                // between nodes that disagree about the leader.
+                // This node is not the leader, so the sender must retry. Passing the request on
+                // could loop between nodes that disagree about the leader.
                 None => self.ctx.send(from, PeerMessage::Retry { token }),
             },
             // The driver sends and stores audit entries.

@@ -30,8 +30,9 @@ impl Node {
             SdfsMessage::Pull { blobs, .. } => {
                 let blobs = self.replicas.handle_pull(blobs);
                 let catalog = &self.ctx.state.catalog;
-                // An upload waits for a blob that is not listed yet, and jobs wait for a lost
-                // model, which has no holders. Nothing waits for a repair.
+                // Two kinds of pulls are urgent. A blob that is not in the catalog yet delays an
+                // upload. A blob without holders is a lost model file that jobs wait for, and is
+                // restored from the local model directory. All other pulls are background repairs.
                 let (repairs, urgent): (Vec<LocatedBlob>, Vec<LocatedBlob>) =
                     blobs.into_iter().partition(|located| {
                         catalog.record(&located.blob.id).is_some() && !located.holders.is_empty()
@@ -98,7 +99,9 @@ impl Node {
         }
         self.report_at = self.ctx.now + REPORT_INTERVAL;
         if !self.discarded.is_empty() {
-            // The coordinator would release these replicas until the catalog has their files.
+            // First get the files of this node's discarded Raft log into the catalog. If their
+            // replicas were reported as unlisted before that, the coordinator would have them
+            // deleted.
             return self.report_discarded();
         }
         let missing = self.replicas.next_missing();

@@ -127,8 +127,9 @@ impl Node {
         }
         let begin_rebuild = Change::Catalog(CatalogCommand::BeginRebuild);
         if self.coordinator.is_some() && self.ctx.state.catalog.revision() == 0 {
-            // If all logs were lost, a new cluster has a quorum, and only lacks the files on its
-            // disks.
+            // The catalog has never had a file. This is the case after all Raft logs were lost: the
+            // nodes have formed a new cluster with a quorum, and only need to add the files on
+            // their disks to the catalog.
             self.ctx.propose(None, begin_rebuild);
         } else if self.coordinator.is_some() || self.ctx.raft.is_quorum_reachable(self.ctx.now) {
             // Forcing a second log beside a working one would split the cluster.
@@ -158,6 +159,7 @@ impl Node {
         }
     }
 
+    /// Lists the versions of SDFS files that this node stores, sorted by name and version.
     fn stored_versions(&self) -> Vec<StoredVersion> {
         let listed = self.ctx.state.catalog.held_by(&self.ctx.me);
         // A deleted version stays in the catalog while something such as a job still needs it, but

@@ -1,4 +1,4 @@
-//! Salvages the files of a log that has been replaced by another one.
+//! Salvages the SDFS files of a Raft log that has been replaced by another one.
 //!
 //! Two logs can diverge if `rebuild` runs on one side of a network partition while the other side
 //! still stores files, or if a node with a cloned data directory led a cluster of its own. When the

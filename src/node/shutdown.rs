@@ -41,6 +41,8 @@ impl Node {
         }
     }
 
+    /// Tells the waiting client that the node can stop, once its vote is handed over, no other node
+    /// could take the vote, or the handover has timed out.
     pub(super) fn advance_stop(&mut self) {
         let ctx = &mut self.ctx;
         let can_stop = !ctx.raft.may_be_needed_for_quorum() || ctx.view.storage_nodes().count() < 2;

@@ -51,7 +51,7 @@ const OUTCOMES_MAX: usize = 100_000;
 pub(crate) enum ApplyOutcome {
     /// The name, blob and version of each file that was put.
     Put(Vec<(FileName, BlobId, Version)>),
-    /// The number of deleted versions, or of a dataset's files.
+    /// The number of deleted file versions or, for a dataset command, of deleted files.
     Deleted(u64),
     /// The id of the new job.
     Submitted(JobId),
@@ -107,7 +107,7 @@ pub struct ReplicatedState {
     outcomes: BTreeMap<RequestId, (Index, ApplyOutcome)>,
     /// The keys of `outcomes`, oldest first.
     outcome_order: VecDeque<RequestId>,
-    /// The total weight of `outcomes`.
+    /// The size of `outcomes`, where a put counts once per file and any other outcome counts once.
     #[serde(deserialize_with = "from_v2::<v2::OutcomesWeight, _, _>")]
     outcomes_weight: usize,
 }
@@ -139,8 +139,8 @@ impl ReplicatedState {
     fn apply_command(&mut self, index: Index, command: LogCommand) -> ApplyOutcome {
         // A new leader's estimate of the uptime may be behind its predecessor's.
         self.jobs.uptime = self.jobs.uptime.max(command.uptime);
-        // The coordinator checks this too, but only here is it certain that no copy of the request
-        // is earlier in the log.
+        // The coordinator also checks for duplicate requests, but it can miss a copy that is in the
+        // log and has not been applied yet.
         if let Some((_, outcome)) = command.request.and_then(|id| self.cached_outcome(&id)) {
             return outcome.clone();
         }
@@ -342,7 +342,8 @@ impl ReplicatedState {
         // These files may have been deleted since their upload. From here on the job pins them.
         let mut files = spec.output.parameters.iter().chain(&spec.uploaded);
         files.try_for_each(|file| self.check_exists(file))?;
-        // Only the listing of a shared directory shows whether it has shards.
+        // Options that name columns need a dataset of shards, such as Parquet files. A shared
+        // directory is not checked here, because only its listing shows whether it has shards.
         if spec.has_columns() && spec.source != SourceSpec::Share && !has_shards(&spec.dataset) {
             return Err(Refusal::NoColumns(spec.dataset));
         }
@@ -457,6 +458,8 @@ impl ReplicatedState {
         self.pin_models(&models);
     }
 
+    /// Registers `model` under its name. If `is_new` is set, it refuses to replace a different
+    /// model.
     fn publish(&mut self, model: Model, is_new: bool) -> Result<ApplyOutcome, Refusal> {
         // Two clients may both have found the name free. That is harmless only for the same model.
         let known = self.jobs.model(&model.name);

@@ -99,6 +99,7 @@ impl Cluster {
         self.reply.take().expect("a reply")
     }
 
+    /// Adds `files` to the catalog as `rebuild` does. An empty list ends the rebuild instead.
     fn adopt(&mut self, files: &[UploadedFile]) -> Reply {
         let change = if files.is_empty() {
             CatalogCommand::EndRebuild
@@ -134,7 +135,7 @@ fn start(now: Time, log: &PersistentState, local_blobs: &BTreeSet<BlobId>) -> No
     Node::new(start, now)
 }
 
-/// Otherwise the node would look healthy although no command works.
+/// If the join succeeded, the node would look healthy although no command works.
 #[test]
 fn join_names_the_failed_members_when_no_voter_is_live() {
     let mut cluster = Cluster::new(&[]);

@@ -26,11 +26,10 @@ use rangemap::RangeSet;
 use crate::context::Context;
 use crate::io::Output;
 
-/// The interval at which the writers of output tables get new instructions, because the replicas of
-/// the files that they must copy move.
+/// The interval at which the writers of output tables get new instructions, because the SDFS files
+/// that they must copy can move to other nodes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// The writer of an output table without a report for this long counts as stuck in a storage
-/// operation.
+/// A table writer that has not reported for this long counts as stuck in a storage operation.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// Maximum number of ranges of earlier rows that a job over SDFS files may keep or replace. The
 /// ranges must fit into one log entry.
@@ -40,7 +39,7 @@ const CLAIMED_RANGES_MAX: usize = 500_000;
 #[derive(Default)]
 pub(crate) struct Writers {
     records: BTreeMap<JobId, WriterRecord>,
-    /// The revision of the jobs that the orders reflect.
+    /// The change counter of the replicated jobs when the writers were last updated, if ever.
     revision: Option<u64>,
     refresh_at: Time,
     /// Whether the coordinator must get a new status.
@@ -118,10 +117,11 @@ impl Writers {
         // `first_epoch` is `None` until the log has recorded that the table is open.
         let is_awaited = record.orders.first_epoch.is_none();
         let opened = if is_awaited { status.opened.take() } else { None };
-        // The earlier rows come with only one report, so the verdicts from then are kept.
+        // Only one report carries `earlier`, the index of the table's existing rows. So the
+        // `opened` that was computed from that report takes precedence over later ones.
         status.opened = record.status.opened.clone().or_else(|| {
             let mut opened = opened?;
-            // SDFS files are not listed, so no lookup follows. They are all judged at once.
+            // SDFS files are not listed, so no lookup follows. They are all looked up here.
             if let Some((list, earlier)) =
                 ctx.state.jobs.job(job)?.inputs.stored().zip(earlier.as_ref())
             {
@@ -181,7 +181,8 @@ impl WriterRecord {
                 SILENCE_MAX.as_secs()
             ));
         }
-        // The verdicts can be large, and would otherwise travel with every status.
+        // The log has recorded `opened` by now. Its per-file bitmaps can be large, so stop sending
+        // it with every status.
         if is_open && self.status.opened.is_some() {
             self.status.opened = None;
             return true;
@@ -215,7 +216,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     }
     let listing = job.inputs.listing();
     let goal = if job.cancelled && !job.has_unsealed_rows() {
-        // A cancelled job first stores the rows that it has computed.
+        // A cancelled job gets here only once all its computed rows are in Parquet files.
         Goal::Abandon
     } else if !job.has_written_all_rows() {
         // A row can be lost and computed again, until the log knows that it is in the table.
@@ -281,7 +282,8 @@ fn add_replaced(replaced: &mut Vec<ReplacedRows>, input: u32, serial: u64) {
 }
 
 /// Looks up each SDFS file of `job` among the `earlier` rows, and records in `opened` which files
-/// are unchanged, which keep their result, and which replace an earlier row.
+/// are unchanged, which keep their result but get a new true label, and which replace an earlier
+/// row.
 fn judge_files(job: JobId, list: &StoredInputs, earlier: &EarlierRows, opened: &mut Opened) {
     let mut unchanged = vec![0; list.files.len().div_ceil(8)];
     let mut retained = unchanged.clone();

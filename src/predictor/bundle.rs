@@ -55,7 +55,8 @@ fn explain(error: BackendError, name: &str, count: usize) -> BackendError {
             BackendError::BundleOutOfMemory(count)
         }
         BackendError::OnGpu(cause) => BackendError::OnGpu(explain(*cause, name, count).into()),
-        // No model is at fault, and a node tries again after exactly this error.
+        // No model is at fault. The error stays unwrapped, so that the node recognizes it and
+        // retries.
         BackendError::KilledInWarmUp => error,
         _ => BackendError::InBundle(name.into(), error.into()),
     }

@@ -23,9 +23,10 @@ use crate::region_input::RegionInput;
 use crate::views;
 pub use crate::views::DecodeSpec;
 
-/// The number of stuck decoding threads from which files are decoded in sandboxes instead. Unlike a
-/// thread, a sandbox can be killed.
+/// Once this many decoding threads are stuck, files are decoded in sandboxed subprocesses instead.
+/// Unlike a thread, a subprocess can be killed.
 const ABANDONED_THREADS_MAX: usize = 4;
+/// How often the decoding threads are checked against their time limits.
 const WATCHDOG_PERIOD: Duration = Duration::from_millis(500);
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| {
@@ -58,7 +59,8 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Returns how many tiles, or else boxes, an unfinished image has left.
+    /// Returns how many tiles (`--tile`) or box crops (`--each-box`) of the image still need
+    /// inference. Only the current stage counts, so this is 0 before the first stage has begun.
     pub fn regions_left(&self) -> usize {
         self.regions.as_ref().map_or(0, |input| input.regions_left())
     }
@@ -203,7 +205,7 @@ fn run_all<T: Send + 'static>(
     replies.iter().map(|reply| reply.recv().expect("every job gets a reply")).collect()
 }
 
-/// The results of one call of [`spawn`], each with its position.
+/// The results so far of one call of [`spawn`], each with the index of its file.
 struct Collector<T, F> {
     results: Vec<(usize, T)>,
     on_done: F,

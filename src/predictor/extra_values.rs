@@ -1,7 +1,8 @@
-//! The values of an image's extra columns, which wait for the row of the first model.
+//! Holds the values of an image's extra columns until they can be appended to its row.
 //!
-//! The *first model* is the job's main model, and the *extra models* are those that `--also` runs
-//! on the same images. An *outcome* is an image's result row, or the reason why it has none.
+//! The row comes from the job's main model. The extra values come from `--metadata`, and from the
+//! models that `--also` runs on the same image. An *outcome* is an image's result row, or the
+//! reason why it has none.
 
 use dlc_image::metadata::FileMetadata;
 use dlc_model::postprocess::{detection, extras};

@@ -108,7 +108,8 @@ impl Feed {
         if batch.is_empty() {
             return None;
         }
-        // If the channel is full, the producer wakes up anyway.
+        // Tell the producer that there is room. If the channel is full, a wake-up is pending
+        // already.
         let _ = self.drained.try_send(());
         Some(batch)
     }

@@ -12,8 +12,8 @@ use crate::decoder::Prepared;
 /// A cache of images that were decoded before the model needs them. A key `K` must identify the
 /// file and the model.
 ///
-/// The caller should keep their size within the [room](crate::Feed::room) of the model's current
-/// input queue.
+/// The caller should keep the images' total bytes within the [free capacity](crate::Feed::room) of
+/// the model's current input queue.
 pub struct Lookahead<K> {
     /// The images with their expiry times. The key includes a sequence number, because two tasks
     /// may need the same image.

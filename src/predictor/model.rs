@@ -77,7 +77,7 @@ pub enum BatchError {
     Stopped,
 }
 
-/// Images that have failed together. Any of them may be the cause, or none.
+/// Images that have failed together. The cause may be any one of them, or something else.
 pub struct FailedBatch {
     /// The indices of the images, as given to [`Feed::push`](crate::Feed::push).
     pub indices: Vec<u32>,
@@ -193,8 +193,9 @@ impl LoadedModel {
     ) -> Result<Vec<Outcome>, BatchError> {
         let images = Vec::from_iter(views.iter().map(|view| view.image.borrowed()));
         let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
-        // Rows are made and limited one image at a time, because a whole batch of oversized rows
-        // could fill the memory. Only a linear head gains from taking several images at once.
+        // Rows are made and checked against the size limit one image at a time, because a whole
+        // batch of oversized rows could fill the memory. Only a linear head gains from taking
+        // several images at once.
         let has_head = spec.labels.is_some() || self.manifest.head.is_some();
         let group_size = if has_head { views.len().max(1) } else { 1 };
         let compute = || {

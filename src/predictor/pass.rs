@@ -37,7 +37,7 @@ pub struct Pass {
     pub feed: Arc<Feed>,
     pub(crate) spec: RowSpec,
     image_count: usize,
-    /// The time after its first tile or crop from which the pass begins no further work. The
+    /// How long the pass may keep starting new work, counted from its first tile or crop. The
     /// default is no limit.
     pub time_slice: Duration,
     /// The signal that cancels the pass, which then drops its remaining images and returns no
@@ -148,7 +148,8 @@ impl Pass {
         };
         let batches = self.image_count.div_ceil(self.feed.batch_size());
         let threads = match self.spec.output.tiling {
-            // One image has work for all runners, and two may not fit into memory.
+            // The tiles of one image keep all runners busy, and two such images may not fit into
+            // memory.
             Some(_) => 1,
             None => batches.min(BATCHES_PER_RUNNER * backend.placement().runners),
         };

@@ -74,9 +74,9 @@ struct WatchedWork {
 pub(crate) struct Watch<'a>(&'a Mutex<Slot>);
 
 impl Watch<'_> {
-    /// Runs `work`, and calls `reply` exactly once: with the result, or from the watchdog after
-    /// `time_max` of CPU time. `reply` must not block. It must own whatever other threads wait for,
-    /// because `work` may never return.
+    /// Runs `work`, and calls `reply` exactly once: with the result, or from the watchdog with
+    /// `Overdue` after `time_max` of CPU time. `reply` must not block. Any resource that other
+    /// threads wait for must be owned by `reply` and not by `work`, which may never return.
     pub(crate) fn run<T: 'static>(
         self,
         time_max: Duration,

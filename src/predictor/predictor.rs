@@ -134,8 +134,9 @@ impl<'a> Predictor<'a> {
             warnings.extend(result.warnings);
             let mut excused = Vec::new();
             for batch in result.failed_batches {
-                // Excused images are not blamed for a runner's death, and simply run again. There
-                // is only one list of files, so its number is 0.
+                // Excused images are not blamed for a runner's death, and simply run again. The
+                // first argument tells lists of files apart, and is always 0 because there is only
+                // one here.
                 if deaths.excuse(0, &batch) {
                     excused.extend(batch.indices);
                 } else if let [index] = batch.indices[..] {

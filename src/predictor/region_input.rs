@@ -97,7 +97,8 @@ impl RegionInput {
         if let Stage::Finished(outcome) = &self.stage { Some(outcome) } else { None }
     }
 
-    /// Returns the file, unless it is decoded already. [`RegionInput::set_image`] must follow.
+    /// Takes the encoded file for decoding, or returns `None` if it is gone already. Pass the
+    /// decoded image to [`RegionInput::set_image`].
     pub(crate) fn take_file(&mut self) -> Option<Vec<u8>> {
         self.file.take()
     }
@@ -166,6 +167,8 @@ impl RegionInput {
         }
     }
 
+    /// Moves on to the crops of the `found` boxes. Finishes the image instead if there are no
+    /// boxes, or the job has no `--each-box`.
     fn begin_crops(&mut self, found: Detections, spec: &OutputSpec) {
         match spec.of_crops() {
             Some(crops) if !found.boxes.is_empty() => {

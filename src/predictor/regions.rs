@@ -34,7 +34,7 @@ pub(crate) struct Regions<'a> {
     model: &'a LoadedModel,
     spec: &'a RowSpec,
     stop: &'a StopSignal,
-    /// The images that have not failed with their batch, by index.
+    /// The images by index, except those that are in `failed_batches`.
     pub(crate) inputs: BTreeMap<u32, Box<RegionInput>>,
     pub(crate) failed_batches: Vec<FailedBatch>,
     /// The time spent on decoding and resizing.
@@ -48,6 +48,7 @@ pub(crate) struct Regions<'a> {
 struct Step {
     /// The index of the image of each tile or crop, with an error if it could not be cut out.
     regions: Vec<(u32, Option<Outcome>)>,
+    /// The resized pixels of each entry of `regions` that has no error, in the same order.
     views: Vec<Arc<View>>,
 }
 
@@ -74,7 +75,8 @@ impl<'a> Regions<'a> {
         self.inputs.values().find_map(|input| input.next_kind())
     }
 
-    /// Records each result for the next tile or crop of the image with its index.
+    /// Records `outcomes`. Each is the index of an image, and the result of that image's next tile
+    /// or crop.
     pub(crate) fn record(&mut self, outcomes: impl Iterator<Item = (u32, Outcome)>) {
         let output = &self.spec.output;
         let stop = self.stop;
@@ -170,6 +172,7 @@ impl<'a> Regions<'a> {
         }
         for (index, view) in indices.into_iter().zip(decoder::cut(regions, input)) {
             let owner = self.input(index);
+            // An inner error fails only this tile or crop. An outer error fails the whole image.
             match view {
                 Ok(Ok(view)) => {
                     owner.warning = owner.warning.or(view.warning);

@@ -25,9 +25,9 @@ const HISTORY_MAX: usize = 8_192;
 pub struct RunnerDeaths(VecDeque<(u64, u32)>);
 
 impl RunnerDeaths {
-    /// Records a failure, and returns whether its images get another attempt as if nothing had
-    /// happened. `dataset` identifies the list of images to which the batch's indices refer, and
-    /// may be a job's id.
+    /// Records a failed batch, and returns whether its images are retried without counting the
+    /// failure against them. `dataset` is any number, such as a job's id, that identifies the list
+    /// of images to which the batch's indices refer.
     pub fn excuse(&mut self, dataset: u64, batch: &FailedBatch) -> bool {
         let BatchError::Backend(_, BackendError::Sandbox(failure)) = &batch.error else {
             return false;

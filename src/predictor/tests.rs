@@ -49,6 +49,7 @@ impl BackendLoader for FakeLoader {
 }
 
 struct FakeRunner {
+    /// Which call of `FakeLoader::load` has created this runner, counted from 1.
     number: usize,
     is_dead: AtomicBool,
 }
@@ -158,14 +159,15 @@ fn a_bad_image_costs_only_its_own_row() {
     }
 }
 
-/// A file that ends with these bytes triggers the failpoint, which only these tests compile.
+/// A file that ends with these bytes makes the decoder loop forever, in test builds only.
 const ENDLESS: &[u8] = b"endless";
 
 pub(crate) fn is_endless(file: &[u8]) -> bool {
     file.ends_with(ENDLESS)
 }
 
-/// The failpoint: loops forever, while it holds the decoded image.
+/// Simulates a hung decoder if `file` ends with `ENDLESS`: loops forever, while it holds the
+/// decoded image.
 pub(crate) fn loop_if_endless(file: &[u8]) {
     if is_endless(file) {
         let _image = dlc_image::decode(file);
@@ -223,7 +225,8 @@ fn the_model_starts_before_all_images_are_decoded() {
     assert_eq!(running.join().unwrap().outcomes.len(), 5);
 }
 
-/// Returns a bundle whose column `twin` has the same model as its first.
+/// Returns the manifest of a job that runs the fake model twice: as its main model, and as an extra
+/// model (`--also`) with the column `twin`.
 fn bundle() -> Manifest {
     let extras = vec![ExtraModel { column: "twin".into(), offset: 0, manifest: manifest() }];
     let bundle =

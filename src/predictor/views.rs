@@ -1,5 +1,5 @@
 //! Decodes one file into a *view* for each model: the image, resized and cropped to the model's
-//! input. If that fails, finds out for which model.
+//! input. If the file suits only some of the models, the error names a model that refuses it.
 
 use std::sync::Arc;
 

@@ -75,7 +75,8 @@ impl ClassSample {
 mod tests {
     use super::*;
 
-    /// Each class has a part of its own, as the directories of a large dataset do.
+    /// Returns the accuracy over `known` classes that the model can predict and `unknown` other
+    /// classes. Each class is counted separately, with one of four rows correct, and then merged.
     fn ratio(known: usize, unknown: usize) -> Option<f64> {
         let mut total = Accuracy::default();
         for class in 0..known + unknown {

@@ -141,7 +141,7 @@ pub enum NodeRequest {
     Leave,
     /// Lists the members that this node considers live.
     Members,
-    /// Returns this node's process id.
+    /// Returns the id of this node's process, `NAME:HH:MM:SS`.
     Identity,
     /// Lists the file versions on this node's disk.
     StoredVersions,
@@ -596,7 +596,8 @@ pub struct JobSummary {
     /// Whether the job has rows, or tasks that compute rows, which would be lost with a single
     /// node.
     pub has_unstored_rows: bool,
-    /// What the job has left out. Only the reply to [`ReadRequest::Progress`] has it.
+    /// The job's error rows and skipped files, by cause. Only the reply to
+    /// [`ReadRequest::Progress`] has them.
     pub omissions: Omissions,
     /// Where the job's input files are. Only the reply to [`ReadRequest::Progress`] has it.
     pub location: Option<FileLocation>,
@@ -654,7 +655,7 @@ pub enum EventFilter {
 /// A node's reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Reply to `Join` and `Identity`: the process id.
+    /// Reply to `Join` and `Identity`: the id of the node's process, `NAME:HH:MM:SS`.
     Identity(String),
     /// The request succeeded and has no result.
     Done,
@@ -751,9 +752,11 @@ pub enum Reply {
     UnconfinedNodes(Vec<NodeId>),
     /// Reply to `UnsealedRows` and `HeldRows`: the rows in input order; empty after the last row.
     Rows(Vec<Row>),
-    /// Reply to `StoredParts`: the names of the Parquet parts; empty after the last part.
+    /// Reply to `StoredParts` and `LostParts`: the names of the Parquet files; empty after the last
+    /// file.
     StoredParts(Vec<FileName>),
-    /// Reply to `RowHolders`.
+    /// Reply to `RowHolders`: each member's address, with the index range and the number of the
+    /// rows in its memory.
     RowHolders(Vec<(SocketAddr, RowSpan)>),
     /// The request failed.
     Refused(Refusal),

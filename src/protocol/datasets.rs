@@ -69,9 +69,9 @@ pub enum DatasetCommand {
     },
     /// Adds at most [`PUT_FILES_MAX`](crate::client::PUT_FILES_MAX) files to the unfinished upload.
     Append {
-        /// The upload that began the draft.
+        /// The unfinished upload, as `Begin` named it.
         upload: DatasetUpload,
-        /// The number of files that the draft has before `files`.
+        /// The number of files that were appended to the upload before `files`.
         offset: usize,
         /// The files, in order.
         files: Vec<DatasetEntry>,
@@ -79,17 +79,18 @@ pub enum DatasetCommand {
     /// Makes the uploaded list of files the dataset, and deletes the files that only earlier
     /// uploads of it had.
     Commit {
-        /// The upload that began the draft.
+        /// The unfinished upload, as `Begin` named it.
         upload: DatasetUpload,
-        /// The number of files that the draft must have.
+        /// The total number of files that the upload's `Append` commands have added. The commit is
+        /// refused if the upload has another number of files.
         total: usize,
         /// The number of files that have a label, including labelled files that are absent.
         labelled_files: u64,
         /// The local paths that jobs over the dataset report as skipped.
         skipped: Skipped,
     },
-    /// Deletes a dataset, any unfinished upload of it, and their files. Any other name is taken as
-    /// a pattern.
+    /// Deletes a dataset, any unfinished upload of it, and their files. If no dataset has this
+    /// name, it is taken as a pattern of the SDFS files to delete.
     Delete(FileName),
 }
 

@@ -1,7 +1,7 @@
 //! How the state machine of a node drives its downloader. These types never leave the node.
 //!
 //! A node downloads the URLs of its [lease](crate::leases), the inputs that the coordinator has
-//! reserved for it, before any task has them, so that no task waits for a server.
+//! reserved for it. It does so before they are assigned to tasks, so no task waits for a server.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub struct DownloadOrder {
     pub job: JobId,
     /// The indexes of all inputs to download or keep, in ascending order.
     pub inputs: Vec<u32>,
-    /// The URLs of the inputs that the previous order did not have.
+    /// The index and URL of each input that was not in the job's previous `DownloadOrder`.
     pub urls: Vec<(u32, Arc<str>)>,
 }
 
@@ -47,6 +47,7 @@ pub struct DownloadReport {
     pub job: JobId,
     /// The state of each of [`DownloadOrder::inputs`].
     pub states: Vec<DownloadState>,
-    /// What the first pending URL waits for.
+    /// A message for the user about what the job's first pending download is waiting for, such as a
+    /// DNS lookup. `None` if there is nothing to report.
     pub delay: Option<String>,
 }

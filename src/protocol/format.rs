@@ -11,7 +11,8 @@ const DETECTED_COMPRESSIONS: [&str; 4] = ["bz2", "lz4", "lzma", "xz"];
 /// The extensions of the compressions that have no signature, so that only the name shows them.
 const UNMARKED_COMPRESSIONS: [&str; 3] = ["br", "deflate", "snappy"];
 
-/// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*.
+/// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*,
+/// which holds or lists many images.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Format {
     /// Each file is an image.
@@ -71,7 +72,8 @@ impl Format {
             // In pandas' `df.parquet.gzip`, the last extension names the codec of the pages.
             format @ (Format::Parquet | Format::Unsupported(_)) => format,
             Format::Images if is_readable => Format::Unsupported(UnsupportedFormat::UnknownContent),
-            // It may be a directory, such as `example.com.br`.
+            // The inner extension names no format, so the path may be a directory, such as
+            // `example.com.br`.
             Format::Images => Format::Images,
             _ if is_unmarked => Format::Unsupported(UnsupportedFormat::Compression),
             format => format,
@@ -122,7 +124,8 @@ pub fn has_image_extension(path: &Path) -> bool {
     known.any(|known| extension.eq_ignore_ascii_case(known))
 }
 
-/// Returns a glob for the shards with the extension of `path`, which is relative to their root.
+/// Returns a glob for the files with the extension of `path`, such as `*.tar.gz` for `a.tar.gz`.
+/// Both are relative to the dataset's directory.
 pub fn glob_like(path: &str) -> String {
     let directories = if path.contains('/') { "**/" } else { "" };
     let mut endings = path.rmatch_indices('.').map(|(dot, _)| &path[dot..]);

@@ -3,8 +3,8 @@
 //!
 //! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). The
 //! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
-//! whose number (*epoch*) rises with each acquisition. To *stage* a part is to store it there under
-//! a temporary name.
+//! whose number (*epoch*) rises with each acquisition. To *stage* a part is to store it in the
+//! destination under a temporary name.
 //!
 //! ```text
 //! coordinator ── Assign: compute these inputs, and hold their rows ► a worker
@@ -75,7 +75,8 @@ impl RowHead {
 /// reporting their values.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HoldOrder {
-    /// When the job was submitted. After a `rebuild`, another job may get the same id.
+    /// When the job was submitted. This tells the job apart from another that gets the same id
+    /// after a `rebuild`.
     pub submitted: WallTime,
     /// How often the job has given up lost rows, to compute them again. While the worker's log has
     /// a lower count, that log may show rows for the task's inputs that no longer exist.
@@ -121,7 +122,8 @@ pub struct PartOrder {
     pub labels: Option<LocatedBlob>,
     /// Where the Parquet file goes.
     pub target: PartTarget,
-    /// Whether the job was cancelled, so that encoding must not take long.
+    /// Whether the job was cancelled or has failed. Encoding then has a time limit, and goes ahead
+    /// even if the names of the labels cannot be read.
     pub is_cancelled: bool,
 }
 
@@ -178,7 +180,8 @@ pub struct PartReport {
 pub enum PartFailure {
     /// The rows of these inputs are lost, because their worker has restarted or does not answer.
     RowsLost(Vec<Range<u32>>),
-    /// The rows do not fit their columns, or took too long after the job was cancelled.
+    /// The rows do not fit their columns, or encoding them has exceeded the time limit for a
+    /// cancelled job.
     Encoding(String),
     /// The worker cannot write to the output directory.
     Destination(String),

@@ -14,7 +14,7 @@ use crate::stored::{from_v2, since_v3};
 use crate::types::{Digest, FileName};
 use crate::v2;
 
-/// A job runs at most this many models beside its first model.
+/// A job runs at most this many models with `--also`, in addition to its main model.
 pub const EXTRA_MODELS_MAX: usize = 8;
 
 /// The parameters of a job.
@@ -96,8 +96,8 @@ pub struct OutputSpec {
     pub has_embedding: bool,
     /// Whether embeddings are scaled to length 1.
     pub is_normalized: bool,
-    /// The outputs of the model from which the rows are made. If there are none, the roles in its
-    /// manifest decide.
+    /// The outputs of the model from which the rows are made. If empty, they are chosen by the role
+    /// (scores, embedding, boxes, ...) that the model's manifest gives each output.
     pub outputs: Vec<SelectedOutput>,
     /// The columns that are copied from the dataset.
     pub kept: Vec<KeptColumn>,
@@ -105,7 +105,7 @@ pub struct OutputSpec {
     pub parameters: Option<FileRef>,
     /// Whether JPEG files are never decoded at a reduced scale.
     pub is_full_decode: bool,
-    /// The tiles on which a detector runs.
+    /// How each image is cut into tiles for a detector, or `None` if it is not cut.
     pub tiling: Option<Tiling>,
     /// The task of the model that runs on each box. See [`OutputSpec::of_crops`].
     pub each_box: Option<OutputKind>,
@@ -170,7 +170,7 @@ pub struct Tiling {
 /// How the images of a job are decoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Decoding {
-    /// The scale for the first model.
+    /// The resolution at which images are decoded for the job's main model.
     pub scale: DecodingScale,
     /// Whether the decoder also reads the metadata of each file.
     pub has_metadata: bool,
@@ -266,7 +266,8 @@ impl OutputSpec {
     }
 
     /// Returns the file of the zero-shot labels, if those labels replace the classes of the job's
-    /// first model. With `--each-box`, they belong to the second model.
+    /// first model. With `--each-box`, they belong to the model that runs on the boxes, so this
+    /// returns `None`.
     pub fn own_label_set(&self) -> Option<&FileRef> {
         self.parameters.as_ref().filter(|_| self.each_box.is_none())
     }

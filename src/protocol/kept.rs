@@ -22,8 +22,8 @@ pub use self::types::{KeptField, KeptType, Representation, Slots, TimeUnit};
 
 /// An error quotes at most this many characters of a type.
 const TYPE_CHARS_MAX: usize = 120;
-/// One value that is copied from a dataset has at most this many [`Slots`] in Arrow's arrays, which
-/// take about 32 MiB.
+/// One value that is copied from a dataset has at most this many [`Slots`] (entries in Arrow's
+/// arrays), which take about 32 MiB.
 pub const SLOTS_MAX: usize = 1 << 21;
 
 /// A column that a job copies from its dataset into its rows. It comes from a column of a table, a
@@ -34,8 +34,8 @@ pub struct KeptColumn {
     pub name: String,
     /// The type that holds all values seen so far.
     pub kind: KeptType,
-    /// How large the values are. It is `None` in a table that release 0.1 has begun and release 0.2
-    /// has continued.
+    /// Upper bounds on the column's integers, times and list lengths. It is `None` in a table that
+    /// release 0.1 has begun and release 0.2 has continued.
     pub extent: Option<Extent>,
 }
 
@@ -65,7 +65,7 @@ pub enum TypeConflict {
 }
 
 impl KeptColumn {
-    /// Names a column that has no values yet.
+    /// Creates a column that has no values yet.
     pub fn new(name: &str) -> KeptColumn {
         KeptColumn { name: name.into(), kind: KeptType::Null, extent: Some(Extent::default()) }
     }
@@ -84,7 +84,8 @@ impl KeptColumn {
     /// Returns a column that also holds the values of `found`.
     ///
     /// # Errors
-    /// A value would change, or the type or a value would be too large.
+    /// No type represents the values of both columns exactly, or the type or a value would be too
+    /// large.
     pub fn widen(&self, found: &KeptColumn) -> Result<KeptColumn, TypeConflict> {
         let extent = self.extent.zip(found.extent).map(|(known, found)| known.merge(found));
         let known_extent = self.extent.unwrap_or(self.kind.legacy_extent());

@@ -11,9 +11,9 @@
 //!             ── Assign: compute the next n of them ──────────►
 //! ```
 //!
-//! An update names the whole lease, but describes each input only once. If an update is lost, a
-//! later report lacks its inputs, and the coordinator leases them again. Leases are not in the log.
-//! A new coordinator learns them from the reports.
+//! An update has the indexes of all leased inputs, but the names and locations of only the new
+//! ones. If an update is lost, a later report lacks its inputs, and the coordinator leases them
+//! again. Leases are not in the log. A new coordinator learns them from the reports.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,7 +36,8 @@ pub enum InputRef {
 }
 
 impl InputRef {
-    /// Returns where the input is, if it is read in place and could be examined.
+    /// Returns where the input is, or `None` if it is in SDFS or the listing has recorded an error
+    /// for it.
     pub fn locator(&self) -> Option<&Locator> {
         match self {
             InputRef::Stored(_) => None,
@@ -87,8 +88,8 @@ pub struct TableRun {
     /// rows are derived.
     pub first_epoch: u32,
     /// The index of the dataset's directory among the directories that the table has rows from. It
-    /// is `None` for inputs that have got this index already, when their earlier rows were looked
-    /// up.
+    /// is `None` if the inputs' identities contain this index already, because the lookup of their
+    /// earlier rows has added it.
     pub root_index: Option<u64>,
 }
 
@@ -129,10 +130,11 @@ pub struct LeaseUpdate {
     pub reads: Vec<LeasedRead>,
 }
 
-/// Tells a node what has become of a range of a shard that it has read.
+/// Tells a node how to use a range of a shard that it has read into memory, and now owns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeasedRead {
-    /// The log has numbered the inputs of the range, and the node uses them as it has read them.
+    /// The Raft log has assigned indexes to the inputs of the range. The node takes both their
+    /// descriptions and their images from its own read.
     Range {
         /// The node's read of the range.
         read: ReadId,
@@ -141,8 +143,8 @@ pub enum LeasedRead {
         /// What the rows need for their identities, if the job has `--out DIR/`.
         run: Option<TableRun>,
     },
-    /// The inputs of the range are listed in a file in SDFS, so the node takes only the images from
-    /// this read.
+    /// The inputs of the range are listed in a file in SDFS, and the coordinator sends their
+    /// descriptions. The node takes only the images from this read.
     Page(ReadId),
 }
 
@@ -153,11 +155,11 @@ pub struct LeaseReport {
     pub job: JobId,
     /// The last update that the node has applied.
     pub version: LeaseVersion,
-    /// All inputs that the node has. Downloads can leave thousands of ranges, so only the report
-    /// after an update and the periodic reports have this set.
+    /// All inputs that the node owns. Downloads that finish out of order can fragment this set into
+    /// thousands of ranges, so it is `None` except in periodic reports and after an update.
     pub inputs: Option<InputSet>,
-    /// The inputs that a task can have, including the inputs of the running task.
-    /// A URL is ready once its download has ended.
+    /// The inputs that are ready to be assigned in a task, including the inputs of the running
+    /// task. A URL is ready once its download has ended.
     pub ready: InputSet,
     /// The inputs of which the node has computed some tiles or boxes.
     pub unfinished: InputSet,

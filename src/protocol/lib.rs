@@ -12,20 +12,20 @@
 //! | [`datasets`] | uploaded datasets |
 //! | [`model`] | published models and their files |
 //! | [`job`] | the specification of a job |
-//! | [`outcome`] | the opaque row or the error of one input |
+//! | [`outcome`] | the encoded result row or the error of one input |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`splits`] | the units in which the log records the inputs of a job, and how shards are read |
 //! | [`leases`] | which node owns which inputs |
 //! | [`input_set`] | sets of inputs, as ranges of their indexes |
 //! | [`task`] | a task as a node runs it |
 //! | [`publication`] | the commands that keep a model's files while it is being published |
-//! | [`address`] | the paths, S3 addresses and URLs of roots and shares |
+//! | [`address`] | the paths, S3 addresses and URLs of dataset, shared and output directories |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
 //! | [`kept`] | the columns that a job copies from its dataset, and how their types are unified |
 //! | [`downloads`] | the URLs of a list, which nodes download ahead of their tasks |
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
-//! | [`stored`] | the versions of values in the log and in SDFS |
+//! | [`stored`] | the versioned encodings of values in the log and in SDFS |
 //! | [`patterns`] | dataset patterns and natural sort order |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!

@@ -204,7 +204,8 @@ pub struct Cursor {
     /// The encoded position, which is opaque to the scheduler.
     #[serde(with = "crate::bytes")]
     pub position: Arc<[u8]>,
-    /// The size of the whole shard in bytes, by which several small shards are read together.
+    /// The size of the whole shard in bytes, or 0 for a cursor in the dataset's directory. The
+    /// scheduler uses it to group small shards, so that they are read together.
     #[serde(deserialize_with = "since_v3")]
     pub shard_bytes: u64,
     /// Whether the job's table has rows for some members of the shard, so that each member must be
@@ -243,9 +244,9 @@ impl ListedFile {
         ListedFile { key, truth: None, locator, kept: None, identity: None, is_retained: false }
     }
 
-    /// Returns the identity of this input as a list entry that resolves to `address`. The identity
-    /// is complete for a URL, whose image counts as constant. Files and objects also need
-    /// [`Identity::stamped`].
+    /// Returns the identity of this input as a list entry that resolves to `address`. The image at
+    /// a URL is assumed never to change. For a file or an S3 object, the caller must add its size
+    /// and revision with [`Identity::stamped`].
     pub fn entry_identity(&self, address: &str) -> Identity {
         Identity {
             revision: hash(&(&self.key, &self.truth, &self.kept)),
@@ -259,7 +260,7 @@ impl ListedFile {
     /// `--out DIR/`.
     pub fn named_identity(&self) -> Option<NamedIdentity> {
         let name = match &self.locator {
-            // A URL has no other name, and may be long.
+            // The hash in the identity suffices to look up a URL, whose text may be long.
             Ok(Locator::Address(address)) if is_url(address) => "",
             Ok(Locator::Address(address)) => address,
             _ => &self.key,
@@ -325,8 +326,9 @@ impl Source {
 pub enum Access {
     /// The node has the directory that was listed, as its sample files show.
     Ready,
-    /// The sample files that identify the directory are missing or have changed. The node may have
-    /// another directory, so it may list only once it has read an input.
+    /// The sample files that identify the directory are missing or have changed. The path might
+    /// lead to a different directory on this node, so the node is not asked to list it until it has
+    /// read one of the job's inputs successfully.
     Unconfirmed(String),
     /// The root is a readable directory with entries, and no sample files have been chosen to
     /// identify it yet. Nodes that have the same directory report the same fingerprint.
@@ -362,10 +364,11 @@ pub struct ListRequest {
     pub id: CursorId,
     /// The position at which the page begins.
     pub cursor: Cursor,
-    /// The replicas of [`Selection::uploaded`].
+    /// The SDFS replicas of the list of inputs, if the client has uploaded one
+    /// ([`Selection::uploaded`]).
     pub uploaded: Option<LocatedBlob>,
-    /// The input indexes of a page of the listing that SDFS has lost, if the request must list
-    /// exactly as many inputs again.
+    /// If the request recreates a page of the listing that SDFS has lost, the indexes of that
+    /// page's inputs. The reply must have exactly as many inputs.
     pub lost_inputs: Option<Range<u32>>,
     /// The id of the [`ShardRead`](crate::splits::ShardRead) that the request carries out, if any.
     pub read: Option<ReadId>,
@@ -385,8 +388,8 @@ pub struct ListedPage {
     /// The failure, if a shard could not be read. The page then has the shard's error row, which
     /// the coordinator accepts only with evidence that the shard is at fault.
     pub failure: Option<ShardFailure>,
-    /// The error, if a store that some list entries refer to is down. No task tries the entries
-    /// that have an earlier result.
+    /// The error, if a store that some list entries refer to is down. Affected entries that have an
+    /// earlier result then fail at once, so that no task waits for the store's timeouts.
     pub outage: Option<String>,
 }
 
@@ -417,8 +420,8 @@ pub struct Survey {
     pub witnesses: Vec<Witness>,
     /// The number of files that the dataset's table of labels names.
     pub labelled_files: u64,
-    /// The files and columns that the job reads, with the column and the types that the first shard
-    /// has.
+    /// The files and columns that the job reads, with the input column and the column types
+    /// resolved from the first shard.
     pub selection: Selection,
 }
 

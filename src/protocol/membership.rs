@@ -95,7 +95,7 @@ pub struct MemberDatagram {
     pub to: RecipientTag,
     /// The member that has sent the datagram.
     pub from: SenderTag,
-    /// The sender's incarnation.
+    /// The sender's incarnation: SWIM's counter, which a member raises to refute a suspicion.
     pub incarnation: Incarnation,
     /// The probe, reply or announcement.
     pub message: Message,
@@ -119,8 +119,8 @@ pub enum Message {
         /// The digest of the sender's view.
         digest: ViewDigest,
     },
-    /// The reply to `Ping`. A helper also sends it immediately on `PingReq`, which proves to the
-    /// monitor that it can receive datagrams even if the target is dead.
+    /// The reply to `Ping`. The receiver of a `PingReq` also sends it immediately. The requester
+    /// then knows that its own network works, even if the target is dead.
     Ack {
         /// Echoed from the request.
         sequence: u64,
@@ -165,8 +165,8 @@ pub enum Message {
 pub enum MembershipRequest {
     /// Asks an introducer for the addresses of members, or a member for admission.
     Join(JoinRequest),
-    /// From a member that was admitted although it received no datagrams: tests whether it does
-    /// now. The reply is `Present` or `Wait`.
+    /// From a member that UDP datagrams did not reach when it joined: asks the receiver to test
+    /// whether they reach it now. The reply is `Present` or `Wait`.
     CheckDatagrams(Member),
     /// Push-pull anti-entropy: two members exchange their full state, including removed members.
     Sync {
@@ -244,7 +244,9 @@ pub enum MembershipReply {
     Present {
         /// The digest of the replying member's view.
         digest: ViewDigest,
-        /// Whether the prober's datagrams reach the target. The prober determines this.
+        /// Whether UDP datagrams reach the node that is being checked. The target of a `Probe`
+        /// always sends `true`. If the probe has `is_new` set, the prober then pings the target
+        /// over UDP, and overwrites this with whether it got an answer.
         gets_datagrams: bool,
     },
     /// The receiver is not a member, or not the process named in the request.

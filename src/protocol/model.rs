@@ -21,8 +21,9 @@ pub struct ModelKey {
     pub digest: Digest,
 }
 
-/// The properties of a model that determine its rows, by which jobs that write to the same output
-/// table are compared. They exclude names, paths, comments and the exporter's version.
+/// The properties of a model that determine its results. They show whether a job uses the same
+/// model as the earlier jobs that wrote its output table. They exclude names, paths, comments and
+/// the exporter's version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelIdentity {
     /// A digest or a short value for each property of the model, under the name that an error about
@@ -83,7 +84,7 @@ pub enum ModelOrigin {
     OnnxFile(String),
     /// This repository on Hugging Face: `OWNER/NAME`, with any revision.
     Hub(String),
-    /// A linear probe.
+    /// A linear classifier that was trained on another model's embeddings.
     LinearProbe {
         /// Where the training examples were, for display. Unknown if the probe was published from a
         /// saved manifest.
@@ -132,7 +133,7 @@ pub enum OutputKind {
     Embedding,
     /// The boxes and labels of objects.
     Detection,
-    /// The outputs as they are.
+    /// The model's output tensors, without postprocessing.
     Raw,
     /// The most probable labels, each with a probability that is independent of the others.
     MultiLabel,

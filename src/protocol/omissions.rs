@@ -15,7 +15,8 @@ const TEXT_BYTES_MAX: usize = 256;
 /// The entries of a [`Tally`] that have one cause.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// The cause of the example. The other entries may have other numbers and quoted paths.
+    /// Why `example` was left out. The messages of the group's other entries may differ in numbers
+    /// and in a quoted path.
     pub cause: String,
     /// The number of entries.
     pub count: u64,

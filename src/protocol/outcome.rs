@@ -37,8 +37,8 @@ pub enum Outcome {
     Error(String),
     /// The worker could not read the input, for this reason. The input, the node or the whole
     /// source may be at fault. The coordinator finds out which, and records an `Error` if it is the
-    /// input. In a job with `--out DIR/`, the node that manages the output table decides that: the
-    /// input may have an earlier result.
+    /// input. In a job with `--out DIR/`, the node that manages the output table decides whether to
+    /// record the error, because it must not replace an earlier result.
     Unavailable(String),
     /// The worker was not ready for the input, or is still reading it. The coordinator assigns the
     /// input again later, and does not count this as a failure.
@@ -82,8 +82,8 @@ impl Outcome {
         self.row().map_or_else(str::len, |row| row.0.len())
     }
 
-    /// Enforces the limits, visibly: a row beyond [`RESULT_BYTES_MAX`] becomes an error, and a
-    /// message beyond [`TEXT_MAX`] ends with an ellipsis.
+    /// Enforces the size limits: a row beyond [`RESULT_BYTES_MAX`] becomes an error, and a message
+    /// beyond [`TEXT_MAX`] is truncated and ends with an ellipsis.
     pub fn limit(&mut self) {
         match self {
             Outcome::Row(RowBytes(bytes)) if bytes.len() > RESULT_BYTES_MAX => {

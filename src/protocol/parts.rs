@@ -52,8 +52,8 @@ pub struct PartsSpec {
     /// The id that distinguishes this job from all jobs, of any cluster, with the same output
     /// directory.
     pub run: RunId,
-    /// The digest of the zero-shot labels. Their embeddings are not compared, because those differ
-    /// between processors.
+    /// The digest of the zero-shot labels, if the job has any. Runs compare this instead of the
+    /// labels' embeddings, which differ between CPUs.
     pub labels: Option<Digest>,
     /// The properties of the job's model that determine its rows.
     #[serde(deserialize_with = "from_v2::<v2::TableModel, _, _>")]
@@ -74,7 +74,7 @@ pub enum TableChange {
     Model,
     /// The DATASET of the command.
     Dataset,
-    /// The number of results, which may fall by more than a tenth.
+    /// The number of results. Without this value, a run must not reduce it by more than a tenth.
     Size,
 }
 
@@ -107,8 +107,8 @@ pub struct Opened {
     /// The number of the job's first lease (lock file) of the table. The files of earlier jobs have
     /// lower numbers.
     pub first_epoch: u32,
-    /// The hash of the table's first settings, which is in the names of all Parquet files of the
-    /// table.
+    /// The hash of the settings of the table's first run, which is in the names of all Parquet
+    /// files of the table.
     pub tag: SettingsTag,
     /// The input column and the copied dataset columns of the Parquet parts of earlier runs, if
     /// there are such parts.
@@ -182,7 +182,8 @@ pub struct RunSummary {
     pub removed: u64,
     /// The error rows of the run's inputs, whether they are new or unchanged.
     pub errors: Tally,
-    /// The earlier results that stay although the run has not confirmed them.
+    /// The earlier results that stay in the table although the run could not confirm that their
+    /// inputs still exist unchanged.
     pub stale: Tally,
     /// The number of results of vanished inputs that stay only because the table would shrink too
     /// much. `stale` includes them, beside the results whose inputs could not be examined or read.
@@ -254,7 +255,8 @@ pub struct PartsProgress {
 }
 
 impl PartsProgress {
-    /// Returns the number of rows that `--append` has kept although their inputs have vanished.
+    /// Returns the number of rows that `--append` has kept although their inputs have vanished, or
+    /// `None` unless the run has completed.
     pub fn vanished(&self) -> Option<u64> {
         Some(self.table.as_ref()?.rows.saturating_sub(self.run()?.current_rows()))
     }
@@ -286,7 +288,8 @@ pub enum WriterEvent {
 /// reports to the coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriterStatus {
-    /// Counts the nodes that the Raft log has assigned to manage the job's table, up to this node.
+    /// The number of this writer's assignment. It rises each time the Raft log assigns a node to
+    /// manage the job's table.
     pub generation: u32,
     /// What the table writer has found in the output directory. Reported until the log has recorded
     /// it.
@@ -388,7 +391,7 @@ pub enum InputState {
     New,
     /// The earlier row is an error.
     Failed,
-    /// The image or its shard has another version.
+    /// The image or its shard has changed in size, modification time, ETag or digest.
     Changed,
     /// The version of the image is unknown, now or in the earlier run.
     Unknown,
@@ -398,7 +401,8 @@ pub enum InputState {
 }
 
 impl InputState {
-    /// Says why an input that the table knows is computed again.
+    /// Says why an input with an earlier row is computed again. Returns `None` if the input is new,
+    /// or its result is reused.
     pub fn reason_to_repeat(self) -> Option<&'static str> {
         match self {
             InputState::Unchanged | InputState::Retained | InputState::New => None,

@@ -51,7 +51,8 @@ fn split_number(text: &[u8]) -> (&[u8], &[u8]) {
     (&text[zeros..end], &text[end..])
 }
 
-/// Why a name that is not that of an uploaded dataset selects no SDFS files.
+/// Why a dataset name selects no SDFS files. A name is tried as a pattern if no uploaded dataset
+/// has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PatternError {
     /// The name is not a valid [`Pattern`].

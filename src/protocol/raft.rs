@@ -133,13 +133,14 @@ pub enum MessageBody {
     AppendAccepted {
         /// The logs match up to this index, **and** the follower has synced these entries.
         matched: Index,
-        /// The logs match up to this index. A crash may lose the entries after `matched`.
+        /// The logs match up to this index, counting entries that are not synced yet. A crash may
+        /// lose the entries after `matched`.
         verified: Index,
         /// The highest round that the follower has seen in this term.
         round: u64,
     },
     /// `InstallSnapshot`: a chunk of the leader's snapshot, for a follower that needs compacted
-    /// entries (Raft, section 7). An empty chunk asks for the follower's offset.
+    /// entries (Raft, section 7). An empty chunk asks how many bytes the follower has received.
     Snapshot {
         /// The index of the last entry that the snapshot covers.
         index: Index,

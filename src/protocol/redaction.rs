@@ -29,9 +29,11 @@ pub fn redact(entry: &str) -> String {
         return format!("{scheme}{}", without_parameters(server, kind));
     };
     let server = without_parameters(&rest[end + 1..], kind);
+    // Well-formed `user:password@` is dropped silently. Otherwise `...` marks the removed text.
     if user_end == Some(end) {
         return format!("{scheme}{server}");
     }
+    // Keep the scheme, or else the directories that precede the user name.
     let before = match scheme {
         "" => &rest[..rest[..colon].rfind('/').map_or(0, |slash| slash + 1)],
         _ => scheme,

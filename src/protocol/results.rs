@@ -23,7 +23,7 @@ use crate::stored::{Stored, StoredFormat, since_v3};
 use crate::types::{FileName, JobId};
 use crate::v2;
 
-/// Returns the SDFS name of the page of the dataset's listing that follows `number` earlier pages.
+/// Returns the SDFS name of one page of the listing of a job's inputs. `number` counts from 0.
 pub fn page_name(job: JobId, number: u64) -> FileName {
     FileName::for_job_part(job, &format!("inputs-{number:010}"))
 }
@@ -147,7 +147,8 @@ pub enum PartKind {
     /// there.
     #[default]
     Stored,
-    /// A Parquet file in the output directory, which the job's table writer renames.
+    /// A Parquet file that a worker has written to the output directory under a temporary name. The
+    /// node that manages the table adds the file by renaming it.
     Staged {
         /// The number of the table's lease under which the worker has written the file.
         epoch: u32,
@@ -160,13 +161,13 @@ pub enum PartKind {
 }
 
 impl PartKind {
-    /// Returns whether the catalog lists the file.
+    /// Returns whether the file is in SDFS, rather than in the output directory.
     pub fn is_in_sdfs(self) -> bool {
         !matches!(self, PartKind::Staged { .. })
     }
 }
 
-/// Where the files of a job's rows were.
+/// Where a job's input files were when it ran.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileLocation {
     /// In SDFS, under this prefix followed by [`Row::file`]. The prefix may be empty.
@@ -200,7 +201,7 @@ pub struct ResultSummary {
     pub location: FileLocation,
     /// The number of rows in all Parquet files.
     pub rows: u64,
-    /// The table that the job has left, if it has written Parquet files.
+    /// The totals of the output table at the end of the job, if the job has `--out DIR/`.
     pub table: Option<PartsSummary>,
     /// The number of listed directory entries that were not inputs.
     pub skipped: u64,

@@ -161,8 +161,9 @@ pub enum JobCommand {
     Writer {
         /// The job whose Parquet files are written.
         job: JobId,
-        /// Counts the nodes that have managed the job's table, up to the node that the event
-        /// concerns. The event is ignored if the table has been reassigned since.
+        /// The generation of the writer (the node that manages the job's table) that the event
+        /// concerns. It rises whenever the table is reassigned, and an event of an earlier
+        /// generation is ignored.
         generation: u32,
         /// What has happened.
         event: WriterEvent,
@@ -223,7 +224,8 @@ pub struct Assignment {
     pub model: ModelKey,
     /// How the model's outputs become rows.
     pub output: OutputSpec,
-    /// Where to read [`OutputSpec::parameters`].
+    /// The SDFS file with the linear head for zero-shot labels ([`OutputSpec::parameters`]), or
+    /// `None` if the job has no such labels.
     pub parameters: Option<LocatedBlob>,
     /// A change of the node's lease in this job, which the node applies first.
     pub lease: Option<LeaseUpdate>,
@@ -267,8 +269,8 @@ pub struct TaskReport {
     pub rows: Vec<RowBytes>,
     /// The size in bytes of the rows that the node [holds](crate::held) instead of reporting them.
     pub held_bytes: u64,
-    /// The inputs that have failed. Another node can try them without reading the whole range of
-    /// inputs around them.
+    /// The inputs that have failed, with their errors. Each is described in full, so that another
+    /// node can retry it without reading its part of the listing.
     pub failures: Vec<(Arc<Input>, Outcome)>,
     /// The inputs with more tiles or boxes than fit into one task.
     pub unfinished: InputSet,
@@ -289,7 +291,8 @@ pub struct TaskReport {
     pub warnings: BTreeMap<String, WarnedRows>,
 }
 
-/// How the reads of one task have gone. URLs do not count, because each has a server of its own.
+/// What the reads of one task show about the health of the job's source. URLs do not count, because
+/// each may be on a different server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadOutcomes {
     /// Whether the task has read any input, including its [`ControlInput`].
@@ -346,14 +349,15 @@ pub struct WorkerStatus {
     pub writable: Vec<String>,
     /// The status of each output table that the node manages.
     pub writers: BTreeMap<JobId, WriterStatus>,
-    /// The jobs of which this process has unwritten rows in memory, or has had some.
+    /// The jobs for which this process holds rows in memory, or has held some. The leader takes a
+    /// missing job as a sign that the process has restarted and lost its rows.
     pub held_jobs: BTreeSet<JobId>,
     /// Whether the node is about to stop or to leave. It wants no further task, and waits for
     /// [`SchedulerMessage::Drained`].
     pub is_draining: bool,
 }
 
-/// Describes what a model runs on, after the words "runs on".
+/// The device that runs a model, as a phrase such as "the CPU" that completes "MODEL runs on".
 pub type DeviceName = Arc<str>;
 
 /// Why a node failed to load a model.

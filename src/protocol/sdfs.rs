@@ -105,7 +105,8 @@ pub enum SdfsMessage {
         /// The blobs of the unlisted replicas.
         blobs: Vec<BlobId>,
     },
-    /// To the leader: files from the sender's discarded log that the catalog has never contained.
+    /// To the leader: the sender has discarded its Raft log, which had diverged from the leader's.
+    /// That log had these files, which the leader's catalog has never contained.
     Discarded(Vec<LocatedVersion>),
     /// To a member: the reply to `Unlisted`.
     Release {

@@ -91,7 +91,7 @@ pub fn split_glob(path: &str) -> (String, Option<String>) {
     };
     let start = path[..end].rfind('/').map_or(0, |slash| slash + 1);
     if path[..start].ends_with("://") {
-        // A bucket may have any name, and is never searched for.
+        // The name of a bucket is never a glob, even if it looks like a shard: `s3://images.tar`.
         return (path.into(), None);
     }
     let below = if path.ends_with('/') { "**" } else { "" };

@@ -80,7 +80,7 @@ pub struct ShardRead {
 }
 
 /// All reads of one job's shards that a node must make or remember. The node forgets any other
-/// read, so the message may be lost or repeated.
+/// read. Each message has the complete list, so losing or repeating one is harmless.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadOrder {
     /// The job whose shards are read.
@@ -102,8 +102,8 @@ pub struct ReadReply {
     pub id: ReadId,
     /// What the node has found. With a summary, the page has only its first input.
     pub page: ListedPage,
-    /// The count and digest of the inputs, if any node can find the same inputs in the shard, so
-    /// that no list of them must be stored in SDFS.
+    /// The count and digest of the inputs. It is present if every node can find the same inputs by
+    /// reading the shard again, so that no list of them needs to be stored in SDFS.
     pub summary: Option<RangeSummary>,
 }
 

@@ -14,7 +14,7 @@ use crate::types::NodeId;
 
 /// A job is limited by decoding or inference if one of them runs for this share of its time.
 const BUSY_SHARE_MIN: f64 = 0.75;
-/// A job has the times of at most this many nodes.
+/// The maximum number of nodes whose times a job records individually.
 const NODES_MAX: usize = 128;
 
 /// A part of a node's work on a job.
@@ -48,6 +48,7 @@ pub struct StageTimes {
     /// Whether a model ran on a GPU.
     pub is_on_gpu: bool,
     /// The part of [`Stage::Inference`] that each model of `--also` has taken, in microseconds.
+    /// `None` if no time of such a model was recorded.
     #[serde(deserialize_with = "since_v3")]
     extra_micros: Option<[u64; EXTRA_MODELS_MAX]>,
 }
@@ -85,8 +86,8 @@ impl StageTimes {
         *micros = micros.saturating_add(time.as_micros() as u64);
     }
 
-    /// Iterates over the time of inference of the first model, and then of each possible extra
-    /// model.
+    /// Iterates over the inference time of the job's main model, and then of `EXTRA_MODELS_MAX`
+    /// models of `--also`. Those that the job does not have are zero.
     pub fn by_model(&self) -> impl Iterator<Item = Duration> {
         let extras = self.extra_micros.unwrap_or_default().map(Duration::from_micros);
         let first = self.get(Stage::Inference).saturating_sub(extras.iter().sum());
@@ -102,7 +103,8 @@ impl StageTimes {
         self.get(self.longer(Stage::Decoding, Stage::Inference))
     }
 
-    /// Returns the time that has passed.
+    /// Returns the elapsed time: reading, waiting, and the longer of decoding and inference, which
+    /// overlap.
     pub fn total(&self) -> Duration {
         self.busy() + self.get(Stage::Reading) + self.get(Stage::Waiting)
     }

@@ -12,7 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::frame::{WireError, decode_large, encode};
 
-/// The layout that this program writes. The formats share their types, and so their version.
+/// The version of the binary layout that this program writes. All kinds of stored values have this
+/// one version, because they have Rust types in common.
 pub const VERSION: u8 = 3;
 /// The layout of the previous release, which is the only older layout that this program reads.
 pub const PREVIOUS_VERSION: u8 = 2;

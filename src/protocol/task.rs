@@ -30,11 +30,13 @@ pub struct Task {
     pub model: ModelKey,
     /// How the model's outputs become rows.
     pub output: OutputSpec,
-    /// Where to read [`OutputSpec::parameters`].
+    /// The SDFS file with the linear head for zero-shot labels ([`OutputSpec::parameters`]), or
+    /// `None` if the job has no such labels.
     pub parameters: Option<LocatedBlob>,
     /// The inputs to compute. There is at least one.
     pub inputs: Vec<TaskInput>,
-    /// The inputs to read and decode meanwhile, in addition to the inputs that earlier tasks named.
+    /// The inputs of later tasks to read and decode while this task runs, in addition to the
+    /// prefetches of earlier tasks.
     pub prefetches: Vec<Prefetch>,
     /// The live members that hold a replica of any input in `inputs` or `prefetches`.
     pub holders: BTreeMap<NodeId, Member>,
@@ -79,7 +81,7 @@ pub struct Prefetch {
     pub inputs: Vec<TaskInput>,
 }
 
-/// What a node has made of a [`Task`].
+/// The rows that a node has computed for a [`Task`], with timings and warnings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TaskResult {
     /// The id of the task's assignment.
@@ -135,6 +137,7 @@ impl TaskResult {
 pub struct Listed {
     /// The inputs, and where the listing continues.
     pub page: ListedPage,
-    /// The images that the node has read on its way, in the order of their inputs.
+    /// The images whose bytes the node has already read while listing, in the order of their
+    /// inputs.
     pub images: Vec<(Locator, EncodedImage)>,
 }

@@ -26,8 +26,8 @@ impl From<OldJob> for bool {
 }
 
 /// Converts the numbers in the name of a *segment*, a file of rows of release 0.2, to its first
-/// input, a bound for its last input, and its row count. A segment has rows of one page of at most
-/// 10,000 inputs.
+/// input, a bound for its last input, and its row count. A segment's rows belong to the at most
+/// 10,000 consecutive inputs that begin at the index `page`.
 pub(crate) fn segment_span([page, first, rows]: [u32; 3]) -> [u32; 3] {
     [first, page.saturating_add(9_999), rows]
 }

@@ -5,7 +5,8 @@
 //! campaign in staggered order, which shortens failover.
 //!
 //! A *rebuild* is an election that an operator forces after a majority of the voters is lost for
-//! good (see `recovery`). Failpoints are deliberate bugs that only the simulator enables.
+//! good (see `recovery`). The *thesis* is Ongaro's "Consensus: Bridging Theory and Practice"
+//! (2014). Failpoints are deliberate bugs that only the simulator enables.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -355,7 +356,8 @@ impl Raft {
         quorum_value(majority(voters.len()), replied)
     }
 
-    /// Returns when `voter` last replied to this leader. The leader's own reply never expires.
+    /// Returns when `voter` last replied to this leader. For the leader itself this is `Time::MAX`,
+    /// so that it always counts toward the majority.
     fn last_reply(&self, voter: &ServerId) -> Time {
         if *voter == self.me {
             return Time::MAX;

@@ -174,7 +174,8 @@ pub struct LogWrite {
 pub enum Output {
     /// Send a message. Delivery is best effort.
     Send {
-        /// The recipient. The same node with a different data directory must not receive it.
+        /// The recipient. A node that has restarted with another data directory is a different
+        /// server, and must not receive the message.
         to: ServerId,
         /// The message to send.
         message: Message,
@@ -253,7 +254,8 @@ pub struct Raft {
     applied: Index,
     /// Approximate size of the entries applied since the last snapshot.
     applied_bytes: usize,
-    /// The leader's latest heartbeat round. Followers echo it, which confirms pending reads.
+    /// The sequence number of the leader's latest round of heartbeats. Followers echo it, which
+    /// proves to the leader that it still leads and may serve its pending reads.
     round: u64,
     leader_state: LeaderState,
     follower_state: FollowerState,
@@ -477,6 +479,7 @@ impl Raft {
                 self.become_follower(now, None);
             } else if now >= self.leader_state.next_heartbeat {
                 self.schedule_heartbeats(now);
+                // If no write has included the current commit index, give it a write of its own.
                 self.writes.commit_due = self.commit > self.writes.commit;
             }
         } else if now >= self.election.deadline {

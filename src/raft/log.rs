@@ -154,7 +154,8 @@ impl Log {
         self.entries.get(usize::try_from(position).ok()?)
     }
 
-    /// Returns the term at `index`: 0 before the first entry, `None` if it is not in memory.
+    /// Returns the term of the entry at `index`, or `None` if `index` is before `offset` or after
+    /// the last entry. Index 0 has term 0.
     pub(super) fn term(&self, index: Index) -> Option<Term> {
         if index == self.offset {
             return Some(self.offset_term);
@@ -178,7 +179,8 @@ impl Log {
         batch
     }
 
-    /// Returns the index and term of the last entry up to `bound` whose term is at most `term`.
+    /// Returns the index and term of the last entry up to `bound` whose term is at most `term`. If
+    /// no such entry is in memory, returns those of the last entry that was dropped from memory.
     pub(super) fn last_at_most(&self, bound: Index, term: Term) -> (Index, Term) {
         let end = bound.0.saturating_sub(self.offset.0);
         let end = end.min(self.entries.len() as u64) as usize;
@@ -219,7 +221,7 @@ impl Log {
     }
 
     /// Returns the current voters, sorted. A configuration takes effect as soon as it is in the
-    /// log, committed or not (thesis, section 4.1).
+    /// log, committed or not (Ongaro's thesis, section 4.1).
     pub(super) fn voters(&self) -> &[ServerId] {
         self.voters.last().map_or(&[], |(_, voters)| voters)
     }
@@ -243,6 +245,7 @@ impl Log {
     /// Moves all changes that were not yet handed to the driver into the write numbered `ticket`.
     pub(super) fn take_changes(&mut self, ticket: u64) -> LogWrite {
         let snapshot = if self.snapshot_due { self.snapshot.clone() } else { None };
+        // A new snapshot replaces the log on disk, so all entries after it are written again.
         let after = snapshot.as_ref().map_or(self.written, |new| new.index);
         let entries = self.entries[(after.0 - self.offset.0) as usize..].to_vec();
         let truncate_from = self.truncate_from.take();

@@ -77,7 +77,8 @@ pub(super) struct SnapshotTransfer {
     pub(super) offset: u64,
     /// Whether the next message carries a chunk instead of being an empty heartbeat.
     chunk_due: bool,
-    /// When the latest chunk was scheduled, which starts its retransmission timeout.
+    /// When the latest chunk was scheduled, which starts its retransmission timeout. `None` before
+    /// the first chunk.
     chunk_due_since: Option<Time>,
 }
 

@@ -46,7 +46,8 @@ impl Raft {
         self.leader_state.term_start = Index(self.log.last_index().0 + 1);
         self.sync_peers(now);
         if let Some(rebuild) = self.election.rebuild.take() {
-            // The old voters can commit nothing, so this server becomes the only voter.
+            // If the forced election had no majority, the old voters can commit nothing, so this
+            // server becomes the only voter.
             if !has_quorum {
                 let voters = vec![self.me.clone()];
                 self.append_as_leader(Payload::Voters(voters));
@@ -56,8 +57,8 @@ impl Raft {
         self.append_as_leader(Payload::Empty);
     }
 
-    /// Updates the replication targets to be exactly the other voters, live members and observers,
-    /// which only read the log.
+    /// Updates the replication targets to be exactly the other servers that are voters, live
+    /// members or observers. An observer only reads the log.
     pub(super) fn sync_peers(&mut self, now: Time) {
         if self.role != Role::Leader {
             return;

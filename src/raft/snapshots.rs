@@ -159,9 +159,9 @@ impl Raft {
         }
         let is_known = self.commit >= index || self.log.term(index) == Some(last_term);
         if is_known && self.follower_state.installing.is_none() {
-            // The leader has every entry committed here, and the snapshot covers only committed
-            // entries. Later entries must be retained: the leader may have counted them as
-            // replicas.
+            // This log already covers the snapshot, so only the commit index advances. Committed
+            // entries match the leader's log. Later entries must be retained: the leader may have
+            // counted them as replicas.
             self.commit = self.commit.max(index);
             self.follower_state.verified = self.follower_state.verified.max(self.commit);
             self.acknowledge(from);
@@ -178,8 +178,9 @@ impl Raft {
         self.send(from, MessageBody::SnapshotReceived { index, offset, round });
     }
 
-    /// Appends a chunk to the incoming snapshot, or to `empty` if it belongs to a different
-    /// snapshot. Duplicate and out-of-order chunks are ignored.
+    /// Appends `chunk` to the incoming snapshot, and installs the snapshot once it is complete.
+    /// `empty` describes the chunk's snapshot, and replaces an incoming snapshot that differs from
+    /// it. Duplicate and out-of-order chunks are ignored.
     fn receive_chunk(
         &mut self,
         empty: PartialSnapshot,

@@ -36,6 +36,7 @@ pub(crate) fn entry(term: u64, index: u64, payload: Payload) -> Entry {
     Entry { term: Term(term), index: Index(index), payload }
 }
 
+/// Builds an `Append`. `previous` is the index and the term of the entry before `entries`.
 pub(crate) fn append(previous: (u64, u64), entries: Vec<Entry>, commit: u64) -> MessageBody {
     MessageBody::Append {
         previous_index: Index(previous.0),
@@ -75,6 +76,7 @@ fn invalid_messages_are_dropped_and_counted() {
         (server(1), message(1, append((u64::MAX, 1), good, 0))),
         (server(1), message(1, append((1, 1), recommit, 0))),
         (server(1), message(u64::MAX, append((1, 1), vec![], 0))),
+        // A message from the receiver itself, and one from a second leader of the same term.
         (server(0), message(1, append((1, 1), vec![], 0))),
         (server(2), message(1, append((1, 1), vec![], 0))),
     ];
@@ -100,7 +102,8 @@ fn sole_voter_is_reelected_immediately() {
     assert_eq!(cluster.raft(0).last_index(), last, "bootstrap must not touch an existing log");
 }
 
-/// This lets a node that restarts in a minority partition still know its files.
+/// With the commit index on disk, a node that restarts without a reachable leader can still apply
+/// its log, and so knows its files.
 #[test]
 fn the_commit_index_is_written_when_idle_and_known_after_a_restart() {
     let mut raft = one_of_three(1);

@@ -101,7 +101,8 @@ impl Raft {
     /// too many writes are outstanding.
     pub(super) fn next_write(&mut self) -> Option<Output> {
         let installing = self.follower_state.installing.as_mut();
-        // A snapshot is about to replace the log, so its entries no longer need to be written.
+        // While a snapshot from the leader is being installed, log entries are not written, because
+        // it replaces them. The snapshot itself is due until it has been assigned to a write.
         let is_log_due = match &installing {
             Some(installing) => installing.ticket.is_none(),
             None => self.log.has_changes(),
@@ -140,7 +141,8 @@ impl Raft {
         }
         self.writes.hard_state_dirty = false;
         self.writes.commit_due = false;
-        // `self.commit` refers to the old log, and may denote a different entry in the new one.
+        // While a snapshot is being installed, `self.commit` refers to the old log, and may denote
+        // a different entry in the new one.
         if self.commit > self.writes.commit && !is_installing {
             write.commit = Some(self.commit);
             self.writes.commit = self.commit;

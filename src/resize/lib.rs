@@ -57,7 +57,8 @@ pub struct Image<'a> {
     pub size: Size,
 }
 
-/// Resizes the `columns` and `rows` of `image`.
+/// Crops and resizes `image`, and returns the interleaved pixels. `columns` describes the
+/// horizontal axis, and `rows` the vertical axis.
 ///
 /// Channels are resampled independently, without alpha premultiplication.
 ///
@@ -88,7 +89,8 @@ pub fn resize(
             [columns.clone(), Axis::unchanged(0..rows.count)],
         ),
     };
-    // The rows outside of the support keep what earlier images have left. Nothing reads them.
+    // The buffer is not cleared. Its rows outside of `rows.support` may hold stale pixels, but the
+    // second pass never reads them.
     let mut scratch = SCRATCH.take();
     scratch.resize(scratch.len().max(bytes(size.width) * size.height as usize), 0);
     let skipped_rows = if first == FirstPass::Horizontal { rows.support.start } else { 0 };
@@ -121,7 +123,8 @@ fn run_pass(
         .crop(columns.start, rows.start, columns.length, rows.length)
         .use_alpha(false);
     let size = Size { width: columns.count, height: rows.count };
-    // `Resizer::resize` would instantiate the filter for all 13 pixel types, in 10 s each.
+    // `Resizer::resize` would instantiate the filter for all 13 pixel types, each of which takes 10
+    // s to compile.
     match image.channels {
         1 => resize_pixels::<U8>(image, &options, size, target),
         3 => resize_pixels::<U8x3>(image, &options, size, target),

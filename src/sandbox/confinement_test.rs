@@ -1,5 +1,6 @@
 //! Tries each forbidden action from inside a sandbox, and once more from an ordinary subprocess,
-//! where it must succeed. This program is the parent and all subprocesses, including the exporter.
+//! where it must succeed. This program is the parent and all subprocesses, including a stand-in for
+//! the *exporter*, the confined Python process that converts models to ONNX.
 
 use std::ffi::c_long;
 use std::fs::{self, File};
@@ -122,7 +123,7 @@ const GPU_ONLY: (&str, Action) = ("name a thread", |_| {
     fs::write(format!("/proc/self/task/{}/comm", std::process::id()), "cuda").is_ok()
 });
 
-/// The parent's process id. `getppid` is not allowed either.
+/// The parent's process id. It is cached, because the sandbox forbids `getppid`.
 static PARENT: std::sync::LazyLock<u32> = std::sync::LazyLock::new(parent_id);
 
 fn parent() -> c_long {
@@ -139,7 +140,8 @@ fn call(number: c_long, [first, second, third]: [c_long; 3]) -> bool {
     unsafe { libc::syscall(number, first, second, third, zero, zero, zero) >= 0 }
 }
 
-/// Returns whether a call gets as far as the check of its arguments, which are invalid.
+/// Returns whether a system call passes the seccomp filter. Its arguments are invalid, so any error
+/// other than the filter's `ENOSYS` counts as passing.
 fn is_reachable(number: c_long) -> bool {
     call(number, [0; 3]) || io::Error::last_os_error().raw_os_error() != Some(libc::ENOSYS)
 }
@@ -173,6 +175,7 @@ fn attempt(name: &str, dir: &Path) -> bool {
 
 /// Attempts the action that each request names, on a thread that is older than the seccomp filter.
 fn serve(hardware: Hardware, dir: &Path) -> io::Result<()> {
+    // Cache the parent's id while `getppid` is still allowed.
     parent();
     let library = File::open(dir.join("lib.so"))?;
     // SAFETY: a new mapping affects no other memory. It makes the file count as a loaded library.
@@ -200,7 +203,7 @@ fn succeeds_unconfined(name: &str, dir: &Path) -> bool {
     let mut command = Command::new(OWN_PROGRAM);
     command.args([ATTEMPT_FLAG, name]).arg(dir);
     command.stdout(memfd_create("unsealed", MemfdFlags::CLOEXEC).unwrap());
-    // It tries to truncate every descriptor.
+    // `resize_shared_memory` truncates open files, so it must not inherit our stdin or stderr.
     command.stdin(File::open("/dev/null").unwrap()).stderr(std::process::Stdio::null());
     command.status().unwrap().success()
 }
@@ -212,7 +215,7 @@ fn forbidden_actions_fail_only_in_the_sandbox(dir: &Path) {
     } else {
         test_support::skipped("this kernel has no Landlock");
     }
-    // Without Landlock, a process that may open a GPU may open any file for writing.
+    // Test the GPU sandbox only with Landlock, without which it may open any file for writing.
     for hardware in &["cpu", "gpu"][..=usize::from(has_landlock())] {
         let arguments = [hardware, dir.to_str().unwrap()];
         let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 4096, None).unwrap();
@@ -241,8 +244,8 @@ fn succeeds_in_exporter(name: &str, dir: &Path) -> bool {
     status.success()
 }
 
-/// For the actions that are forbidden to runners too, the other test checks that they succeed
-/// outside the sandbox.
+/// Tests the exporter's confinement. For `READS` and `OTHER_ACTIONS`, the control run without a
+/// sandbox is in `forbidden_actions_fail_only_in_the_sandbox`.
 fn forbidden_actions_fail_only_in_the_exporter(dir: &Path) {
     if !has_landlock() {
         return test_support::skipped("this kernel has no Landlock");

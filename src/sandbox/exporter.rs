@@ -1,10 +1,10 @@
 //! Confines the exporter: a Python program that loads an untrusted checkpoint with large libraries,
 //! and converts it to ONNX.
 //!
-//! The parent starts its own program as a *launcher*. The launcher restricts its files and its
-//! system calls, and then replaces itself with Python, which cannot lift either restriction. Unlike
-//! a process that runs a model, the exporter may read a whole installation, and write one
-//! directory.
+//! The parent process starts its own executable again, as a *launcher*. The launcher restricts its
+//! files and its system calls, and then replaces itself with Python, which cannot lift either
+//! restriction. Unlike a process that runs a model, the exporter may read a whole Python
+//! installation, and write one directory.
 
 mod grants;
 
@@ -63,8 +63,8 @@ pub struct ExporterProfile {
     /// The only directory in which the exporter may write. It cannot create links, pipes or devices
     /// there.
     pub work: PathBuf,
-    /// The files and directories that the exporter may read. The hidden entries of these
-    /// directories stay unreadable, and so do the [secrets](dlc_util::secrets) at any depth.
+    /// The files and directories that the exporter may read. The dotfiles of these directories stay
+    /// unreadable, and so do the [secrets](dlc_util::secrets) at any depth.
     pub readable: Vec<PathBuf>,
     /// Directories in which the exporter may read only the shared libraries.
     pub library_directories: Vec<PathBuf>,
@@ -113,7 +113,7 @@ impl ExporterProfile {
     }
 }
 
-/// Returns the directories in which the dynamic linker knows libraries, such as those of CUDA.
+/// Returns the directories of the libraries in the dynamic linker's cache, such as those of CUDA.
 fn linker_directories() -> BTreeSet<PathBuf> {
     // The cache ends with a table of C strings, which has the path of each library.
     let cache = std::fs::read(LINKER_CACHE).unwrap_or_default();

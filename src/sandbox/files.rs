@@ -91,8 +91,9 @@ pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
     allow_only(&readable, &writable, &devices).map_err(io::Error::other)
 }
 
-/// Keeps the `paths` in `/proc` open for the life of this process, also across `exec`. A rule
-/// belongs to an inode, and procfs replaces the inode of a file that nobody has open.
+/// Keeps those `paths` that are in `/proc` open for the life of this process, also across `exec`. A
+/// Landlock rule is tied to an inode, and would stop matching when procfs replaces the inode of a
+/// file that nobody has open.
 pub(super) fn pin_inodes(paths: &[PathBuf]) {
     for path in paths.iter().filter(|path| path.starts_with("/proc")) {
         std::mem::forget(rustix::fs::open(path, OFlags::PATH, Mode::empty()));

@@ -59,7 +59,8 @@ const ERROR_BYTES_MAX: usize = 64 << 10;
 const SUCCESS: u8 = 1;
 const FAILURE: u8 = 0;
 
-/// Returns whether the user has turned the confinement off. The processes and their limits remain.
+/// Returns whether the user has turned the confinement off. Subprocesses are still used then, and
+/// keep their time and memory limits.
 pub fn is_off() -> bool {
     std::env::var_os(SWITCH_VARIABLE).is_some_and(|value| value == "off")
 }

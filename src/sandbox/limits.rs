@@ -21,9 +21,9 @@ pub fn limit_memory(headroom: Option<u64>) {
         .expect("the soft limit does not exceed the hard limit");
 }
 
-/// Aborts this process once its resident memory has grown by `headroom` bytes, if that is given.
-/// Unlike [`limit_memory`], this ignores memory that is only reserved, but it polls, so the process
-/// can briefly exceed the limit.
+/// Aborts this process once its resident memory has grown by `headroom` bytes. `None` sets no
+/// limit. Unlike [`limit_memory`], this ignores memory that is only reserved, but it polls, so the
+/// process can briefly exceed the limit.
 ///
 /// # Errors
 ///

@@ -39,6 +39,7 @@ impl OnDemandSandbox {
         let process = match &mut self.process {
             Some(process) => process,
             None => {
+                // The process needs no shared memory (0 bytes), and no extra library directory.
                 let started = Sandbox::start(OWN_PROGRAM.as_ref(), &[self.workload], 0, None)?;
                 self.process.insert(started)
             }

@@ -27,8 +27,8 @@ use super::{
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
 const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
-/// The only environment variables of a sandbox process. Each has the parent's value, or else this
-/// default.
+/// The only environment variables of a sandbox process. Each has the parent's value, or else the
+/// default beside its name. With `None`, it then stays unset.
 const ENVIRONMENT: [(&str, Option<&str>); 12] = [
     (SWITCH_VARIABLE, None),
     (LIBRARY_PATH, None),
@@ -127,7 +127,8 @@ impl Sandbox {
         let (memory, memory_file) = SharedMemory::create(shared_bytes)?;
         // A separate process group keeps Ctrl-C at the node's prompt from reaching the sandbox.
         command.process_group(0);
-        // Any other descriptor would need `pre_exec`, and so a `fork` of this large process.
+        // The socket and the shared memory are passed as stdin and stdout. Any other descriptor
+        // would need `pre_exec`, and so a `fork` of this large process.
         command.stdin(OwnedFd::from(child_end)).stdout(memory_file).stderr(Stdio::piped());
         let (child, _parent_thread) = spawn_on_own_thread(command)?;
         Ok(Sandbox {
@@ -276,7 +277,8 @@ fn spawn_on_own_thread(mut command: Command) -> io::Result<(Child, Sender<()>)> 
     let (keep_alive, dropped) = bounded(0);
     std::thread::Builder::new().name("sandbox".into()).spawn(move || {
         let child = command.spawn();
-        // This closes the child's end of the socket here, so that its death is an end of file.
+        // This closes the child's end of the socket here, so that the parent reads an end of file
+        // when the child dies.
         drop(command);
         let _ = result.send(child);
         let _ = dropped.recv();

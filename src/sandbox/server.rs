@@ -114,7 +114,8 @@ impl Server {
     /// stream of requests.
     fn confine(&self) -> io::Result<Requests<'_>> {
         unless_off(|| syscalls::restrict(self.hardware))?;
-        // The parent reads the error output only of a process that fails to start.
+        // Redirect stderr to `/dev/null`, where stdout already points. The parent reads the error
+        // output only of a process that fails to start.
         dup2_stderr(stdout())?;
         send(&self.socket, &[])?;
         Ok(Requests { socket: BufReader::new(&self.socket), memory: &self.memory, count: 0 })

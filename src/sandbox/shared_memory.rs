@@ -29,7 +29,8 @@ unsafe impl Send for SharedMemory {}
 unsafe impl Sync for SharedMemory {}
 
 impl SharedMemory {
-    /// Creates a file with slots of `bytes`, and maps it for the parent.
+    /// Creates the anonymous file with room for `bytes` bytes per request, and maps it writable for
+    /// the parent. Also returns the file, which the sandbox process must map too.
     pub(super) fn create(bytes: usize) -> io::Result<(SharedMemory, OwnedFd)> {
         let file = memfd_create("sandbox", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         // A mapping cannot be empty.

@@ -163,7 +163,8 @@ const SYS_RENAMEAT: c_long = 38;
 /// The `ioctl` requests `FIOSETOWN` and `SIOCSPGRP`, which direct a socket's signals to a process.
 const SET_OWNER_REQUESTS: [c_int; 2] = [0x8901, 0x8902];
 
-/// The allowed calls. Each needs one of its rules to match, unless it has none.
+/// The allowed system calls by number. A call with rules is allowed if any of them matches its
+/// arguments, and a call without rules is always allowed.
 type Rules = BTreeMap<c_long, Vec<SeccompRule>>;
 
 /// Installs the seccomp filter on all threads of this process.
@@ -187,6 +188,8 @@ fn compile(rules: Rules) -> Result<BpfProgram, BackendError> {
     SeccompFilter::new(rules, otherwise, SeccompAction::Allow, architecture)?.try_into()
 }
 
+/// Returns the rules for an ordinary sandbox process, which serves its parent's requests. The
+/// exporter's rules extend them.
 fn server_rules(hardware: Hardware) -> Result<Rules, BackendError> {
     let mut rules = BTreeMap::from_iter(ALLOWED.iter().map(|call| (*call, Vec::new())));
     let mut forbidden_flags = libc::O_CREAT | libc::O_TRUNC;
@@ -196,6 +199,7 @@ fn server_rules(hardware: Hardware) -> Result<Rules, BackendError> {
         rules.insert(libc::SYS_ioctl, vec![rule]);
         rules.extend(ALLOWED_FOR_GPUS.iter().map(|call| (*call, Vec::new())));
     } else {
+        // `O_RDONLY` is 0, so forbidding all access mode bits leaves only reading.
         forbidden_flags |= libc::O_ACCMODE;
     }
     // Each call is allowed if its argument at this index satisfies the comparison with one of the

@@ -35,7 +35,7 @@ pub(crate) struct NodeStats {
     // The next three fields are totals over the node's finished tasks.
     pub(crate) queries: u32,
     pub(crate) elapsed: Duration,
-    /// See [`TaskResult::waited`](dlc_protocol::task::TaskResult::waited).
+    /// How long the node's tasks have waited for files from other nodes.
     pub(crate) waited: Duration,
 }
 
@@ -95,13 +95,14 @@ impl ActiveJob {
         self.accepted_bytes.div_ceil(self.accepted_rows.max(1))
     }
 
-    /// Returns whether the node can run the job, does not hang, and has room for more of its rows.
+    /// Returns whether the node may get a task of this job: it can run the job, its current task is
+    /// not past its deadline, and it has room for more of the job's rows.
     pub(crate) fn admits(&self, name: &NodeId, node: &WorkerRecord) -> bool {
         node.can_run(self) && !node.is_late() && !self.blocked_nodes.contains(name)
     }
 
-    /// Returns whether nodes read or download their leases before the tasks, so that it costs
-    /// something to move an input.
+    /// Returns whether nodes read or download their leased inputs in advance. Moving an input to
+    /// another node may then mean that it is read again.
     pub(crate) fn reads_ahead(&self) -> bool {
         self.has_urls || !self.in_memory.is_empty()
     }
@@ -155,7 +156,9 @@ impl ActiveJob {
     /// the leases. Returns whether `runnable` or `competing` may be stale.
     pub(crate) fn sync_fairness(&mut self) -> bool {
         self.fairness.set_served(self.row_count + self.leases.served() as u64);
-        // Without free files, a single node can run out of inputs while the job still has some.
+        // While the job has free inputs that are not URLs, every node has work, so a competing job
+        // stays competing unless it is throttled. Otherwise one node can run out of inputs while
+        // other nodes still have some.
         self.has_urls || !self.has_leasable() || !self.competing || self.is_throttled()
     }
 

@@ -97,6 +97,8 @@ pub(crate) struct Attempt<'a> {
 struct History {
     attempts: u32,
     first_failure: Option<Time>,
+    /// The number of failures that count against the input: a known good input was readable in the
+    /// same task, or the job had never read any input.
     confirmations: u32,
     confirmed_by: BTreeSet<NodeId>,
     retry_at: Time,
@@ -187,6 +189,8 @@ impl<K: Copy + Ord + Into<u32>> Blame<K> {
         history.confirmed_by.insert(node.clone());
 
         let timing = Timing::of(job);
+        // A `best_reader` exists once an input was read after a confirmed failure, which suggests a
+        // flaky source.
         let confirmations_min =
             if self.best_reader.is_some() { CONFIRMATIONS_MIN_IF_FLAKY } else { CONFIRMATIONS_MIN };
         let have_all_tried = history.untried(readers, self.best_reader.as_ref()).is_empty();

@@ -74,7 +74,7 @@ impl ActiveJob {
         self.paused = job.paused;
         self.is_ahead_of_writer = job.is_ahead_of_writer();
         self.row_count = job.row_count;
-        // The first page shows the format of a directory.
+        // Recompute this, because a directory's format is known only once its first page is listed.
         self.may_be_remote = job.inputs.listing().is_some_and(|Listing { source, .. }| {
             is_in_bucket(&source.root) || source.selection.format() != Format::Images
         });

@@ -22,7 +22,7 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 /// source. Inputs may be deleted soon after they were read.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state of a node whose last task of a job has read nothing.
+/// The state of a node on which all reads of its last task of a job have failed.
 #[derive(Clone, Debug)]
 pub(crate) struct FailedReads {
     /// The error of one of the failed reads.
@@ -122,8 +122,9 @@ impl Scheduler {
         None
     }
 
-    /// Finds the input for a task that tests whether `node` can read the source again. The inputs
-    /// that were read before would not do, because they all may have been deleted.
+    /// Returns one input for a task that tests whether `node` can read the source again, and leases
+    /// it to the node if necessary. The set is empty if no input is available. Rereading known good
+    /// inputs alone is not enough, because they all may have been deleted.
     fn lease_for_probe(&mut self, now: Time, job: &Job, node: &NodeId) -> InputSet {
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let own = active.leases.of(node).ready.clone();
@@ -136,8 +137,8 @@ impl Scheduler {
             inputs = active.stealable_files(node, 1);
         }
         let mut described = self.files[&job.id].pages.describe(job, &inputs);
-        // An input that is set aside may be unreadable for good, and would then never show that the
-        // node has recovered. So these inputs come last, and take turns.
+        // An input that has failed and waits for a retry may be unreadable for good, and would then
+        // never show that the node has recovered. So these inputs come last, and take turns.
         if described.is_empty() {
             let is_outage = !self.nodes.values().any(|node| node.can_run(active));
             described.extend(active.retry_for_probe(now, is_outage));
@@ -160,11 +161,12 @@ impl Scheduler {
         let retries = inputs.common(&active.leases.failed);
         let follows_failure = self.nodes[node].failed_reads.contains_key(&job.id)
             || retries.indexes().any(|input| active.retries.needs_control(input));
-        // A control is computed again for nothing, so only a task that follows a failure has one.
+        // Computing a control is wasted work, so only a task that follows a failure has one.
         if !follows_failure {
             return None;
         }
-        // The row of a control can be lost, so the task itself may have that input.
+        // Skip controls that are among the regular inputs of the task. That happens if the row of a
+        // control was lost, and must be computed again.
         let others =
             Vec::from_iter(job.controls.iter().filter(|control| !inputs.contains(&control.index)));
         let control = others[active.controls.failures.checked_rem(others.len())?].clone();
@@ -175,8 +177,8 @@ impl Scheduler {
         Some((control, holders))
     }
 
-    /// Records what the `reads` of a task show about its node, and returns what they show about the
-    /// source.
+    /// Updates whether `node` counts as unable to read the job's source, from the `reads` of its
+    /// finished `task`. Returns whether those reads prove that the source works.
     pub(crate) fn weigh_reads(
         &mut self,
         now: Time,
@@ -187,6 +189,7 @@ impl Scheduler {
     ) -> Evidence {
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let record = self.nodes.get_mut(node).expect("the node has had a task");
+        // A deliberate bug that only tests turn on: every failed read is blamed on its input.
         let blames_inputs = failpoints::is_active(Failpoint::OutageBlamedOnInputs);
         let was_cut_off = record.cut_off(job.id).is_some();
         // A probe of a source that hangs must leave the node time for other jobs.

@@ -51,7 +51,8 @@ const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
 /// grow further, to amortize the idle time between them.
 const AUTOMATIC_ROUNDS_MAX: usize = 8;
 /// The number of images per compute thread that an automatically sized task may have, even if that
-/// exceeds [`BATCH_MAX`]. Eight GPUs would otherwise run empty seven times per second.
+/// exceeds [`BATCH_MAX`]. A node with eight GPUs would otherwise finish a task, and wait for the
+/// next, seven times per second.
 const LARGE_TASK_ROUNDS: usize = 16;
 /// Maximum number of inputs in an automatically sized task.
 const LARGE_TASK_INPUTS_MAX: usize = 4_096;
@@ -144,7 +145,8 @@ impl Scheduler {
         self.competition_stale = false;
         let with_work: Vec<&ActiveJob> =
             self.jobs.values().filter(|active| active.has_work()).collect();
-        // A node that can run none of these jobs favors none, and must not end their competition.
+        // A node counts as working if its task is not overdue and it can run some job with work.
+        // Other nodes favor no job, and counting them would leave no job competing.
         let is_working = |node: &WorkerRecord| {
             !node.is_late() && with_work.iter().any(|active| node.can_run(active))
         };
@@ -231,6 +233,7 @@ impl Scheduler {
             job: job.id,
             model: job.model.key(),
             output: job.spec.output.clone(),
+            // The coordinator locates any parameter file just before it sends the assignment.
             parameters: None,
             lease: self.take_update(now, job.id, &node, holders),
             inputs: inputs.clone(),
@@ -330,7 +333,8 @@ impl ActiveJob {
 
     /// Returns how many inputs a node should have at hand beyond a task of this `size`.
     pub(crate) fn prefetch_depth(&self, size: usize) -> usize {
-        // An image for tiles would wait long, and take much memory.
+        // An image that is cut into tiles is large and slow to compute, so prefetching the next one
+        // would hold much memory for a long time.
         if self.is_tiled {
             return 0;
         }
@@ -341,7 +345,7 @@ impl ActiveJob {
     /// Returns the task size for `node` in a cluster of `nodes` nodes: the batch size, or what the
     /// node processes in [`TASK_DURATION_MAX`] if that is less. Until a task of the job has been
     /// timed, and for a slow model, this is the number of images that the node processes in
-    /// parallel.
+    /// parallel. `is_alone` says that no other job is runnable.
     fn task_size(
         &self,
         node: &NodeId,
@@ -357,14 +361,15 @@ impl ActiveJob {
         // A round is one image per compute thread. With whole rounds, no thread idles at the end.
         let mut rounds = queries_in_time.min(waiting) / parallelism;
         if self.batch.is_none() {
-            // A task at most doubles what the node has done, because it may be slower than the
-            // others.
+            // Beyond `AUTOMATIC_ROUNDS_MAX` rounds, a task has at most as many inputs as this node
+            // has finished so far, because the node may be slower than the others.
             let finished = self.node_stats.get(node).map_or(0, |stats| stats.queries as usize);
             // Beside other jobs tasks stay small, because fairness is only as fine as a task.
             let sole = if is_alone { finished } else { 0 };
             rounds = rounds.min(AUTOMATIC_ROUNDS_MAX.max(sole / parallelism));
-            // Guided self-scheduling: when few inputs are left, every node gets some. The members
-            // of a shard would stay on their node anyway.
+            // Guided self-scheduling: when few inputs are left, every node gets some. This is
+            // skipped for images that a node has read from a shard into memory, which stay on that
+            // node anyway.
             if self.in_memory.is_empty() {
                 rounds = rounds.min(1 + waiting / (2 * parallelism * nodes));
             }

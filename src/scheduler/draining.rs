@@ -2,9 +2,10 @@
 //! *parts*, Parquet files that the *writer*, the node that manages the job's output table, moves
 //! into that table.
 //!
-//! A *draining* node gets no further task, and [writes](crate::part_orders) its rows at once. Often
-//! all nodes get SIGTERM together, and each part needs the log and the job's writer. So no draining
-//! node may go until the rows of all draining nodes are stored.
+//! A node that waits to stop or leave is *draining*: it gets no further task, and
+//! [writes](crate::part_orders) its rows at once. Often all nodes get SIGTERM together, and storing
+//! a part needs a Raft quorum and the job's writer. So no draining node may go until the rows of
+//! all draining nodes are stored.
 
 use dlc_protocol::types::NodeId;
 
@@ -45,7 +46,8 @@ impl Scheduler {
             return true;
         }
         let Some(writing) = &job.writing else { return false };
-        // The job is about to release the lease of its table, so that the next run need not wait.
+        // Wait until a cancelled job has released its table's lock file (lease), so that the next
+        // run need not wait for that lock.
         if job.cancelled {
             return true;
         }
@@ -55,7 +57,8 @@ impl Scheduler {
         {
             return true;
         }
-        // SDFS may end with this node, as it does in a Slurm step. Only the table outlives it.
+        // Wait until the node's last part is in the table. The whole cluster may be stopping, as at
+        // the end of a Slurm step, and a part that is still in SDFS would then be lost.
         orders.last_part(node).is_some_and(|id| job.parts.contains_key(&id))
     }
 

@@ -1,9 +1,10 @@
 //! Weighted fair sharing between jobs by stride scheduling.
 //!
-//! Each query that is completed or in flight raises the *pass* of its job by `1 / weight`, and the
-//! job with the smallest pass is served next (Waldspurger and Weihl, "Stride Scheduling",
-//! MIT/LCS/TM-528, 1995, section 2). A job enters at the smallest pass, so it neither catches up on
-//! the time before nor waits for the others. The `dispatch` module decides which jobs compete.
+//! Each query (one input of a job) that is completed or in flight raises the *pass* of its job by
+//! `1 / weight`, and the job with the smallest pass is served next (Waldspurger and Weihl, "Stride
+//! Scheduling", MIT/LCS/TM-528, 1995, section 2). A job enters at the smallest pass, so it neither
+//! catches up on the time before nor waits for the others. The `dispatch` module decides which jobs
+//! compete.
 //!
 //! # The fairness bound
 //!
@@ -85,15 +86,16 @@ impl StrideState {
     }
 
     /// Charges the job for queries that could not be read, and no longer count as served. Otherwise
-    /// a job whose source fails slowly would keep the smallest pass, and all nodes.
+    /// a job whose source fails slowly would always be served next, and would occupy all nodes.
     pub(crate) fn record_failures(&mut self, queries: u64) {
         self.pass += self.stride(queries);
         self.credit = self.credit.saturating_sub(queries);
         self.surplus += queries;
     }
 
-    /// Raises the job's pass to at least the pass of `smallest`. A job that has only retries left
-    /// would otherwise gain priority while it waits between them.
+    /// Raises the job's pass (virtual time) to at least that of `smallest`, the job that is
+    /// furthest behind. A job that has only retries left would otherwise gain priority while it
+    /// waits between them.
     pub(crate) fn give_up_lag(&mut self, smallest: &StrideState) {
         self.pass = self.pass.max(smallest.pass);
     }
@@ -105,8 +107,9 @@ impl StrideState {
         self.surplus = 0;
         if let Some(other) = smallest {
             self.pass = other.pass;
-            // Failed tasks may have lowered that pass. The bound allows it only with their credit,
-            // which is converted to this job's weight.
+            // Failed tasks may have lowered that pass. The fairness bound allows such a lag only
+            // with a matching credit, so copy the other job's credit too, scaled to this job's
+            // weight.
             self.credit = (other.credit * u64::from(self.weight)).div_ceil(other.weight.into());
         }
     }

@@ -42,7 +42,8 @@ pub enum JobFileContent {
     /// table must reconcile with the results of earlier runs. There is at least one row, and they
     /// are in input order.
     Deferred(Vec<Row>),
-    /// The file `JOB.csv`. The driver completes it from the files of the job's model.
+    /// The job's summary, which is stored under the name `JOB.csv`. The thread that uploads it adds
+    /// the model's class names.
     Summary(Box<ResultSummary>),
 }
 

@@ -177,7 +177,7 @@ impl Jobs {
 
     /// Appends the inputs of `split` to its job. Returns `false` if the job refuses the split.
     pub fn add_split(&mut self, split: &LoggedSplit) -> bool {
-        // A split that is refused for its size fails the job.
+        // Even a refused split can change the state: if it is too large, the job fails.
         self.revision += 1;
         self.update(split.job, |job| job.add_split(split))
     }
@@ -188,9 +188,9 @@ impl Jobs {
         self.update(part.job, |job| job.commit_part(part, uptime))
     }
 
-    /// Drops the rows that are lost with `file`: the rows in a Parquet file, or the rows in the log
-    /// whose names are in a page of the dataset's listing. Returns `false` if `job` has no such
-    /// file.
+    /// Drops the rows that depend on the lost SDFS `file`. It is either a Parquet file of rows, or
+    /// a page of the dataset's listing with the file names of rows that are in the Raft log.
+    /// Returns `false` if `job` has no such file.
     pub fn drop_rows(&mut self, job: JobId, file: BlobId) -> bool {
         self.update(job, |job| job.drop_rows(file))
     }
@@ -239,7 +239,7 @@ impl Jobs {
             .filter(move |job| job.spec.parts().is_some_and(|parts| overlaps(&parts.root)))
     }
 
-    /// Cancels `job` for this `reason`, unless it is cancelled or about to end.
+    /// Marks `job` as failed for this `reason`, unless it is already cancelled or about to end.
     pub fn fail(&mut self, job: JobId, reason: String) {
         self.update(job, |job| job.fail(reason));
     }

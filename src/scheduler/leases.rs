@@ -36,13 +36,16 @@ pub(crate) struct Lease {
     pub(crate) running: InputSet,
     /// The images of which the node has computed only some tiles or boxes.
     pub(crate) unfinished: InputSet,
-    /// The URLs that the node has not requested yet, and offers to other nodes.
+    /// The inputs whose URLs the node has not begun to download, and which it offers to other
+    /// nodes.
     pub(crate) spare: InputSet,
     /// The inputs that have left the lease without a row. The node may still be decoding them.
     pub(crate) withdrawn: InputSet,
     /// What the node's downloads are waiting for. See [`LeaseReport::delay`].
     pub(crate) delay: Option<String>,
-    /// When the lease ends, if its node cannot run the job.
+    /// When the leader takes back the inputs that are reserved for the node but not yet running,
+    /// because the node cannot run the job. `None` if the node can run it, if no node can, or if
+    /// there are no such inputs.
     pub(crate) expires_at: Option<Time>,
     /// The new inputs that the next lease update must tell the node about. `None` if the lease has
     /// not changed since the last update.
@@ -56,7 +59,9 @@ pub(crate) struct Lease {
 /// What a node must learn about the new inputs of its lease.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Additions {
+    /// The names and locations of the new inputs, except those that the node has found in a shard.
     pub(crate) described: Vec<Arc<Input>>,
+    /// The ranges of shards that the node has read itself, and whose inputs it now owns.
     pub(crate) reads: Vec<LeasedRead>,
 }
 
@@ -75,7 +80,8 @@ impl Lease {
 
     /// Returns the number of inputs on which the node has begun.
     fn begun(&self) -> usize {
-        // A task has all unfinished inputs of its lease, if there are any.
+        // Do not add the two counts: while a task runs, it includes all of the lease's partly
+        // computed images.
         self.running.count().max(self.unfinished.count())
     }
 
@@ -99,7 +105,8 @@ pub(crate) struct Leases {
     pub(crate) failed: InputSet,
     /// The number of the job's inputs when the leases last caught up with the log.
     pub(crate) total: u32,
-    /// The job's [`Job::drop_count`] when the leases last caught up with the log.
+    /// How often the job had dropped lost rows to compute them again ([`Job::drop_count`]), when
+    /// the leases last caught up with the log.
     pub(crate) drop_count: u32,
 }
 
@@ -274,7 +281,8 @@ impl Leases {
         }
         lease.resend_at = None;
         let Some(inputs) = report.inputs else { return };
-        // An update or a result was lost on its way.
+        // If the node lacks inputs of its lease, a lease update or a task's result was lost on its
+        // way. Take those inputs back, so that they are leased again.
         let missing = lease.inputs.without(&inputs).without(&lease.running);
         self.revoke(node, &missing);
     }

@@ -40,7 +40,8 @@ const UPDATE_BYTES_MAX: usize = FRAME_MAX / 4;
 const LOCALITY_WINDOW_FACTOR: usize = 16;
 /// Minimum number of free inputs that are searched for files with a local replica.
 const LOCALITY_WINDOW_MIN: usize = 256;
-/// A node owns at most this many URLs of a job. It can look that far past a slow host.
+/// Maximum number of a job's URLs that are leased to one node. It is large, so that the node finds
+/// URLs of other hosts to download while one host is slow.
 const URLS_MAX: usize = 20_000;
 /// A node may own this many URLs even if that exceeds its fair share, because some servers never
 /// respond.
@@ -49,7 +50,8 @@ const URLS_MIN: usize = 96;
 const URLS_PER_UPDATE: usize = 1_024;
 
 impl Scheduler {
-    /// Makes all changes to the leases of `job` that need no free node, and sends them.
+    /// Expires, grants and moves the leases of `job`, and sends the updates. The inputs that a node
+    /// gets together with a new task are leased by `extend_lease` instead.
     pub(crate) fn plan_leases(
         &mut self,
         now: Time,
@@ -58,7 +60,8 @@ impl Scheduler {
         timer: &mut Timer,
     ) {
         let Some(active) = self.jobs.get(&job.id) else { return };
-        // A new leader must not give away the leases that it is about to hear of.
+        // A new leader first waits for the nodes to report their existing leases, so that it does
+        // not lease the same inputs again.
         if let Some(end) = self.grace_end().filter(|end| now < *end) {
             timer.wake_at(end);
             return;
@@ -76,7 +79,8 @@ impl Scheduler {
         self.send_read_orders(now, job, timer);
     }
 
-    /// Makes sure that `node` has inputs for a task of this `size`, and for the tasks after it.
+    /// Leases enough inputs to `node` for a task of `size` inputs, and some more to prefetch, as
+    /// far as the job has any left.
     pub(crate) fn extend_lease(&mut self, job: &Job, node: &NodeId, size: usize, holders: Holders) {
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         if active.has_urls {
@@ -92,7 +96,7 @@ impl Scheduler {
         // task.
         let nodes = self.nodes.len();
         let fair_share = active.leases.waiting().saturating_sub(nodes * size) / nodes;
-        // With twice the depth, most tasks need no update.
+        // Refill to twice the prefetch depth, so that most tasks need no lease update.
         let wanted = (size + fair_share.min(2 * depth)).saturating_sub(ready);
         let mut inputs = prefer_local(job, node, &active.leasable(), wanted, holders);
         if inputs.count() < missing {
@@ -119,8 +123,8 @@ impl Scheduler {
             let owned = lease.inputs.count();
             let room =
                 (leased + free).div_ceil(nodes).clamp(URLS_MIN, URLS_MAX).saturating_sub(owned);
-            // An update names the whole lease, so it must be worth its size. And the node gets one
-            // update at a time, so that its link is not flooded.
+            // Skip small additions, because each update lists the whole lease. Also wait until the
+            // node has confirmed the last update, so that its link is not flooded.
             if room < URLS_PER_UPDATE.min(owned / 2) || lease.resend_at.is_some() {
                 continue;
             }
@@ -195,8 +199,9 @@ impl Scheduler {
         }
     }
 
-    /// Returns the update that `node` must get, if its lease in `job` has changed. Descriptions
-    /// that do not fit into that update are queued in earlier updates.
+    /// Returns the update to send to `node`, or `None` if its lease in `job` is unchanged. If the
+    /// names and locations of the new inputs need several updates, this queues all but the last as
+    /// outputs, and returns the last.
     pub(crate) fn take_update(
         &mut self,
         now: Time,
@@ -245,10 +250,12 @@ impl Scheduler {
 
 /// Returns how long `node`, which gets no task of `active` now, may keep its lease.
 fn patience(active: &ActiveJob, node: &WorkerRecord) -> Duration {
-    // The node has read a range of a shard just before its task became late.
+    // A node loses its leases when its task becomes late, but a shard read that it finished just
+    // before can give it a new lease. That lease ends at once.
     if node.is_late() {
         return Duration::ZERO;
     }
+    // A node that can run the job but gets no task is waiting for its rows to be written.
     if node.can_run(active) {
         return WRITING_TIME_MAX;
     }

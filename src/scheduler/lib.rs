@@ -38,9 +38,9 @@
 //!   idle. A node whose task is late stays busy until that task ends.
 //! - **One row per input (guarantee P7).** An input without a row is free, leased to one node, set
 //!   aside, or finished. Only the first committed row of an input counts.
-//! - **Fairness (guarantee P9).** The passes of competing jobs differ by at most the bound in
-//!   [`fairness`]. Two jobs compete if every node that works on a job with waiting inputs can take
-//!   inputs of both.
+//! - **Fairness (guarantee P9).** Each input that a job is served raises its *pass* by `1 / weight`.
+//!   The passes of competing jobs differ by at most the bound in [`fairness`]. Two jobs compete if
+//!   every node that works on a job with waiting inputs can take inputs of both.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -164,7 +164,7 @@ pub enum SchedulerOutput {
     /// Have the worker write its rows as a Parquet file, commit that file in the log, and call
     /// [`Scheduler::handle_part`].
     WritePart(PartRequest),
-    /// Tell this draining node that its rows are stored, so that it may stop or leave.
+    /// Tell this node, which is waiting to stop or leave, that its rows are stored and it may go.
     Drained(NodeId),
 }
 
@@ -172,6 +172,7 @@ pub enum SchedulerOutput {
 #[derive(Clone, Debug)]
 struct AssignedTask {
     id: AssignmentId,
+    /// The worker's fencing token, by which it refuses a delayed or duplicated assignment.
     token: u64,
     job: JobId,
     inputs: InputSet,
@@ -271,7 +272,7 @@ struct ActiveJob {
     /// Whether reading each input may need its own network request.
     may_be_remote: bool,
     fairness: StrideState,
-    /// See [`JobSpec::batch_size`](dlc_protocol::job::JobSpec::batch_size).
+    /// The maximum number of inputs per task. If `None`, the scheduler chooses.
     batch: Option<u32>,
     /// The number of rows that the leader has accepted in this term.
     accepted_rows: usize,
@@ -311,11 +312,13 @@ struct ActiveJob {
     awaits_source: bool,
     /// Whether a user has paused the job, so that no further tasks are assigned.
     paused: bool,
-    /// See [`Job::is_ahead_of_writer`].
+    /// Whether the job must wait for its output table to be opened or to catch up, before it
+    /// computes more rows.
     is_ahead_of_writer: bool,
-    /// Whether the job has inputs that any node may take, and some node can run it.
+    /// Whether the job has waiting inputs, and at least one node could start a task with them.
     runnable: bool,
-    /// Whether the job is runnable, and every working node can run it.
+    /// Whether the job is runnable on every node that works on a job with waiting inputs. The
+    /// fairness bound holds only between such jobs.
     competing: bool,
 }
 
@@ -366,7 +369,8 @@ pub struct Scheduler {
     last_admission: Time,
     /// Set when no free node can get a task until something changes.
     nothing_to_assign: bool,
-    /// When a free node may next start a speculative task.
+    /// When a free node may next start a speculative task, which duplicates the work of a slow
+    /// node.
     speculate_at: Option<Time>,
 }
 
@@ -585,8 +589,8 @@ impl Scheduler {
             self.propose();
             return true;
         }
-        // A search visits all free nodes and all jobs, so a search that has found nothing is not
-        // repeated until `wake` says that something has changed.
+        // `assign_next` searches all free nodes and all jobs. If it finds no task, it does not run
+        // again until `wake` says that something has changed.
         if !self.nothing_to_assign && self.grace_end().is_none_or(|end| end <= now) {
             self.nothing_to_assign = !self.assign_next(now, jobs, holders);
             return true;
@@ -632,7 +636,8 @@ impl Scheduler {
         task_timers.chain(others).flatten().min()
     }
 
-    /// Returns the end of [`REPORT_GRACE`], or `None` if every node has reported.
+    /// Returns when this new leader stops waiting for the nodes' first reports ([`REPORT_GRACE`]),
+    /// or `None` if every node has reported.
     fn grace_end(&self) -> Option<Time> {
         if self.nodes.values().all(|node| node.status.is_some()) {
             return None;

@@ -43,7 +43,8 @@ pub(crate) struct Lister {
     next_remedy: NextAttempt,
     /// When the [`CHECK_GRACE`] ends.
     grace_end: Option<Time>,
-    /// The first input of a page that could not be loaded, and is listed again.
+    /// The index of the first input of a page that could not be loaded from SDFS and must be listed
+    /// again. `None` if no page is lost.
     pub(crate) lost_page: Option<u32>,
 }
 
@@ -52,7 +53,8 @@ impl Scheduler {
     /// has its directory.
     pub(crate) fn plan_listing(&mut self, now: Time, job: &Job, timer: &mut Timer) {
         let Some(listing) = job.inputs.listing() else { return };
-        // What a listing reports depends on the table: its columns, and whether it has rows.
+        // Wait until the job's output table is open. Its settings go into each listing request, and
+        // if it has rows, the listed inputs must be compared with those rows.
         if job.awaits_destination() {
             return;
         }
@@ -61,8 +63,9 @@ impl Scheduler {
         if !is_needed {
             return;
         }
-        // The first page defines the directory. Without a wait, the fastest node would list it,
-        // even if that is the only node with a wrong mount.
+        // The node that lists the first page decides what the other nodes must see in the
+        // directory. Without a wait, that would be the fastest node, even if only it has a wrong
+        // mount.
         if listing.is_new() {
             let grace_end = *lister.grace_end.get_or_insert(now + CHECK_GRACE);
             if now < grace_end && is_check_missing(job.id, listing, &self.nodes) {
@@ -72,7 +75,7 @@ impl Scheduler {
         }
         let capable = capable_nodes(job.id, listing, &self.nodes);
         self.outputs.extend(lister.remedy(now, job, &capable, &self.nodes, timer));
-        // A node lists one page at a time, and no later page can open before the lost one.
+        // A node lists one page at a time, and a lost page must be listed again before new pages.
         if lister.lost_page.is_some() {
             return;
         }
@@ -101,6 +104,7 @@ impl Lister {
         }
         let fail = |reason| SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason });
         let output = match capable.first() {
+            // If a node can list and no page is lost, there is nothing to do.
             Some(node) => SchedulerOutput::List(
                 (*node).clone(),
                 lost_page_request(job, listing, self.lost_page?),
@@ -128,7 +132,9 @@ impl Lister {
     ) -> Option<SchedulerOutput> {
         let listing = job.inputs.listing()?;
         let cursor = listing.cursors.get(&CursorId::ROOT)?;
-        // The root is listed only a little ahead of its shards, whose cursors every member keeps.
+        // Every member stores a cursor for each unfinished shard, so the listing of the root pauses
+        // while there are too many of them. With `--limit`, it also pauses until the known shards
+        // have been read, so that the same inputs always fall within the limit.
         let shards_max = 2 * PAGE_SHARDS_MAX + WINDOW_MAX * capable.len();
         if listing.cursors.len() > shards_max || !listing.is_in_turn(CursorId::ROOT) {
             return None;
@@ -172,8 +178,9 @@ impl Lister {
     }
 }
 
-/// Returns the nodes that may list the next page. The first page defines the job's directory, so it
-/// is left to the largest group that agrees on a fingerprint: the others have a wrong mount.
+/// Returns the nodes that may list the next page. All nodes later check their directory against the
+/// first page, so that page is left to the largest group of nodes that report the same fingerprint
+/// of the directory. The others presumably have a wrong mount.
 fn capable_nodes<'a>(job: JobId, listing: &Listing, nodes: &'a Nodes) -> Vec<&'a NodeId> {
     let mut groups: BTreeMap<Option<Digest>, Vec<&NodeId>> = BTreeMap::new();
     for (name, node) in nodes {
@@ -268,7 +275,8 @@ impl Scheduler {
 
     /// Returns whether all members have reported to this leader, or [`SHARES_GRACE`] has passed.
     pub(crate) fn knows_all_shares(&self, now: Time) -> bool {
-        self.grace_end().is_none() || self.elected_at + SHARES_GRACE <= now
+        let have_all_reported = self.grace_end().is_none();
+        have_all_reported || self.elected_at + SHARES_GRACE <= now
     }
 
     /// Handles a node's reply to a request for a page of a directory's listing. Ignores a page that

@@ -147,12 +147,13 @@ impl LoadedModels {
         jobs.unfinished().map(|job| job.model.key()).chain(trials).collect()
     }
 
-    /// Returns whether nothing needed this model at the last [`LoadedModels::take_idle`], or since.
+    /// Returns whether the last [`LoadedModels::take_idle`] found this model idle, and nothing has
+    /// used it since.
     pub(crate) fn is_idle(&self, key: &ModelKey) -> bool {
         self.idle.contains_key(key)
     }
 
-    /// Records a use of the model. A short job may begin and end between two checks.
+    /// Resets the model's idle time. The periodic check for idle models could miss a short job.
     pub(crate) fn mark_needed(&mut self, key: &ModelKey) {
         self.idle.remove(key);
     }
@@ -181,7 +182,8 @@ impl LoadedModels {
 
     /// Records that these models were evicted, or that the subprocesses that ran them have exited.
     pub fn handle_unloaded(&mut self, models: &[ModelKey]) {
-        // A runner may exit while a job needs its model, which changes no revision.
+        // A job may still need one of these models. Make `next_load` look at the jobs again,
+        // although their revision is unchanged.
         if !models.is_empty() {
             self.complete_at = None;
         }

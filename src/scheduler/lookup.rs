@@ -101,6 +101,7 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
         let Some(identity) = &mut file.identity else { return true };
         let Some(Verdict { state, claimed, known_as }) = verdicts.next() else { return true };
         *identity = identity.below_root(root_index);
+        // The table knows the input's shard under another name, which the new row must keep.
         if let Some(known) = known_as {
             *identity = known.identity;
             file.key.clone_from(&known.name);
@@ -110,8 +111,9 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
         if matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
             *identity = identity.with_serial(claimed.start);
         }
-        // The store is down, so the entry fails now. Otherwise each task would wait for the store's
-        // timeouts, which takes hours for a long list.
+        // The storage was down when this entry of a list was checked, so the entry fails now.
+        // Otherwise each task would wait for the storage's timeouts, which takes hours for a long
+        // list.
         if let Some(reason) = &page.outage
             && identity.kind == IdentityKind::Entry
             && *state == InputState::Unknown

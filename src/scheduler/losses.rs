@@ -104,7 +104,8 @@ impl Losses {
         let lost_page =
             self.needed_page.filter(|blob| self.has_lasted(now, *blob, FAILURE_PATIENCE));
         if job.cancelled {
-            // Rows cannot be written without the names in their page.
+            // A cancelled job only waits for its rows to be stored. That needs the names of their
+            // inputs, so the rows of a lost page are dropped.
             return lost_page.map(drop_rows).into_iter().collect();
         }
         // A loss alone fails no job: nodes that have loaded the model can finish without its files.

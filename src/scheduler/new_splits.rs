@@ -38,7 +38,7 @@ pub(crate) struct NewSplit {
     pub(crate) node: NodeId,
     pub(crate) cursor: Cursor,
     pub(crate) page: ListedPage,
-    /// The node's read, if the split is from a shard.
+    /// The id of the shard read that has found these inputs. `None` if they are not from a shard.
     pub(crate) read: Option<ReadId>,
     /// The count and digest of the inputs, if the split is a range of a shard whose inputs need not
     /// be listed one by one.
@@ -96,8 +96,9 @@ pub(crate) struct NewSplits {
 }
 
 /// Returns whether the input ranges of `job` must enter the log in the order of their shards. Users
-/// expect that order from a single node. But a table has no order, apart from the repeated entries
-/// of a list.
+/// expect that order if only one node reads the inputs. A job with `--out DIR/` is exempt, because
+/// its table is unordered, unless its dataset is a list, where the order of repeated entries
+/// matters.
 pub(crate) fn keeps_order(job: &Job, readers: &Readers) -> bool {
     let is_list = job
         .inputs
@@ -144,9 +145,8 @@ impl NewSplits {
         self.next_store = next;
     }
 
-    /// Forgets each split that gives a kept column, which is copied from the dataset to the output,
-    /// a type which conflicts with the splits before it. Its shard is then read again, and gets an
-    /// error row.
+    /// Forgets each unproposed split in which the type of a `--keep` column conflicts with its type
+    /// in the earlier splits. The split's shard is then read again, and gets an error row.
     fn drop_conflicts(&mut self, listing: &Listing) {
         let mut columns = listing.source.selection.kept.clone();
         // The proposed splits go first, because they are certain to enter the log.
@@ -250,6 +250,7 @@ impl ActiveJob {
         nodes: &Nodes,
     ) {
         let Some(listing) = job.inputs.listing() else { return };
+        // The log has applied a split once its cursor has moved on.
         let applied =
             self.new_splits.splits.extract_if(.., |id, split| !listing.is_at(*id, &split.cursor));
         let mut applied = BTreeMap::from_iter(applied);

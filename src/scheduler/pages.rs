@@ -40,12 +40,13 @@ pub(crate) struct Pages {
     settled: InputSet,
     /// Whether a page with URLs was ever loaded.
     pub(crate) has_urls: bool,
-    /// The number of inputs in the largest tasks of all nodes together.
+    /// The sum of each node's largest task size, in inputs.
     pub(crate) cluster_capacity: usize,
 }
 
 impl Pages {
     /// Adds a page of the dataset's listing, unless it does not match the job's record of it.
+    /// `first` is the index of its first input. Returns whether the page was added.
     pub(crate) fn insert(&mut self, job: &Job, first: u32, files: Arc<[ListedFile]>) -> bool {
         let split = job.inputs.listing().and_then(|listing| listing.splits.get(&first));
         if split.is_none_or(|split| split.inputs.len() != files.len()) {
@@ -103,15 +104,17 @@ impl Pages {
         self.window.iter().filter(|page| self.has(job, page)).cloned().collect()
     }
 
-    /// Returns the first input of the listing's page to load next. `leasable` counts the free
-    /// inputs of the open pages.
+    /// Returns the first input of the listing's page to load next. `leasable` counts the inputs
+    /// that can still be leased to nodes.
     pub(crate) fn next_to_load(&self, job: &Job, leasable: usize) -> Option<u32> {
         job.inputs.listing()?;
-        // Logged rows have no names, so even a cancelled job needs their pages to seal them.
+        // Rows in the Raft log lack their file names, so even a cancelled job needs their pages to
+        // write them to Parquet.
         if let Some(page) = pages_with_logged_rows(job).find(|page| !self.has(job, page)) {
             return Some(page.start);
         }
-        // One page of lead hides the time to load the next page.
+        // Prefetch only when the leasable inputs are down to one page, or to one task per node.
+        // That is early enough to hide the loading time.
         if job.cancelled || leasable > PAGE_INPUTS_MAX.max(self.cluster_capacity) {
             return None;
         }
@@ -146,8 +149,9 @@ impl Pages {
             Inputs::Stored(list) => return stored_input(list, index, run),
             Inputs::Listed(listing) => listing,
         };
-        // In a rerun, the page's input keys were already adjusted to the table's `root_index` when
-        // they were looked up in the table. They must not be adjusted twice.
+        // `root_index` says which of the table's source directories an input is from. In a rerun,
+        // the lookup of earlier rows has already added it to the inputs' identities, so it must not
+        // be added again.
         if listing.source.selection.is_repeated()
             && let Some(run) = &mut run
         {

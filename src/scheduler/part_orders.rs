@@ -20,8 +20,8 @@ use crate::jobs::{HeldRows, Job, Jobs};
 use crate::timer::{NextAttempt, Timer};
 use crate::{Scheduler, SchedulerOutput, WorkerRecord};
 
-/// Lower bound of how long a worker keeps rows in memory if they do not fill a Parquet file. The
-/// interval is half of the job's age when the interval begins.
+/// Lower bound of the interval after which a worker writes rows that do not fill a Parquet file.
+/// Within its bounds, the interval is half of the job's age at the start of the interval.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
 /// Upper bound of how long a worker keeps rows in memory if they do not fill a Parquet file.
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
@@ -108,9 +108,9 @@ impl PartOrders {
 }
 
 impl WorkerOrders {
-    /// Returns when the `held` rows must be written even if they do not fill a Parquet file. The
-    /// log's `uptime` stands still between entries, so each deadline is converted to the leader's
-    /// clock only once.
+    /// Returns when the `held` rows must be written even if they do not fill a Parquet file.
+    /// `uptime` is the cluster's run time according to the Raft log. It advances only with new
+    /// entries, so the result is cached: recomputing it from `now` would keep postponing it.
     fn interval_end(&mut self, now: Time, job: &Job, held: &HeldRows, uptime: Duration) -> Time {
         if let Some((since, end)) = self.interval
             && since == held.since
@@ -142,6 +142,7 @@ impl Scheduler {
             }
             let interval_end = orders.interval_end(now, job, held, uptime);
             let Some(record) = self.nodes.get(node) else {
+                // The worker is gone. Drop its rows, and repeat that only after a retry delay.
                 self.worker_orders(job.id, node).next = NextAttempt::after(now, false);
                 self.drop_held_rows(job, node);
                 continue;
@@ -176,7 +177,7 @@ impl Scheduler {
         if !job.paused && !node.is_draining() {
             return false;
         }
-        // The rows of the last task should not need a part of their own.
+        // Wait briefly for the node's last task, so that its rows go into the same part.
         let awaits_task = node.task.as_ref().is_some_and(|task| {
             task.job == job.id && now.since(task.dispatched) < LAST_TASK_PATIENCE
         });
@@ -294,7 +295,8 @@ fn is_overfull(held: &HeldRows) -> bool {
     is_full(held.count() / HELD_PARTS_MAX, held.bytes / HELD_PARTS_MAX)
 }
 
-/// Returns the inputs of `held`, up to a number that keeps every message within a frame.
+/// Returns the lowest input indexes of `held`. Their number is capped, so that a message that lists
+/// them fits into one network frame.
 fn first_inputs(held: &HeldRows) -> Vec<Range<u32>> {
     held.inputs.lowest((HELD_PARTS_MAX * PART_ROWS) as usize).into()
 }

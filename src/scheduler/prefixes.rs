@@ -29,7 +29,7 @@ fn split(outcome: &Outcome) -> Option<(&[u8], &[u8; 4])> {
 }
 
 impl Prefixes {
-    /// Returns the shortest record of `outcome`.
+    /// Encodes `outcome` for the log. A prefix that is in the dictionary is replaced by its index.
     pub(crate) fn compress(&self, outcome: &Outcome) -> LoggedRow {
         match split(outcome) {
             Some((prefix, &suffix)) if let Some(&prefix) = self.indexes.get(prefix) => {
@@ -39,7 +39,8 @@ impl Prefixes {
         }
     }
 
-    /// Returns the outcome that a log entry holds, if any, and records its prefix.
+    /// Returns the outcome that a log entry holds, and adds its prefix to the dictionary. Returns
+    /// `None` for a `Buffered` entry of release 0.2, which has no content.
     pub(crate) fn apply(&mut self, row: &LoggedRow) -> Option<Outcome> {
         match row {
             LoggedRow::Small(outcome) => {

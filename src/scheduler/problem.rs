@@ -18,9 +18,9 @@ const STALL_TIME: Duration = Duration::from_secs(20);
 const LONG_TASK: Duration = Duration::from_secs(10);
 
 impl Scheduler {
-    /// Says why `job` waits: at once if its source or its destination is unusable, and otherwise
-    /// once it is stalled. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at
-    /// `now`.
+    /// Says why `job` waits, or returns `None` if there is nothing to report. An unusable dataset
+    /// or output directory is reported at once, and other causes only after `STALL_TIME` without
+    /// progress. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
     pub(crate) fn explain_wait(&self, job: &Job, now: Time, uptime: Duration) -> Option<String> {
         let active = self.jobs.get(&job.id)?;
         if let Some(outage) =
@@ -67,8 +67,9 @@ impl Scheduler {
             return None;
         }
         for node in self.nodes.values() {
-            // A node that has not checked the directory yet counts as able, or every job would
-            // begin with an outage.
+            // A job that is not `is_listed` reads from SDFS, and needs no directory. A node that
+            // has not checked the directory yet counts as having access, or every job would begin
+            // with an outage.
             let has_access = !active.is_listed
                 || node.access(job.id).is_none_or(|access| {
                     matches!(access, Access::Ready | Access::Unconfirmed(_) | Access::Listable(_))

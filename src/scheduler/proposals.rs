@@ -36,8 +36,8 @@ impl Scheduler {
         delay.clamp(PROPOSAL_DELAY_MIN, PROPOSAL_DELAY_MAX)
     }
 
-    /// Has the current batch proposed to the Raft log no later than `due`. Call it before adding a
-    /// task to `finished`, or a range of a shard to `found`.
+    /// Ensures that the current batch is proposed to the Raft log no later than `due`. Call it
+    /// before adding a task to `finished`, or a range of a shard to `found`.
     pub(crate) fn propose_by(&mut self, due: Time) {
         self.propose_at = self.proposal_due().map_or(due, |earlier| earlier.min(due));
     }
@@ -63,8 +63,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns the finished tasks that fit into one Raft log entry, even if their batching delay
-    /// has not passed.
+    /// Dequeues as many finished tasks as fit into one Raft log entry, even if their batching delay
+    /// has not passed. Returns `None` if no task is waiting.
     pub fn take_proposal(&mut self) -> Option<Vec<FinishedTask>> {
         if self.finished.is_empty() {
             return None;

@@ -171,7 +171,8 @@ impl Scheduler {
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         let record = self.nodes.get_mut(node).expect("the node has had a task");
         let elapsed = now.since(task.dispatched);
-        // Dead URLs take no time, and would make the model look fast.
+        // Failed inputs count as queries, except for URLs and unreadable files. Those may fail at
+        // once, and would make the model look fast.
         let failures = report.failures.iter().filter(|(input, outcome)| {
             input.content.url().is_none() && !matches!(outcome, Outcome::Unreadable(_))
         });
@@ -184,7 +185,8 @@ impl Scheduler {
         {
             active.shard_reads.widen_window(node, record.parallelism());
         }
-        // A node that was late or has run dry may get a lease again.
+        // Plan the leases again if the node has lost its leases by missing a deadline, or has no
+        // inputs left to read ahead.
         self.needs_visit |= task.late || active.reads_ahead() && active.leases.count_of(node) == 0;
         if !report.unfinished.is_empty() {
             active.last_unfinished = Some(now);
@@ -325,7 +327,8 @@ fn finished_task(
 }
 
 /// Returns whether the job's table may have an earlier result for the row with this `head`. A
-/// member of a shard may have a result from another revision of the shard, which no lookup finds.
+/// member of a shard may have a result from another revision of the shard, even though the lookup
+/// of earlier rows has found none.
 fn may_have_result(job: &Job, head: &RowHead) -> bool {
     let Some((run, identity)) = job.table_run().zip(head.identity) else { return false };
     if job.inputs.listing().is_some_and(|listing| !listing.source.selection.is_repeated()) {

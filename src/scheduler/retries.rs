@@ -7,7 +7,7 @@
 //! | the input | is tried again | until |
 //! |---|---|---|
 //! | cannot be decoded, or fails in the model | at once, alone, on another node | it has failed twice |
-//! | cannot be read | once a second at most | [`blame`](crate::blame) has the evidence |
+//! | cannot be read | once a second at most | [`blame`](crate::blame) finds it at fault |
 //! | is a URL whose host is out of reach | at once, on another node | all nodes have tried |
 //! | is a URL that its server refuses | never | |
 
@@ -28,7 +28,7 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 struct Retry {
     input: Arc<Input>,
     first_failure: Time,
-    /// The last node that has read the input, and could not make a row of it.
+    /// The last node on which the input was read, but then failed in the decoder or the model.
     error_on: Option<NodeId>,
     /// The nodes that cannot reach the host of this URL, or lack its decoder.
     out_of_reach: BTreeSet<NodeId>,
@@ -38,9 +38,11 @@ struct Retry {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Retries {
     inputs: BTreeMap<u32, Retry>,
+    /// The evidence on whether each unreadable input is itself at fault, by input index.
     blame: Blame<u32>,
     /// When to look for retries that have become due.
     next_round: Option<Time>,
+    /// The round-robin counter with which `retry_for_probe` chooses an input.
     probe_count: usize,
 }
 
@@ -186,12 +188,13 @@ impl ActiveJob {
     }
 
     /// Returns an input for a *probe*, a small task that tests whether a node can read the source
-    /// again. The inputs that wait for a retry take turns.
+    /// again. The inputs that wait for a retry take turns. `is_outage` means that no node can
+    /// currently run the job.
     pub(crate) fn retry_for_probe(&mut self, now: Time, is_outage: bool) -> Option<Arc<Input>> {
         self.retries.probe_count += 1;
         let turn = self.retries.probe_count.checked_rem(self.leases.set_aside.count())?;
         let input = self.leases.set_aside.indexes().nth(turn)?;
-        // Probes must not keep an input that is due from the nodes that can read.
+        // If the input's retry is due, leave it to a node that is known to read the source.
         if !is_outage && !self.retries.blame.is_waiting(now, input) {
             return None;
         }
@@ -217,6 +220,7 @@ impl Scheduler {
         if now < round {
             return timer.wake_at(round);
         }
+        // A job that only waits for retries must not build up priority in fair sharing.
         let smallest = self.furthest_behind();
         let active = self.jobs.get_mut(&job).expect("the job is active");
         if let Some(smallest) = &smallest

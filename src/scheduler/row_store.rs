@@ -6,7 +6,7 @@
 //! the job's output directory. A row is *sealed* once the Raft log has committed its part.
 //!
 //! The node keeps every outcome of its tasks, but a part gets only the rows that its order names.
-//! So the row of a speculative task that has lost is never encoded. A row stays until the log shows
+//! So a row that another node has computed first is never encoded. A row stays until the log shows
 //! that it is sealed or was never needed, because its part may fail or be refused.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,8 +43,8 @@ struct JobRows {
     /// The job's submission time, which tells apart jobs with the same id. See
     /// [`HoldOrder::submitted`].
     submitted: WallTime,
-    /// How often the job had dropped lost rows when this node got its latest task. See
-    /// [`HoldOrder::drop_count`].
+    /// The number of times that the job had given up rows as lost, as of this node's latest task.
+    /// See [`HoldOrder::drop_count`].
     drop_count: u32,
     rows: BTreeMap<u32, Row>,
     /// The reply to the latest request for a Parquet file that the node has begun.
@@ -101,7 +101,8 @@ impl RowStore {
         if own.submitted != hold.submitted {
             *own = JobRows::new(hold.submitted);
         }
-        // The task may compute the rows of the last part again, and those must stay.
+        // The job has lost rows, so this task may recompute those of the last part. Forget that
+        // part, or `free_previous_part` would free the new rows.
         if own.drop_count != hold.drop_count {
             own.ordered.clear();
         }
@@ -112,7 +113,8 @@ impl RowStore {
     pub(crate) fn hold(&mut self, job: JobId, row: Row) {
         // The job may have ended during the task.
         let Some(own) = self.jobs.get_mut(&job) else { return };
-        // The leader may have accepted the result of an earlier task.
+        // Never replace a successful row from an earlier task, because the leader may have accepted
+        // it.
         let has_result = own.rows.get(&row.index).is_some_and(|old| !old.outcome.is_error());
         if !has_result {
             own.rows.insert(row.index, row);
@@ -223,7 +225,8 @@ impl JobRows {
                 Some(row) if !row.outcome.is_error() || errors.contains(&input) => {
                     rows.push(row.clone());
                 }
-                // After a restart, a later failure must not stand in for the accepted result.
+                // The row is missing, or is an error although the leader has accepted a success.
+                // That happens if this node has restarted, and then failed on the same input.
                 _ => lost.insert(input..input + 1),
             }
         }
@@ -247,7 +250,7 @@ impl JobRows {
     }
 
     /// Frees the rows of the previous order that `order` does not name again. This bounds the
-    /// memory of a node whose log stands still, because its disk hangs.
+    /// memory even if `prune` frees nothing, as when a hanging disk stops this node's Raft log.
     fn free_previous_part(&mut self, order: &PartOrder) {
         let named = RangeSet::from_iter(order.inputs.iter().cloned());
         for inputs in std::mem::replace(&mut self.ordered, order.inputs.clone()) {

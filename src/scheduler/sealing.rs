@@ -1,5 +1,5 @@
-//! Stores the rows that the leader has in SDFS, and ends a job whose rows are all *sealed*, which
-//! means that they are in a committed file.
+//! Writes the rows in the leader's memory to SDFS, and ends a job whose rows are all *sealed*,
+//! which means that they are in a committed file.
 //!
 //! *Logged* rows are small rows that pass through the Raft log, and *settled* rows needed no model.
 //! A *page* is an SDFS file that lists the names of consecutive inputs. A *part* is a Parquet file
@@ -61,7 +61,8 @@ impl JobFiles {
         needed_page: Option<u32>,
         timer: &mut Timer,
     ) -> Option<SchedulerOutput> {
-        // A lost page holds up the rest of the listing, so it counts only while it is needed.
+        // Listing a lost page again holds up the rest of the listing, so stop once that page is no
+        // longer needed.
         if self.lister.lost_page != needed_page {
             self.lister.lost_page = None;
         }
@@ -115,7 +116,8 @@ impl JobFiles {
 }
 
 impl Scheduler {
-    /// Completes a [`SchedulerOutput::LoadPage`]. `files` is `None` if the page could not be read.
+    /// Completes a [`SchedulerOutput::LoadPage`]. `first` is the index of the page's first input.
+    /// `files` is `None` if the page could not be read.
     pub fn handle_page(
         &mut self,
         now: Time,
@@ -130,7 +132,8 @@ impl Scheduler {
         };
         let is_loaded = files.is_some_and(|files| own.pages.insert(record, first, files));
         own.loading = NextAttempt::after(now, is_loaded);
-        // The page is now also listed again, while loading it is retried. Either may succeed first.
+        // After a failure, a node lists the page again while loading it is retried. Either may
+        // succeed first.
         own.lister.lost_page = if is_loaded { None } else { Some(first) };
         self.refresh(jobs);
     }
@@ -164,7 +167,8 @@ impl Scheduler {
     /// many as fit into a reply. They all get their names from one page of the dataset's listing.
     /// Returns `None` while that page is not loaded.
     pub fn unsealed_rows(&self, job: &Job, from: u32) -> Option<Vec<Row>> {
-        // A job of release 0.2 has also logged rows about which its writer has yet to decide.
+        // In release 0.2, jobs with an output table logged rows too. The filter hides those rows,
+        // because they are not final until the table's writer has processed them.
         let Some(first) = job.first_logged_row(from).filter(|_| job.logs_rows()) else {
             return Some(Vec::new());
         };

@@ -18,9 +18,9 @@ use crate::timer::Timer;
 use dlc_protocol::results::Row;
 use dlc_protocol::types::Time;
 
-/// Rows that the leader has made without a model wait for the rest of their split (range of
-/// inputs), so that they make one file. They do not wait once their job has got no row for this
-/// long, because the job would look stalled.
+/// How long a job may go without a new row before the leader stores all rows that it has made
+/// without a model, so that the job does not look stalled. Until then, such rows wait for the rest
+/// of their split (range of inputs), so that they go into one file.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// The rows of one job that the leader has made without running a model, and that are not in the
@@ -28,7 +28,8 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SettledRows {
     rows: BTreeMap<u32, Row>,
-    /// The job's row count, and since when settled rows have waited without a change of that count.
+    /// The job's last seen row count, and the time since which `rows` have waited at that count.
+    /// `None` if no rows wait.
     progress: Option<(u64, Time)>,
 }
 

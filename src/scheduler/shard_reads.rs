@@ -52,7 +52,8 @@ pub(crate) const WINDOW_MAX: usize = 8;
 /// The range of a shard that a node is asked to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
-    /// The range that begins with this input, which was read before and is recorded in the log.
+    /// A range that was read before and is recorded in the Raft log, identified by the index of its
+    /// first input.
     Split(u32),
     /// The next range of this shard.
     Next(CursorId),
@@ -114,8 +115,9 @@ impl ShardReads {
         self.blame.has_failed(Target::Next(shard))
     }
 
-    /// Grows the read-ahead window of `node`, which has run out of inputs. A node that computes few
-    /// images in `parallel` probably has little memory too, so its window stays small.
+    /// Grows the read-ahead window of `node`, which has run out of inputs. `parallel` is the number
+    /// of images that the node computes at once. It caps the growth, because a node with few cores
+    /// probably has little memory too.
     pub(crate) fn widen_window(&mut self, node: &NodeId, parallel: usize) {
         let growth = self.growth.entry(node.clone()).or_default();
         *growth = (*growth + 1).min(parallel).min(WINDOW_MAX - WINDOW_MIN);
@@ -147,6 +149,7 @@ impl ShardReads {
         let id = ReadId { term: self.term, counter: self.counter };
         let needs_page = cursor.needs_lookup || job.logs_rows();
         let request = ShardRead { id, shard, cursor: cursor.clone(), needs_page };
+        // A time in the past makes the order due at once.
         self.send_at.insert(node.clone(), Time(0));
         let read = PendingRead { node: node.clone(), target, request, stolen: InputSet::default() };
         self.pending.entry(id).or_insert(read)
@@ -343,7 +346,7 @@ impl ActiveJob {
         if reply.page.failure.is_none() {
             reads.blame.handle_read(&read.node, read.target);
         } else if !reads.blame.handle_failure(attempt, read.target) {
-            // The page has the shard's error row, but the shard may be readable after all.
+            // The failure is not final yet, so drop the error row in the page and retry later.
             return reads.back_off(attempt, read.target, &reply.page);
         }
         let ReadReply { id, page, summary } = reply;
@@ -375,7 +378,8 @@ impl ActiveJob {
             let range = LeasedRead::Range { read: reply.id, inputs: split.inputs.clone(), run };
             return self.leases.grant_read(&read.node, &inputs, range);
         }
-        // The failure of a thief costs nothing, because the owner still has the inputs.
+        // If no input is free, the read was only an attempt to steal work. Its failure costs
+        // nothing, because the owner still has the inputs.
         if inputs.is_empty() || !reads.blame.handle_failure(attempt, read.target) {
             return reads.back_off(attempt, read.target, &reply.page);
         }
@@ -406,8 +410,8 @@ fn describe_failure(job: &Job, page: &ListedPage) -> (String, String) {
 }
 
 /// Returns the error row of an input whose shard cannot be read again. The name of the input is
-/// lost with the shard, so the row has the name of the shard. In a table, the row keeps the earlier
-/// results of that shard (guarantee P20).
+/// lost with the shard, so the row has the name of the shard. With `--out DIR/`, the row is marked
+/// as unavailable, so that the table keeps its earlier results for that shard (guarantee P20).
 fn row_of_lost_member(job: &Job, index: u32, page: &ListedPage) -> Row {
     let (file, cause) = describe_failure(job, page);
     let run = job.table_run();
@@ -460,7 +464,8 @@ impl Scheduler {
             return;
         };
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
-        // A late owner may have finished a split that no other node could read.
+        // Forget the failures of ranges that need no reading any more. For example, a slow owner
+        // may have finished a split that no other node could read.
         active.shard_reads.blame.retain(|target| match target {
             Target::Split(first) => listing
                 .splits
@@ -499,7 +504,8 @@ impl Scheduler {
             if !self.nodes.contains_key(&node) {
                 continue;
             }
-            // A last order without reads frees what the node has read in vain.
+            // An order without wanted reads only lets the node free its unneeded reads, and is not
+            // retransmitted.
             if !wanted.is_empty() {
                 send_at.insert(node.clone(), now + RESEND_INTERVAL);
             }

@@ -1,4 +1,5 @@
-//! A worker's access to the directories of the jobs that read in place.
+//! A worker's access to the directories of the jobs that read their images directly, and not from
+//! SDFS.
 //!
 //! Mounts come and go, so the worker checks each directory periodically, and reports the answers
 //! with its status. The leader gives it only tasks that it can read. A node may read only below its
@@ -17,6 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default)]
 struct SourceRecord {
+    /// Whether this node can read the job's directory, or `None` while that is unknown.
     access: Option<Access>,
     /// When the last check ended.
     checked_at: Option<Time>,
@@ -95,7 +97,8 @@ impl Sources {
         };
         record.is_checking = false;
         record.checked_at = Some(now);
-        // The witnesses may have arrived during the check.
+        // Make `next_check` call `follow` again: the sample files that identify the directory may
+        // have been chosen during this check, and then need a check at once.
         self.revision = None;
         let has_changed = record.access.as_ref() != Some(&access);
         record.access = Some(access);

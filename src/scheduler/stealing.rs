@@ -62,8 +62,8 @@ impl ActiveJob {
         lease.ready.without(&self.leases.failed)
     }
 
-    /// Returns the end of the lease that would take the longest, if moving it to `thief` pays. Both
-    /// nodes then finish at the same time.
+    /// Returns the inputs that `thief` should take from the end of the lease with the longest
+    /// remaining run time, so that both nodes finish together. Empty if no lease is long enough.
     fn end_of_longest_lease(&self, thief: &NodeId) -> InputSet {
         let Some(thief_time) = self.query_time(thief) else { return InputSet::default() };
         // These inputs are about to move to other thieves.
@@ -73,7 +73,7 @@ impl ActiveJob {
         for (node, lease) in &self.leases.by_node {
             let owner_time = self.query_time(node).expect("some task has been timed");
             let measured = self.node_stats.get(node).map_or(Duration::ZERO, |stats| stats.elapsed);
-            // The first tasks of a list are tiny, and make their node look slow.
+            // The first tasks over a list of URLs are tiny, and make their node look slow.
             if self.has_urls && measured < MEASURING_TIME {
                 continue;
             }
@@ -160,9 +160,10 @@ impl Scheduler {
                 }
             }
             let active = self.jobs.get_mut(&job.id).expect("the job is active");
+            // The inputs whose names and locations the leader knows can be leased at once.
             let described = inputs.common(&active.described);
             active.leases.grant(thief, self.files[&job.id].pages.describe(job, &described));
-            // The owner goes on with these inputs until the thief has read them.
+            // The thief must first read the members of shards. Their owner goes on until then.
             active.shard_reads.read_again(job, thief, &inputs.common(&active.in_shards));
         }
     }
@@ -221,7 +222,8 @@ impl Scheduler {
     }
 }
 
-/// Returns when `task` becomes a straggler for a node with this `query_time`.
+/// Returns when `task` has run long enough to be duplicated by a node that needs `query_time` per
+/// input.
 fn straggles_at(task: &AssignedTask, query_time: Duration) -> Time {
     let estimate = query_time * task.inputs.count() as u32;
     task.dispatched + SPECULATION_DELAY_MIN.max(SPECULATION_FACTOR * estimate)

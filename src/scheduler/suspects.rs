@@ -1,12 +1,12 @@
 //! Keeps an input that crashes its decoder from killing one node after another.
 //!
-//! A death says nothing about its cause: an input, the OOM killer, or an operator. So no input is
-//! ever blamed for a death. Instead, the inputs that the node had leased become *suspect*, and a
-//! node decodes in subprocesses while it owns a suspect. A poisonous input then kills only a
+//! A node's death says nothing about its cause: an input, the OOM killer, or an operator. So no
+//! input is ever blamed for a death. Instead, the inputs that the node had leased become *suspect*,
+//! and a node decodes in subprocesses while it owns a suspect. A poisonous input then kills only a
 //! subprocess, which its node reports as an ordinary error. A healthy input gets its ordinary row.
 //!
-//! Suspicion expires with those rows, and not after some time. Otherwise a model that is slow to
-//! load would outlast the suspicion, and the same input would kill the node again.
+//! An input stays suspect until it has a row, and not for a fixed time. Otherwise a model that is
+//! slow to load would outlast the suspicion, and the same input would kill the node again.
 
 use dlc_protocol::types::NodeId;
 
@@ -41,13 +41,14 @@ impl Scheduler {
             let job = jobs.job(*id).expect("an active job is in the log");
             let reached = job.done.last().map_or(0, |rows| rows.end);
             active.suspects.insert(0..reached.saturating_add(INPUTS_AFTER_TAKEOVER));
-            // Each known range of a shard was leased to some node, however far ahead it lies.
+            // Inputs in shards, such as tar archives, are all suspect: each known range of a shard
+            // was leased to some node, however far beyond the last row it lies.
             active.suspects.add(&active.in_shards);
         }
     }
 
-    /// Has all inputs that `node` owns decoded in subprocesses from now on, because one of them may
-    /// have crashed or hung the node.
+    /// Marks all inputs leased to `node` as suspect, so that they are decoded in subprocesses. One
+    /// of them may have crashed or hung the node.
     pub(crate) fn suspect_leases(&mut self, node: &NodeId) {
         for active in self.jobs.values_mut() {
             if let Some(lease) = active.leases.by_node.get(node) {

@@ -1,4 +1,9 @@
 //! Message-level unit tests of the scheduler, the worker and the fairness bound.
+//!
+//! `Leader::new(8, 2, "ab")` runs a job of 8 inputs with a batch size of 2 on the nodes `a` and
+//! `b`. `succeed` finishes a node's task, and returns the inputs of its next task. `status` takes
+//! the worker's *token*, a count of its results whose upper 32 bits rise when the node restarts. A
+//! node *isolates* when it decodes in subprocesses, because an input may have crashed a node.
 
 mod cluster;
 mod endings;
@@ -84,6 +89,8 @@ pub(crate) fn start(jobs: &mut Jobs, spec: JobSpec, inputs: Inputs) -> JobId {
 
 #[test]
 fn passes_are_compared_by_weight_and_exactly() {
+    // The arguments are the batch size, the weight and the queries served so far. A job's pass is
+    // its virtual time in stride scheduling.
     let mut light = StrideState::new(3, 1, 0);
     let mut heavy = StrideState::new(3, 3, 0);
     light.record_dispatch(1);
@@ -240,7 +247,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
 // The scheduler.
 
 fn node_id(name: char) -> NodeId {
-    // Large clusters need more letters than a name may have.
+    // Tests of large clusters use non-ASCII characters, which are not valid in a node name.
     node(&if name.is_ascii() { name.to_string() } else { format!("n{}", u32::from(name)) })
 }
 

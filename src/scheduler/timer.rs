@@ -1,5 +1,5 @@
-//! When the leader next [visits](crate::visit) its jobs, which means that it plans all their work
-//! apart from tasks.
+//! The timer for the leader's next [visit](crate::visit): the planning pass that does all work for
+//! its jobs, except for assigning tasks.
 //!
 //! Each visit begins with an empty [`Timer`]. So whatever waits for a time must set the timer in
 //! every visit, or its job stands still until an unrelated event.
@@ -39,6 +39,7 @@ impl Timer {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NextAttempt {
     NotBefore(Time),
+    /// An attempt is running, and the next one must wait for its end.
     AfterRunning,
 }
 

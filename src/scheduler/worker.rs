@@ -62,7 +62,8 @@ pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// position upward hold the node's incarnation, so a restart raises the token.
 pub(super) const INCARNATION_SHIFT: u32 = 32;
 
-/// The leases of all jobs keep at most this many bytes of images. Tasks read any other image again.
+/// The maximum total size of the encoded images that the node caches from reading shards. An image
+/// that does not fit is read again by its task.
 const IMAGE_BYTES_MAX: usize = 768 << 20;
 
 /// An action for the driver of a [`Worker`].
@@ -98,16 +99,17 @@ pub struct Worker {
     pub models: LoadedModels,
     /// The directories that the node can read. Call [`Worker::report_now`] after they change.
     pub sources: Sources,
-    /// See [`WorkerStatus::writable`].
+    /// The directories and S3 addresses below which the node may write Parquet files.
     pub writable: Vec<String>,
-    /// See [`WorkerStatus::is_unconfined`].
+    /// Whether the node runs models and decoders without their sandbox.
     pub is_unconfined: bool,
     /// The state of each output table that this node manages. Call [`Worker::report_now`] after
     /// changing it.
     pub writers: BTreeMap<JobId, WriterStatus>,
     /// The rows that the node has computed and keeps in memory until they are stored.
     pub rows: RowStore,
-    /// See [`WorkerStatus::is_draining`]. Call [`Worker::report_now`] after changing it.
+    /// Whether the node is about to stop or to leave, and so wants no further task. Call
+    /// [`Worker::report_now`] after changing it.
     pub is_draining: bool,
     /// Number of images that this node processes in parallel.
     parallelism: u16,
@@ -219,7 +221,7 @@ impl Worker {
         }
     }
 
-    /// Frees the inputs of the jobs that take no more rows.
+    /// Drops the leases and shard readers of the jobs that have ended or were cancelled.
     pub fn handle_applied(&mut self, jobs: &Jobs) {
         if self.revision != jobs.revision() {
             self.revision = jobs.revision();
@@ -327,6 +329,7 @@ impl Worker {
 
     /// Returns the next action. After each event, call it until it returns `None`.
     pub fn poll_output(&mut self, now: Time) -> Option<WorkerOutput> {
+        // An order without inputs drops all downloads of the job.
         if let Some(job) = self.ended_downloads.pop() {
             return Some(WorkerOutput::Download(DownloadOrder {
                 job,

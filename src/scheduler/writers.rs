@@ -55,6 +55,7 @@ struct WriterView<'a> {
     writer: Option<&'a NodeId>,
     /// The writer's last status. `None` until the writer has reported in this generation.
     status: Option<&'a WriterStatus>,
+    /// The live nodes that may write to the job's output directory, in order of their names.
     candidates: Vec<&'a NodeId>,
 }
 
@@ -83,12 +84,13 @@ impl<'a> WriterView<'a> {
         matches!(self.activity(), Some(WriterActivity::Failing(_) | WriterActivity::Denied(_)))
     }
 
+    /// Returns the Raft log command that records `event` for the current writer generation.
     fn log(&self, event: WriterEvent) -> JobCommand {
         JobCommand::Writer { job: self.job.id, generation: self.generation, event }
     }
 
-    /// Returns the next command that ends the job: first its failure, and then the closing of its
-    /// table.
+    /// Returns the next of the two commands that abandon the job. The first fails the job, which
+    /// also marks it as cancelled. The second records that its table is closed, without a summary.
     fn give_up(&self, reason: &str) -> JobCommand {
         if self.job.cancelled {
             self.log(WriterEvent::Closed(None))
@@ -101,7 +103,8 @@ impl<'a> WriterView<'a> {
     /// lacks.
     fn unlogged_progress(&self) -> Option<JobCommand> {
         let status = self.status?;
-        // The writer repeats a part until its own node has applied the entry.
+        // The writer keeps reporting a part as written until its own node has applied that log
+        // entry, so leave out the parts that the log has already.
         let written = self.pending(&status.written);
         if !written.is_empty() {
             return Some(self.log(WriterEvent::Written(written)));
@@ -172,7 +175,8 @@ impl Supervisor {
     ) -> Option<JobCommand> {
         let view = WriterView::new(job, nodes)?;
         let command = match job.writing.as_ref()?.writer {
-            // No writer has touched the destination, so there is no lease to release.
+            // No writer was ever assigned, so none holds the destination's lease (the expiring lock
+            // that keeps other jobs from writing there), and the job can end at once.
             None if job.cancelled => view.log(WriterEvent::Closed(None)),
             // An older job that was cancelled may still be closing this destination. Its renewals
             // of the lease would get this job refused.
@@ -253,7 +257,8 @@ impl Scheduler {
     /// SDFS is safer while the writer may be replaced.
     pub(crate) fn staging_area(&self, job: &Job, node: &NodeId) -> Option<StagingArea> {
         let view = WriterView::new(job, &self.nodes)?;
-        // Draining nodes wait for each other, but not for the nodes that stay.
+        // A writer that is about to stop (draining) waits for the parts of other draining nodes,
+        // but not for those of a node that stays. Such a node must use SDFS.
         let is_writer_going =
             self.nodes[view.writer?].is_draining() && !self.nodes[node].is_draining();
         if view.is_failing() || is_writer_going || !view.candidates.contains(&node) {

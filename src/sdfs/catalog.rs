@@ -252,7 +252,7 @@ impl Catalog {
                 visit(record);
                 run_length += 1;
             }
-            // Skip an unknown blob.
+            // An empty run means that the first blob is unknown, so skip it.
             rest = &rest[run_length.max(1)..];
         }
     }
@@ -289,8 +289,8 @@ impl Catalog {
         self.newest
     }
 
-    /// Returns whether this catalog ever contained `blob`, which the catalog of a node with a
-    /// diverged Raft log lists as `version`.
+    /// Returns whether this catalog contains `blob`, or has deleted that `version` of the blob's
+    /// file. Used to decide which files to salvage from the catalog of a diverged Raft log.
     pub fn has_ever_contained(&self, version: Version, blob: &Blob) -> bool {
         let Some(file) = self.files.get(&blob.name) else {
             return false;

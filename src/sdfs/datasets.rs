@@ -105,7 +105,8 @@ pub struct Datasets {
 }
 
 impl Datasets {
-    /// Looks up a dataset as a user names it, with or without a trailing slash.
+    /// Looks up a dataset by name, with or without a trailing slash. Returns `None` if there is no
+    /// such dataset.
     ///
     /// Fails if the dataset's first upload is incomplete. Treating the name as a pattern instead
     /// might match only some of its files.
@@ -136,8 +137,8 @@ impl Datasets {
         complete.chain(drafts).filter(|name| name.role() == FileRole::Temporary)
     }
 
-    /// Returns whether `file` belongs to a dataset that was uploaded only for a job, and still
-    /// exists.
+    /// Returns whether `file` is in the directory of an existing temporary dataset, which is one
+    /// that was uploaded only for a job.
     pub fn has_temporary(&self, file: &FileName) -> bool {
         let directory = file.as_str().split('/').next();
         self.temporary().any(|name| Some(name.as_str()) == directory)
@@ -281,8 +282,8 @@ impl Datasets {
         Ok(self.delete_files(catalog, obsolete))
     }
 
-    /// Deletes a dataset, its unfinished upload and their files. Returns the number of files that
-    /// the dataset had, or else that upload, or `None` if there is neither.
+    /// Deletes a dataset, its unfinished upload and their files. Returns the number of files in the
+    /// dataset, or in the unfinished upload if only that exists. Returns `None` if neither exists.
     pub fn delete(&mut self, catalog: &mut Catalog, dataset: &str) -> Option<usize> {
         let name = parse_name(dataset)?;
         let draft = self.drafts.remove(&name);
@@ -309,8 +310,9 @@ impl Datasets {
     /// Returns the files that `delete --dataset` deletes if `pattern` names no dataset. Job results
     /// never match.
     ///
-    /// Fails if `pattern` is invalid, matches nothing, or matches a file of an uploaded dataset:
-    /// deleting `val.png` twice must not delete `val_hard.png`.
+    /// Fails if `pattern` is invalid, matches nothing, or matches a file of an uploaded dataset.
+    /// Otherwise, deleting the dataset `val.png` a second time would treat its name as the pattern
+    /// `val*.png`, and delete the files of the dataset `val_hard.png`.
     pub fn files_to_delete(
         &self,
         catalog: &Catalog,

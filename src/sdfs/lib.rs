@@ -5,13 +5,11 @@
 //! locations; the consistent-hashing ring only selects targets for new replicas.
 //!
 //! - [`Catalog`] runs on every member. It is the replicated state machine that records files,
-//!   versions and replicas.
-//! - [`Datasets`] runs on every member too. It records named, exact lists of versions.
-//! - [`LocalReplicas`] runs on every member. It tracks the replicas on the local disk.
-//! - [`PendingUploads`] runs on the leader. It assigns blob ids and targets to new uploads.
-//! - [`Planner`] runs on the leader. It replicates new files and repairs under-replicated ones, on
-//!   targets selected by [`Ring`].
-//! - [`Upload`] is the client side of a put.
+//! versions and replicas. - [`Datasets`] runs on every member too. It records named lists of
+//! specific file versions. - [`LocalReplicas`] runs on every member. It tracks the replicas on the
+//! local disk. - [`PendingUploads`] runs on the leader. It assigns blob ids and targets to new
+//! uploads. - [`Planner`] runs on the leader. It replicates new files and repairs under-replicated
+//! ones, on   targets selected by [`Ring`]. - [`Upload`] is the client side of a put.
 //!
 //! The leader's state is volatile and starts empty in each term. The planner rebuilds its state
 //! from the catalog, the membership view and the nodes' reports, and clients restart unfinished
@@ -25,9 +23,9 @@
 //! Every node has the catalog and the membership view, so each could create and delete its own
 //! replicas. That would be unsafe for two reasons:
 //!
-//! - An outstanding pull command proves that a `Stored` report is fresh. Without it, a delayed
-//!   report could list a replica that no longer exists, and a good replica would then be deleted as
-//!   surplus.
+//! - A node's report that it has stored a replica is known to be fresh only if it answers a pending
+//!   command to pull that replica. A delayed report could otherwise list a replica that no longer
+//!   exists, and a good replica would then be deleted as surplus.
 //! - A node that was offline when its replica was removed from the catalog cannot know whether that
 //!   replica has since become the last one.
 //!

@@ -56,7 +56,8 @@ pub struct LocalReplicas {
     /// The blobs that this node last asked to delete, except those that it has since stored or been
     /// told to fetch.
     release_blobs: BTreeSet<BlobId>,
-    /// Fetches in progress, and whether each blob must be deleted on arrival.
+    /// The blobs that are being fetched. `true` means that the replica was deleted or found corrupt
+    /// during the fetch, so it must be deleted on arrival.
     in_flight: BTreeMap<BlobId, bool>,
     /// Replicas that the driver is deleting. They must not be fetched again until it has finished.
     removing: BTreeSet<BlobId>,
@@ -161,8 +162,8 @@ impl LocalReplicas {
         blobs.retain(|located| {
             let blob = located.blob.id;
             self.release_blobs.remove(&blob);
-            // If the local catalog lists the replica but the leader's does not, one of them lags.
-            // Do not acknowledge the replica until they agree.
+            // The leader asks only for replicas that its catalog does not list. If the local
+            // catalog lists this one, one of the two lags, so ignore the command until they agree.
             let is_listed = self.holds(&blob) && !self.orphaned.contains(&blob);
             let is_busy = self.in_flight.contains_key(&blob) || self.removing.contains(&blob);
             let is_accepted = !is_listed && !is_busy && self.in_flight.len() < FETCHES_MAX;

@@ -55,6 +55,7 @@ struct PendingUpload {
 #[derive(Clone, Debug, Default)]
 pub struct PendingUploads {
     term: Term,
+    /// The number of blob ids that were issued in this term.
     counter: u64,
     pending: BTreeMap<BlobId, PendingUpload>,
     /// Targets that failed to store an upload, and when their [`FAILED_TARGET_PENALTY`] ends.
@@ -146,7 +147,8 @@ impl PendingUploads {
         );
         let deprioritized = self.failed_targets.keys().cloned().collect();
         let ring = Ring::new(members.view, &deprioritized);
-        // A client reaches its own node without crossing that node's slow link.
+        // Nodes with a slow network link are normally avoided. The client's own node is exempt,
+        // because the client reaches it without crossing that link.
         let is_local = |server: &ServerId| *server == begin_id.server && member.health.is_slow;
         let is_target = |replica: &ServerId| {
             members.accepts_replicas(replica) && (!members.is_avoided(replica) || is_local(replica))

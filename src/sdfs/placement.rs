@@ -28,8 +28,8 @@ impl<'a> Candidates<'a> {
         Candidates { view, unreachable }
     }
 
-    /// Returns half of the storage nodes, rounded up. Writes require that many, so that a file
-    /// never depends on the last healthy disk.
+    /// Returns half the number of storage nodes, rounded up. A write is refused unless that many
+    /// accept replicas, so that a file never depends on the last healthy disk.
     pub(crate) fn write_quorum(&self) -> usize {
         self.view.storage_nodes().count().div_ceil(2)
     }
@@ -69,8 +69,10 @@ pub enum Preference {
 #[derive(Clone, Debug)]
 pub struct Ring<'a> {
     view: &'a View,
+    /// The storage nodes, each with its position on the ring, sorted by position.
     members: Vec<(u64, &'a Member)>,
-    /// Members that are selected last, like those that are suspected to have failed or are leaving.
+    /// Members that the caller wants selected last. Suspected, leaving and degraded members are
+    /// selected last even if they are not in this set.
     deprioritized: &'a BTreeSet<ServerId>,
     /// The machines of the members that are not deprioritized.
     pub(crate) machines: BTreeSet<IpAddr>,

@@ -105,6 +105,7 @@ pub struct Planner {
     catalog_revision: Option<u64>,
     /// Committed blobs to recheck, in addition to all blobs from `scan_cursor` on.
     unchecked: BTreeSet<BlobId>,
+    /// The next blob of the full scan of the catalog, or `None` if no scan is in progress.
     scan_cursor: Option<BlobId>,
     /// Under-replicated blobs, ordered by their replica count when they were checked.
     queue: BTreeSet<(usize, BlobId)>,
@@ -115,8 +116,8 @@ pub struct Planner {
     progress_until: BTreeMap<ServerId, Time>,
     /// Until when each member is selected last because a pull timed out.
     timed_out: BTreeMap<ServerId, Time>,
-    /// Members with a failing disk, and the newest blob when the failure began. They receive no
-    /// newer blobs.
+    /// The members that are avoided for a failing disk, each with the catalog's newest blob when
+    /// the failure began (`None` if there was none). Repair sends them no newer blobs.
     failing: BTreeMap<ServerId, Option<BlobId>>,
     /// Throughput of completed repairs, in bytes.
     repair_throughput: SlidingWindowRate,
@@ -604,9 +605,9 @@ impl Planner {
             .counted_holders(record, members.view)
             .chain(self.transfers.incoming(record.blob.id))
             .collect();
-        // With enough replicas this is a move, which only helps if the target machine has none. A
-        // deprioritized target is ruled out too, because its new replica would at once be removed
-        // as surplus.
+        // `used` has one entry per replica. If there are enough, the pull only moves a replica,
+        // which helps only if the target machine has none. A deprioritized target is ruled out too,
+        // because its new replica would at once be removed as surplus.
         let used = ring.machines_of(holders.iter().copied());
         let is_move = used.len() >= desired_replicas(members.view);
         let is_on_unused_machine = |server: &ServerId| {
@@ -635,6 +636,7 @@ impl Planner {
     /// Returns how many more pulls to issue, or 0 if no replica is readable. With enough replicas,
     /// this is the number to move to machines that have none.
     fn pulls_needed(&self, record: &VersionRecord, view: &View, ring: &Ring) -> usize {
+        // `used` has one entry per replica at first, and one per machine after `dedup`.
         let mut used = ring.machines_of(
             self.counted_holders(record, view).chain(self.transfers.incoming(record.blob.id)),
         );
@@ -646,7 +648,8 @@ impl Planner {
         used.sort();
         used.dedup();
         let unused = ring.machines.iter().filter(|machine| !used.contains(machine)).count();
-        // A late pull may add a surplus replica, which must not cause others to move.
+        // Spread the replicas over `desired` machines, as far as unused machines exist. Counting
+        // machines instead of replicas keeps a surplus replica from causing further moves.
         unused.min(desired.saturating_sub(used.len()))
     }
 

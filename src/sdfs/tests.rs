@@ -18,7 +18,7 @@ use super::{Candidates, Preference, Ring};
 /// The empty set of servers.
 pub(crate) static NO_SERVERS: BTreeSet<ServerId> = BTreeSet::new();
 
-/// Returns the candidates of `view`, with every member reachable.
+/// Returns the members of `view` as candidates for storing replicas, all of them reachable.
 pub(crate) fn candidates(view: &View) -> Candidates<'_> {
     Candidates::new(view, &NO_SERVERS)
 }

@@ -42,7 +42,8 @@ pub(crate) struct Load {
     pub(crate) bytes: u64,
 }
 
-/// Transfer states, indexed by blob, by deadline and by server load.
+/// The leader's record of replica transfers: a state and a deadline for each blob and server. It
+/// also tracks the next deadline, and how much each server is copying.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TransferTable {
     table: BTreeMap<BlobId, BTreeMap<ServerId, TransferEntry>>,

@@ -65,6 +65,7 @@ enum Step {
 /// One upload of a batch of files, which are committed together.
 #[derive(Clone, Debug)]
 pub struct Upload {
+    /// The request id of the first attempt's commit. Later attempts use the following ids.
     request: RequestId,
     attempt: u64,
     /// The name of each file, and its size in bytes before it was read.

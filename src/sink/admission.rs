@@ -115,8 +115,9 @@ impl Admission {
             if held.is_confirmed {
                 return Err(WriteError::Busy(held.job));
             }
-            // The writer of a job that has ended may wake from a pause and still renew an
-            // unconfirmed lease. It soon stops, so the wait only begins again.
+            // The writer of a job that has ended may wake from a pause and still renew a lease that
+            // the Raft log has not confirmed. It soon stops, so restart the timer instead of
+            // failing.
             *first = held.clone();
             *since = now;
         }
@@ -180,7 +181,8 @@ fn take_over(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord
     Ok(LeaseRecord {
         generation: orders.generation,
         renewals: previous.renewals.wrapping_add(1),
-        // If the run has ended and only the report was lost, this writer just repeats the report.
+        // `table` holds the final totals once the run has ended. The lease then stays released, and
+        // this writer only reports the end again.
         is_released: previous.table.is_some(),
         ..previous
     })

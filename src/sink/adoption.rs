@@ -1,4 +1,4 @@
-//! Puts the parts that the job's log has committed into the table.
+//! Adds the Parquet files that the Raft log has committed to a job's output table (*adopts* them).
 //!
 //! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
 //! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
@@ -6,10 +6,11 @@
 //! *Deferred rows* are set aside until the end of the run, because their inputs may keep an earlier
 //! result.
 //!
-//! The writer reads only the index of a part, and never decodes its rows. It renames a part that a
-//! worker has *staged* (stored in the destination under a temporary name), and copies a part that
-//! is in SDFS. The log fixes the name of each part, so a new writer adopts no part a second time. A
-//! new writer deletes the parts that are still staged, and their rows are computed again.
+//! The writer reads only the index of a part, which maps its rows to inputs, and never decodes the
+//! rows. It renames a part that a worker has *staged* (stored in the destination under a temporary
+//! name), and copies a part that is in SDFS. The log determines the name of each part, so a new
+//! writer adopts no part a second time. A new writer deletes the parts that are still staged, and
+//! their rows are computed again.
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartFile, PartName};
@@ -42,7 +43,9 @@ pub(crate) struct Adopted {
 /// A committed Parquet file that is in the output directory, but still has its temporary name.
 struct StagedPart<'a> {
     blob: &'a Blob,
+    /// The number of the table's lease under which the worker has written the file.
     epoch: u32,
+    /// The size of the file's header and index. The digest in `blob` is that of these bytes.
     head_bytes: u64,
     name: PartName,
 }
@@ -73,7 +76,8 @@ pub(crate) fn adopt(
             staged.push(StagedPart { blob, epoch, head_bytes, name });
             continue;
         }
-        // Older parts go first. But a part without a live replica holds up no other part.
+        // This part is in SDFS. It waits for a later call if older staged parts must be renamed
+        // first. If it cannot be read now, it is skipped, so that it holds up no other part.
         if staged.is_empty()
             && let Some(content) = editor.environment.read_stored(&part.file)
         {
@@ -117,7 +121,8 @@ fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteErr
         renames.push(Rename { from: part.file(), to: DestinationFile::Part(name) });
         adopted.written.push(blob.id);
     }
-    // Even without renames the lease is checked, because a successor may have taken the lost parts.
+    // This also queues a check of the lease, which is needed even without renames: the parts may be
+    // missing because a new writer has taken over the table.
     editor.destination.lease.publish_staged(renames);
     Ok(adopted)
 }
@@ -150,7 +155,8 @@ fn write_deferred(
     if deferred.rows().next().is_some() {
         editor.publish_deferred(name, &deferred);
     }
-    // The part comes last, because a successor that finds it does not write the deferred rows.
+    // The part with the error rows is written last. A new writer that finds it considers this work
+    // done, and would not write the deferred rows.
     if !errors.is_empty() {
         editor.publish(name, editor.orders.columns.clone(), &errors)?;
     }

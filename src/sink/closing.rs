@@ -32,6 +32,7 @@ pub(crate) enum Closing {
 impl Closing {
     pub(crate) fn new(destination: &Destination, goal: &Goal) -> Closing {
         match goal {
+            // The lease file has a summary only once the table has been reconciled.
             Goal::Complete(completion) if destination.lease.record.summary.is_none() => {
                 Closing::Reconciling(Reconciling::new(destination, completion).into())
             }
@@ -39,7 +40,8 @@ impl Closing {
         }
     }
 
-    /// Queues the changes for one file, or else the end of the run.
+    /// Takes one step: works on one file, or moves on to the next stage. After the last stage, it
+    /// queues the changes that end the run.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         let is_reconciled = editor.destination.lease.record.summary.is_some();
         match self {
@@ -64,15 +66,16 @@ impl Closing {
 /// not reconcile them.
 fn record_summary(editor: &mut Editor, summary: RunSummary) {
     let Destination { lease, table, .. } = editor.destination;
-    // The format is recorded only if no result is stale. Stale results may come from files in the
-    // earlier format that are only temporarily missing.
+    // Later runs read the dataset in the recorded format (such as image files or tar shards), so it
+    // is updated only if the run has results and none is stale. Stale results may come from files
+    // in the earlier format that are only temporarily missing.
     let has_results = summary.computed + summary.unchanged > summary.errors.total();
     if has_results && summary.stale.total() == 0 {
         lease.record.settings.dataset_format = Some(editor.orders.format);
     }
     // Results are *protected* if they stay only because the table would shrink too much. While
-    // there are any, the next run is compared with the same size. It then protects them too, and
-    // needs no option if the dataset has been restored.
+    // there are any, the baseline for measuring that shrinkage stays the same. The next run then
+    // protects them too, or proceeds normally if the dataset has been restored.
     if summary.protected == 0 {
         lease.record.settings.baseline_results = Some(count_results(&table.parts));
     }

@@ -27,7 +27,8 @@ pub(crate) enum IfForeign {
 #[derive(Default)]
 pub(crate) struct Contents {
     pub(crate) parts: Vec<PartFile>,
-    /// The numbers of the lease files. The highest number has the right to change the table.
+    /// The numbers (epochs) of the lock files, called leases. Only the holder of the highest may
+    /// change the table.
     pub(crate) leases: Vec<u32>,
     /// The temporary files that wait for a rename, each with the number of the lease under which it
     /// was written.

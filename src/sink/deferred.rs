@@ -82,8 +82,8 @@ pub(crate) fn into_table_row(row: Row) -> Row {
 }
 
 /// Copies the result of the earlier row `source` into `deferred`, a row for which no model has run.
-/// Returns `None` if the input could not be read, and `source` has the same name, true label and
-/// copied dataset values.
+/// Returns `None` if `source` needs no replacement: the input could not be read, and its name, true
+/// label and copied dataset values are unchanged.
 pub(crate) fn carry(source: &Row, deferred: Row) -> Option<Row> {
     let mut identity = identity_of(&deferred);
     if deferred.outcome != Outcome::Retained {

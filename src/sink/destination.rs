@@ -25,14 +25,15 @@ use crate::part::PART_BYTES_MAX;
 use crate::recipe::describe_lengths;
 use crate::table::{Part, Table, common_columns, widen};
 
-/// An output table that this node has the right to change, as it is once the queued file operations
-/// are done.
+/// An output table whose lease this node holds. The fields describe the table as it will be once
+/// all queued file operations are done.
 pub(crate) struct Destination {
     pub(crate) lease: Lease,
     pub(crate) table: Table,
     /// The files with the rows that are set aside until this job ends, oldest first.
     pub(crate) deferred: Vec<DestinationFile>,
-    /// Whether there is a manifest that a change of the Parquet files would make untrue.
+    /// Whether the table has a `_manifest.json` that must be marked as incomplete before any
+    /// Parquet file changes.
     pub(crate) has_manifest: bool,
     /// The next unused sequence number for the name of a Parquet part or of a file of set-aside
     /// rows.
@@ -82,7 +83,7 @@ impl Destination {
     }
 }
 
-/// An output directory, with what one step needs to read and change it.
+/// Reads and changes the files of an output table during one step of its writer.
 pub(crate) struct Editor<'a> {
     pub(crate) destination: &'a mut Destination,
     pub(crate) orders: &'a WriterOrders,
@@ -139,8 +140,8 @@ impl Editor<'_> {
 
     /// Replaces the rows of a Parquet file, and deletes it if there are none.
     pub(crate) fn rewrite(&mut self, name: PartName, rows: &[Row]) -> Result<(), WriteError> {
-        // A deletion is not fenced, and a successor may need these rows again. So the part is
-        // emptied first, which is fenced.
+        // A deletion would succeed even if this writer had lost its lease, and its successor may
+        // need the old rows. So the part is first overwritten, which fails without the lease.
         self.publish(name, self.columns(), rows)?;
         if rows.is_empty() {
             self.delete(name);

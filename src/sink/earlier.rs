@@ -30,7 +30,8 @@ const REUSE_CANDIDATES_MAX: usize = 64;
 
 /// An in-memory index of the rows that a table had when a run began.
 pub struct EarlierRows {
-    /// The rows of image files and list entries, sorted by key and [`class`].
+    /// The rows of image files and list entries, sorted by key and [`class`]. Each of these spans
+    /// is a single row, whose input is identified by `first`.
     rows: Vec<Span>,
     /// The position in `rows` at which each bucket begins, followed by the end of the last bucket.
     /// Keys are hashes, so all buckets have about the same size, and a lookup costs only two CPU
@@ -80,8 +81,9 @@ fn unclaimed(state: InputState) -> Verdict {
 }
 
 impl EarlierRows {
-    /// Indexes the rows that earlier jobs have left in `table`. `first_epoch` is the number of this
-    /// job's first lease of the table. Replaced rows must have been removed already.
+    /// Indexes the rows that earlier jobs have left in `table`. `first_epoch` is the sequence
+    /// number of this job's first write lease on the table, so files with lower epochs are from
+    /// earlier jobs. Replaced rows must have been removed already.
     pub(crate) fn new(table: &Table, first_epoch: u32, settings: &Settings) -> EarlierRows {
         let (earlier, _) = table.split(first_epoch);
         let spans = || earlier.iter().flat_map(|part| &part.index.spans);
@@ -178,8 +180,8 @@ impl EarlierRows {
     /// Returns the identity that an input with this `name` has in the table, and the name of its
     /// row if that is another name.
     ///
-    /// A shard keeps the name under which the table knows it. The serial numbers of its members
-    /// follow from that name, and so do the rows that they replace.
+    /// If the table has a shard under the name that another dataset gave it, that name is used. It
+    /// determines the serial numbers of the images in the shard, and thus which rows they replace.
     fn as_known(&self, input: Identity, name: &str) -> (Identity, Option<String>) {
         let own = input.below_root(self.roots.current);
         let belongs_to_shard = input.kind.is_member()
@@ -227,8 +229,8 @@ impl EarlierRows {
         claims.take(identical).or_else(|| claims.take(results))
     }
 
-    /// Looks up an entry of a list of images, for which no earlier result is left with the same
-    /// copied dataset values.
+    /// Looks up an entry of a list of images after `claim_own_result` has found no result with the
+    /// same address and the same values for `--keep`.
     fn lookup_entry(&self, entry: &Identity, address: &str, claims: &mut Claims) -> Verdict {
         let all = self.with_key(entry.key);
         let (results, errors) = all.split_at(all.partition_point(|row| !row.is_error));
@@ -262,7 +264,7 @@ impl EarlierRows {
 
     fn lookup_member(&self, member: &Identity) -> Verdict {
         // The serial depends on the shard's revision, so a member finds only rows of the same
-        // bytes. Pruning replaces the rows of other revisions by name, without a claim.
+        // bytes. Rows of other revisions are not claimed here: they are later pruned by name.
         let serial = member.serial();
         let mut revisions =
             self.shards.get(&(member.key, member.root_index())).into_iter().flatten();
@@ -302,7 +304,7 @@ impl EarlierRows {
 /// Compares an image file or a list entry with its `row` from an earlier job, to decide whether the
 /// model must run again.
 fn compare(input: &Identity, row: &Span) -> Verdict {
-    // Two failures to examine a file do not show that it has stayed the same.
+    // `UNKNOWN` means that the file could not be examined, so it does not even match itself.
     let is_same = |new, old| new != Identity::UNKNOWN && new == old;
     let is_same_row = is_same(input.revision, row.first.revision);
     let is_same_image = is_same(input.content, row.first.content);

@@ -55,10 +55,10 @@ pub trait Storage {
     /// Reads as much of `range` as the file has. The range must begin within it, or at 0.
     fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError>;
 
-    /// Durably writes a file, unless it exists. Others may see it before it is complete.
+    /// Durably writes a new file, and fails if it exists. Others may see it before it is complete.
     fn create(&self, file: DestinationFile, content: &[u8]) -> Result<(), StorageError>;
 
-    /// Durably and atomically replaces `to` with `from`, unless `from` is missing.
+    /// Durably and atomically replaces `to` with `from`. Fails if `from` is missing.
     fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError>;
 
     /// Durably deletes a file, if it exists.
@@ -109,7 +109,8 @@ pub trait Encoder {
     /// Returns the length of the embedding in `row`, if it has one.
     fn embedding_length(&self, output: &OutputSpec, row: &Row) -> Option<u32>;
 
-    /// Encodes a file with `rows`, which has `preamble` after its first four bytes.
+    /// Encodes `rows` as a Parquet file. `preamble` holds dlc's own header and index, and goes
+    /// right after the four magic bytes that begin the file.
     ///
     /// # Errors
     /// A row does not fit the layout, or the job was cancelled and its rows take too long.
@@ -125,15 +126,15 @@ pub trait Environment {
     /// Returns the job's output directory.
     fn storage(&self) -> &dyn Storage;
 
-    /// Reads the manifests of the directories that contain the destination, as far as it can. Each
-    /// comes with the path of its directory.
+    /// Returns the path and the `_manifest.json` of each ancestor of the output directory that has
+    /// a readable manifest.
     fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)>;
 
     /// Reads a file from SDFS. Returns `None` if no replica can be read.
     fn read_stored(&mut self, file: &LocatedBlob) -> Option<Vec<u8>>;
 
-    /// Decodes the result of [`Encoder::encode`], which may have been tampered with. The rows need
-    /// only their file, copied dataset values and outcome.
+    /// Decodes the result of [`Encoder::encode`], which may have been tampered with. Only the
+    /// fields `file`, `kept` and `outcome` of the returned rows need to be set.
     ///
     /// # Errors
     /// The file is damaged, or has other columns.

@@ -57,6 +57,7 @@ pub(crate) enum WriteError {
          of both, `--allow-change dataset` if it replaces the old dataset, or another directory for \
          --out"
     )]
+    /// Holds the table's dataset, and then this job's dataset.
     OtherDataset(String, String),
     #[error(
         "it has the rows of several directories, and `--allow-change dataset` does not say which of \

@@ -60,7 +60,8 @@ pub(crate) struct Span {
     pub(crate) first: Identity,
     pub(crate) rows: u32,
     pub(crate) is_error: bool,
-    /// If the rows are [`Outcome::Undecodable`], the [`DECODER_VERSION`] that has found this.
+    /// If the rows are [`Outcome::Undecodable`], the [`DECODER_VERSION`] that rejected their
+    /// images.
     #[serde(deserialize_with = "dlc_protocol::stored::since_v3")]
     refused_by: Option<NonZero<u16>>,
 }
@@ -74,7 +75,8 @@ impl Span {
         Span { first: identity_of(row), rows: 1, is_error: row.outcome.is_error(), refused_by }
     }
 
-    /// Returns whether the rows are errors that this program would repeat for the same images.
+    /// Returns whether the current decoder version has rejected these images, so that a retry would
+    /// fail again.
     pub(crate) fn is_undecodable(&self) -> bool {
         self.refused_by == NonZero::new(DECODER_VERSION)
     }
@@ -122,7 +124,7 @@ pub struct PartIndex {
     pub(crate) row_bytes: u32,
     pub(crate) errors: Tally,
     pub(crate) spans: Vec<Span>,
-    /// For each record of a shard, a hash of the shard and of its `file`.
+    /// For each row that comes from a shard, a hash of the shard's id and the row's column `file`.
     pub(crate) names: Vec<u64>,
     /// The true label of each row. Empty if none has one.
     pub(crate) truths: Vec<Option<String>>,
@@ -194,6 +196,7 @@ impl PartIndex {
 /// A row from a shard. It replaces the older rows that have its name and come from another version
 /// of the shard.
 pub(crate) struct ShardRecord {
+    /// A hash of the shard's id and the row's column `file`.
     pub(crate) name: u64,
     pub(crate) revision: u64,
     pub(crate) serial: u64,

@@ -21,8 +21,9 @@
 //! For a new part, a worker makes the first step. The same fence holds, because the writer checks
 //! its lease only after it has read the staged file.
 //!
-//! A writer may record more progress in its lease until that fence stands. So its successor reads
-//! the lease again afterwards, and deletes it only once its own lease has that progress.
+//! A writer may record more progress in its lease file until its successor has deleted the staged
+//! files. So the successor reads the old lease again afterwards, and deletes it only once its own
+//! lease has that progress.
 //!
 //! Deletions are not fenced. That is safe because the name of a deleted file is never used again,
 //! and its content is never needed again.
@@ -49,10 +50,10 @@ pub(crate) const LEASE_TIME: Duration = Duration::from_secs(30);
 /// The content of a lease file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LeaseRecord {
+    /// The unique id of the run (the job) that holds the lease. All its writers share this id.
     pub(crate) run: String,
     pub(crate) job: u64,
-    /// Counts the nodes that the Raft log has assigned to manage the job's table, up to this
-    /// holder.
+    /// The number of writer assignments of the job, up to and including this holder's.
     pub(crate) generation: u32,
     /// The number of the job's first lease of the table. The files of earlier jobs have lower
     /// numbers.
@@ -71,8 +72,9 @@ pub(crate) struct LeaseRecord {
     pub(crate) summary: Option<RunSummary>,
 }
 
-/// What a run has copied to `_removed/` so far. The lease records this, so that a successor neither
-/// copies results twice nor loses their count.
+/// What a run has copied so far to `_removed/`, the backup of the results that it removes from the
+/// table. The lease records this, so that the next writer neither copies results twice nor loses
+/// their count.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Removals {
     pub(crate) results: u64,
@@ -157,7 +159,7 @@ impl Lease {
         // Creating the file is no proof yet: while this writer was paused, others may have used
         // this epoch and swept its file away.
         let actions = [Action::Check, Action::Sweep].into();
-        // The first renewal shows at once whether all permissions are there.
+        // The first renewal is due at once, so that a missing file permission shows early.
         Ok(Some(Lease { epoch, record, renew_at: Time(0), staged_count: 0, staged: None, actions }))
     }
 
@@ -199,7 +201,8 @@ impl Lease {
         self.renew_at
     }
 
-    /// Queues the release of the lease, after which another run may begin at once.
+    /// Queues the release of the lease, after which another run may begin at once. `table` has the
+    /// totals of the final table, or is `None` if the run has not finished the table.
     pub(crate) fn release(&mut self, table: Option<PartsSummary>) {
         self.record.is_released = true;
         self.record.table = table;
@@ -261,7 +264,7 @@ impl Lease {
 
     fn sweep_uncommitted(&mut self, storage: &dyn Storage) -> Result<(), StorageError> {
         let staged = Contents::list(storage, "_staged-", IfForeign::Continue)?.staged;
-        // The next run may have begun already.
+        // Spare the files of higher epochs, because the next run may have begun already.
         let own = staged.into_iter().filter(|(epoch, _)| *epoch <= self.epoch);
         self.actions.extend(own.map(|(_, file)| Action::Delete(file)));
         Ok(())

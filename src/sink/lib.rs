@@ -19,7 +19,8 @@
 //! A completed run leaves the table that a first run would write, with two exceptions. A failure to
 //! read never replaces a *result* (a row that is not an error), and a table loses more than a tenth
 //! of its results only if the user allows it (`shrinking`). Each row has a number, its *serial*,
-//! and a newer row replaces an older row with the same serial.
+//! and a newer row replaces an older row with the same serial. A *deferred* row belongs to an input
+//! that may keep its earlier result, and waits outside the table until the run completes.
 //!
 //! 1. `admission` compares the `settings`, and acquires the `lease`. No earlier writer can add
 //!    anything after that.

@@ -6,8 +6,9 @@
 //! records the table's settings. A result is *stale* if it stays in the table although the run
 //! could not confirm its input.
 //!
-//! A writer reads only whether dlc has written the manifest, its version, which covers the whole
-//! destination, and its settings if the lease is lost. It never uses the manifest's list of parts.
+//! A writer reads only three things from the manifest: whether dlc has written it, the format
+//! version of the whole destination, and the table's settings if the lease file is lost. It never
+//! uses the manifest's list of parts.
 
 use dlc_protocol::parts::DestinationFile;
 use serde::Deserialize;
@@ -45,7 +46,8 @@ impl Manifest {
     }
 }
 
-/// Encodes the manifest of a completed run.
+/// Encodes the manifest of a completed job. `skipped` is the number of entries in the dataset that
+/// were not inputs.
 pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec<u8> {
     let summary = table.summary(None);
     let run = record.summary.clone().unwrap_or_default();
@@ -60,6 +62,7 @@ pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec
         "unchanged": run.unchanged,
         "stale": run.stale.total(),
         "removed": run.removed,
+        // The rows that `--append` has kept although their inputs are not in this job's dataset.
         "vanished": summary.rows.saturating_sub(run.current_rows()),
         "skipped": skipped,
         "parts": Vec::from_iter(parts),

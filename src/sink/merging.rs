@@ -32,8 +32,9 @@ pub(crate) struct Merging {
 }
 
 impl Merging {
-    /// Selects the small Parquet files for merging, if there are too many. The table must have no
-    /// replaced rows, because merging changes which row is newer.
+    /// Selects the small Parquet files for merging, if there are too many. Superseded rows must
+    /// have been removed already, because merging could make them look newer than their
+    /// replacements.
     pub(crate) fn new(editor: &Editor) -> Merging {
         let table = &editor.destination.table;
         let mut unread = VecDeque::new();

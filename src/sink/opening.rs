@@ -21,8 +21,9 @@ use crate::table::Part;
 /// The current stage of opening a job's output table.
 pub(crate) enum Opening {
     Listing,
-    /// Reads one index per step. Holds the Parquet files that are not read yet, newest first.
+    /// Each step reads the index of one Parquet file. Holds the unread files, newest first.
     Loading(Vec<PartFile>),
+    /// Removes the old rows that a killed job has replaced but not deleted.
     Pruning(Pruning),
 }
 
@@ -41,16 +42,17 @@ impl Opening {
                 let first_epoch = editor.destination.lease.record.first_epoch;
                 let (earlier, _) = editor.destination.table.split(first_epoch);
                 // A run that could read no shard has only guessed the columns. Its parts are
-                // deleted, so that the guess does not bind this run. That is done only before the
-                // job has started, while `orders.first_epoch` is `None`.
+                // deleted, one per step by rewriting it without rows, so that this run need not use
+                // those columns. That is done only before the job has started, while
+                // `orders.first_epoch` is `None`.
                 if editor.orders.first_epoch.is_none()
                     && !earlier.iter().any(Part::has_inputs)
                     && let Some(part) = earlier.first()
                 {
                     return editor.rewrite(part.file.name, &[]);
                 }
-                // A killed run leaves both a row and its replacement. Inputs must find only the
-                // replacement.
+                // A killed run leaves both a row and its replacement. Remove the old row, so that
+                // looking up its input finds only the replacement.
                 *self = Opening::Pruning(Pruning::new(earlier));
             }
             Opening::Pruning(pruning) => pruning.step(editor, None)?,

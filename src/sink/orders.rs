@@ -14,17 +14,17 @@ use dlc_protocol::types::JobId;
 use rangemap::RangeSet;
 
 /// The complete instructions for the node that manages a job's output table. Each value supersedes
-/// the previous value, so a driver may deliver only the newest.
+/// the previous value, so it is enough to deliver the newest.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WriterOrders {
     /// The job whose table is written.
     pub job: JobId,
-    /// Counts the nodes that the Raft log has assigned to manage the job's table, up to this node.
-    /// A node never takes the table's lease from a later generation.
+    /// A fencing token, which rises each time the Raft log assigns a node to manage the job's
+    /// table. A node never takes the table's lease from a holder with a higher generation.
     pub generation: u32,
     /// The job's model, dataset and columns.
     pub spec: JobSpec,
-    /// The output directory, and what may differ from its earlier runs.
+    /// The output directory, and the settings that are compared with those of earlier jobs there.
     pub parts: PartsSpec,
     /// For a job over SDFS files, the start of their names that the column `file` omits.
     pub sdfs_prefix: String,

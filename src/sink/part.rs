@@ -107,7 +107,8 @@ impl Header {
         decode_version(version, bytes).map_err(|_| DamagedPart::Changed)
     }
 
-    /// Parses the index of a Parquet file of a table.
+    /// Parses the index of a Parquet file of an output table. The files of a job without `--out
+    /// DIR/` have another kind of index, and are rejected.
     fn parse_index(&self, bytes: &[u8]) -> Result<PartIndex, DamagedPart> {
         if self.magic == STORED_MAGIC {
             return Err(DamagedPart::NoIndex);
@@ -133,7 +134,8 @@ pub fn encode_part(
         let layout = TableLayout { model, output: &without_kept(output), embedding_length: None };
         return encode_with_index(encoder, layout, STORED_MAGIC, &index, &rows);
     };
-    // If other parts turn out to differ, the writer aligns them when it closes the table.
+    // The schema declares the embedding length that these rows have in common. If the parts'
+    // schemas turn out to differ, the writer rewrites them to match when it closes the table.
     let lengths = Lengths::of(encoder, output, rows);
     let embedding_length =
         if lengths == Lengths::None { table.embedding_length } else { lengths.common() };
@@ -168,6 +170,7 @@ pub(crate) fn head_of(file: &[u8]) -> Result<&[u8], DamagedPart> {
     Ok(&file[..INDEX_START + header.index_bytes as usize])
 }
 
+/// Returns `output` without the columns that `--keep` copies from the dataset.
 fn without_kept(output: &OutputSpec) -> OutputSpec {
     OutputSpec { kept: Vec::new(), ..output.clone() }
 }

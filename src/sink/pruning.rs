@@ -59,6 +59,7 @@ impl Pruning {
     pub(crate) fn new(parts: &[Part]) -> Pruning {
         let mut candidates = Vec::new();
         let mut newer_serials = RangeSet::new();
+        // The parts that were visited so far, by shard and then by the shard's revision.
         let mut newer_shards: BTreeMap<ShardId, BTreeMap<u64, Vec<PartName>>> = BTreeMap::new();
         for part in parts.iter().rev() {
             let overlaps =
@@ -148,7 +149,8 @@ impl Candidate {
                 continue;
             }
             for span in newer.index.spans.iter().filter(|span| !span.is_error) {
-                // The serial of a member follows from the revision of its shard.
+                // A member's serial depends on its shard's revision, so an equal serial means the
+                // same image. Other inputs are compared by their `content` hashes.
                 let is_same_image = span.first.kind.is_member()
                     || contents.get(&span.first.serial()) == Some(&span.first.content);
                 if is_same_image {
@@ -191,7 +193,8 @@ impl Candidate {
         let mut kept = part.index.columns.kept.iter().zip(&common.kept);
         let has_other_schema = part.index.declared_length != common.embedding_length
             || kept.any(|(own, common)| own.kind != common.kind);
-        // Release 0.2 may have written a row beside its own replacement.
+        // A part of release 0.2 may contain both a row and its replacement, and then has fewer
+        // serials than rows.
         let row_count = part.index.rows();
         let has_surplus = count(&part.serials) < row_count || !self.replaced.is_empty();
         if !has_surplus && unclaimed.is_none() && !has_other_schema {
@@ -221,7 +224,8 @@ impl Candidate {
                 Fate::Dropped => {}
             }
         }
-        // The copy is queued first, so that a crash between the two changes loses no result.
+        // The copy to `_removed/` is queued before the rewrite, so that a crash between the two
+        // changes loses no result.
         editor.save_removed(name, &removed)?;
         if staying.len() as u64 != row_count || has_other_schema {
             *schema = None;

@@ -11,7 +11,7 @@ use dlc_protocol::parts::PartsSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// The model and the options with which the rows of a run are computed.
+/// The model and the options with which one job computes its rows of an output table.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Recipe {
     /// The name of the model, for display only.
@@ -21,9 +21,12 @@ pub(crate) struct Recipe {
     /// The properties of the model that determine its rows. See
     /// [`ModelIdentity::aspects`](dlc_protocol::model::ModelIdentity::aspects).
     pub(crate) identity: BTreeMap<String, String>,
+    /// The model's commit on Hugging Face, or `None` if it did not come from there.
     pub(crate) commit: Option<HubCommit>,
+    /// The commit on Hugging Face of the model of `--each-box`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) each_box_commit: Option<HubCommit>,
+    /// The commits on Hugging Face of the models of `--also`, by column name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) also_commits: BTreeMap<String, HubCommit>,
     /// The job's options by name. Defaults are left out, so that a new option in a later release
@@ -153,8 +156,8 @@ impl Recipe {
             Some(_) if name == "labels" => "other --labels".into(),
             Some(pixels) if name == "tile overlap" => format!("an --overlap of {pixels} pixels"),
             Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
-            // These tasks now imply the option, so no command could give the same options as
-            // before.
+            // Tasks with masks or depth maps now imply `--full-decode`. The user cannot turn it
+            // off, so the message names the old release instead of the option.
             None if name == "full-decode" && self.task().is_some_and(OutputKind::has_map) => {
                 "release 0.2, which decoded large JPEGs at a reduced scale for this task".into()
             }

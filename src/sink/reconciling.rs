@@ -91,7 +91,8 @@ impl Reconciling {
         }
     }
 
-    /// Works on one file. Returns the summary once nothing is left to do.
+    /// Advances the current stage by about one file's worth of work. Returns the summary once
+    /// nothing is left to do.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<Option<RunSummary>, WriteError> {
         if !self.unwritten.is_empty() {
             editor.append(&take_part(&mut self.unwritten))?;
@@ -120,7 +121,8 @@ impl Reconciling {
                 None => self.begin_removing(editor, VanishedResults::Remove),
             },
             Stage::Removing(pruning, unclaimed) if pruning.is_done() => {
-                // With the results below unread paths, the table may be large enough after all.
+                // The first count left out the results that stay because their paths were unread.
+                // With those, the table may be large enough to remove the protected results.
                 let others = count_results(parts).saturating_sub(unclaimed.protected);
                 if unclaimed.protected > 0 && !is_too_few(editor, others) {
                     self.begin_removing(editor, VanishedResults::Remove);
@@ -174,8 +176,8 @@ impl Reconciling {
         if !errors.iter().any(|serials| self.claimed.overlaps(serials)) {
             return Ok(());
         }
-        // `--append` has also kept the errors of vanished inputs, and only the rows tell which is
-        // which.
+        // `--append` has also kept the errors of vanished inputs, which must not be counted. The
+        // index has only totals for each cause, so the rows must be read.
         for row in editor.read_rows(name)? {
             if let Err(cause) = row.outcome.row()
                 && self.claimed.contains(&identity_of(&row).serial())
@@ -236,7 +238,8 @@ impl Reconciling {
         for source in editor.read_rows(name)? {
             let old = identity_of(&source);
             for deferred in self.carried.remove(&old.serial()).unwrap_or_default() {
-                // A task whose rows were thought to be lost may have read the input after all.
+                // `source` may be from this run: a task whose rows were thought to be lost may have
+                // read the input after all. The input then counts as computed, not as stale.
                 let is_computed = source.outcome.is_error()
                     || old.revision != Identity::UNKNOWN && old == identity_of(&deferred);
                 match &deferred.outcome {

@@ -75,7 +75,7 @@ impl Roots {
     }
 
     /// Returns all names of an input of the running job, or of the shard that contains the input.
-    /// `file` is the name of the input's row.
+    /// `file` is the name of the input's row. Empty if the table has only one dataset directory.
     pub(crate) fn aliases(&self, input: &Identity, file: &str) -> Vec<Alias> {
         // Most tables have one root, and searching for the path takes several hashes.
         if self.prefixes.len() < 2 {

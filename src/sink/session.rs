@@ -1,5 +1,5 @@
-//! A writer's work under one lease: it reads the indexes, adds the workers' parts, and closes the
-//! table.
+//! A writer's work under one lease: it reads which rows the table already has, adds the workers'
+//! parts, and closes the table.
 //!
 //! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
 //! writes to the table is a *run*. The *writer* is the node that manages the table for the job. The
@@ -34,6 +34,7 @@ pub(crate) enum Progress {
     /// There is nothing to do until this time, or until the Raft log brings new instructions.
     Idle(Time),
     Opened(Opened, Arc<EarlierRows>),
+    /// These Parquet files of the job have been added to the table, or were found to be lost.
     Adopted(Adopted),
     Closed(Option<PartsSummary>),
 }
@@ -71,8 +72,8 @@ impl Session {
         }
     }
 
-    /// Makes one queued change, or plans the next changes. `pending` are the Parquet files of
-    /// `orders` that this writer has neither added to the table nor found lost.
+    /// Performs one queued file operation, or queues the next operations. `pending` are the Parquet
+    /// files of `orders` that this writer has neither added to the table nor found lost.
     pub(crate) fn step(
         &mut self,
         now: Time,
@@ -138,8 +139,9 @@ impl Session {
         let first_epoch = lease.record.first_epoch;
         // The run's own parts do not count, so that all of its writers report the same.
         let (parts, _) = table.split(first_epoch);
-        // If no completed run has recorded its size, the results that are there now count. They
-        // are recorded, because a successor may find fewer.
+        // The baseline is the number of results against which the table's shrinking is measured. If
+        // no completed run has set it, use the current number, and save it, because a later writer
+        // may find fewer results.
         let earlier_results = count_results(parts);
         if lease.record.settings.baseline_results.is_none() && earlier_results > 0 {
             lease.record.settings.baseline_results = Some(earlier_results);

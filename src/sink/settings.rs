@@ -40,10 +40,10 @@ pub(crate) struct Settings {
     roots: Vec<String>,
     /// The index of the latest run's root in `roots`.
     root_index: usize,
-    /// The number of results with which [`shrinking`](crate::shrinking) compares a run. It is the
-    /// number that the last completed run has left, unless that run has kept the results of
-    /// vanished inputs because the table would have shrunk too much. It is unknown in a table of
-    /// release 0.2.
+    /// The baseline against which [`shrinking`](crate::shrinking) measures how many results (rows
+    /// that are not errors) a run would lose. Each completed run sets it to the table's number of
+    /// results, unless that run was kept from shrinking the table. `None` in a new table, and in a
+    /// table of release 0.2.
     pub(crate) baseline_results: Option<u64>,
 }
 
@@ -93,7 +93,8 @@ impl Settings {
         {
             known.clone_from(&root);
         }
-        // The previous run may have been such an upload, whose glob is no part of its root.
+        // Release 0.2 may also have recorded the previous run's dataset, including its glob, as the
+        // root. Reduce that root to its directory.
         if let Some((directory, Some(glob))) = split_root(&self.dataset)
             && literal_start(&glob) != glob
             && let Some(known) = self.roots.get_mut(self.root_index)
@@ -109,7 +110,8 @@ impl Settings {
             self.dataset_format = None;
         }
         if earlier != dataset && !replaces_dataset {
-            // A table follows its dataset, so a mistyped path would remove all of its rows.
+            // A run removes the rows of inputs that its dataset lacks, so a mistyped path would
+            // remove all of the table's rows.
             if !self.append {
                 return Err(WriteError::OtherDataset(earlier, dataset));
             }
@@ -125,7 +127,8 @@ impl Settings {
     /// if the dataset `has_moved`, and is added otherwise.
     fn change_root(&mut self, root: String, has_moved: bool) -> Result<(), WriteError> {
         if has_moved && !self.roots.contains(&root) {
-            // A wrong guess would replace the results of another directory with the same names.
+            // With several roots, it is unclear which one has moved. A wrong guess would replace
+            // the results of another directory's files that have the same names.
             if self.roots.len() > 1 {
                 return Err(WriteError::SeveralRoots);
             }
@@ -149,7 +152,8 @@ impl Settings {
             return Err(WriteError::OtherColumns(difference));
         }
         match self.recipe.describe_other_values(&new) {
-            // A local copy of a hub model does not know its commit.
+            // The model is the same. Keep the recorded Hugging Face commits where the new run has
+            // none, as with a local copy of the model.
             None => {
                 new.commit = new.commit.or(self.recipe.commit.take());
                 new.each_box_commit = new.each_box_commit.or(self.recipe.each_box_commit.take());

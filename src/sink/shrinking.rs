@@ -19,7 +19,8 @@ use crate::table::{count, result_serials, serials_of};
 /// Any table may lose this many results, so that a small table needs no option for a few deletions.
 const FREE_LOSS: u64 = 10;
 
-/// Returns whether the run needs the user's permission to leave only this many `results`.
+/// Returns whether a table with only this many `results` would have shrunk too much: by more than a
+/// tenth and more than `FREE_LOSS` results, without `--allow-change size`.
 pub(crate) fn is_too_few(editor: &Editor, results: u64) -> bool {
     let is_allowed = editor.orders.parts.allowed_changes.contains(&TableChange::Size);
     if is_allowed || failpoints::is_active(Failpoint::TableShrinksUnasked) {

@@ -6,8 +6,8 @@
 //! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
 //!
 //! A worker needs no lease, because readers ignore staged files, and only the writer renames them.
-//! So a worker that is paused at any step can leave only a staged file, which the next lease
-//! deletes.
+//! So a worker that is paused at any step can leave only a staged file, which the next holder of
+//! the lease deletes.
 
 use dlc_protocol::held::{PartOrder, StagingArea};
 use dlc_protocol::parts::DestinationFile;
@@ -27,8 +27,8 @@ pub enum StagingError {
     /// An access has failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The table writer has been replaced or has finished, or it has another directory at the same
-    /// path.
+    /// The node that manages the table has been replaced or has finished, or it sees a different
+    /// directory at this path than the worker does.
     #[error("this node does not see the current lease of the job there")]
     NoLease,
 }
@@ -48,6 +48,8 @@ enum Step {
 pub struct Staging {
     area: StagingArea,
     blob: Blob,
+    /// The length of the file's start, up to the end of the index that dlc embeds in it. The digest
+    /// in `blob` covers only these bytes.
     head_bytes: u64,
     content: Vec<u8>,
     next: Step,

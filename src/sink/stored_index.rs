@@ -16,8 +16,8 @@ struct IndexEntry {
     index: u32,
     truth: Option<String>,
     /// The encoded values of the columns that the job copies from its dataset. They are not Parquet
-    /// columns, because their types are final only once the whole dataset is listed, and nothing
-    /// rewrites this part then.
+    /// columns, because their types are final only once the whole dataset is listed. The Parquet
+    /// file may be written before that, and is never rewritten.
     kept: Option<RowBytes>,
 }
 

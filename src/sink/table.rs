@@ -34,9 +34,9 @@ impl Part {
     }
 }
 
-/// Returns the columns that hold the rows of all `parts`, if there are any. Parts differ from the
-/// moment when a shard needs a wider type for a column that is copied from the dataset until the
-/// end of that run.
+/// Returns columns whose types are wide enough for all `parts`, or `None` if there are no parts. If
+/// a shard needs a wider type for a column that is copied from the dataset, the older parts keep
+/// the narrower type until the end of that run.
 pub(crate) fn common_columns(parts: &[Part]) -> Option<SourceColumns> {
     let newest = parts.last()?.index.columns.clone();
     Some(parts.iter().fold(newest, |common, part| widen(common, &part.index.columns)))
@@ -107,7 +107,8 @@ impl Table {
         }
     }
 
-    /// Returns the lengths of all embeddings.
+    /// Returns whether the table has no embeddings, embeddings of one length, or of several
+    /// lengths.
     pub(crate) fn lengths(&self) -> Lengths {
         self.parts.iter().map(|part| part.index.lengths).fold(Lengths::None, Lengths::merge)
     }

@@ -5,8 +5,8 @@
 //! writes to the table is a *run*. A *result* is a row that is not an error. A *member* is an image
 //! in a shard, such as a tar archive, and an *entry* is an address in a list of images.
 //!
-//! Their inputs have vanished, unless they lie at or below an *unread path*, which the run could
-//! not examine or read. Such results stay in the table, and are counted as *stale*.
+//! The inputs of unclaimed rows have vanished, unless they lie at or below an *unread path*, which
+//! the run could not examine or read. Such results stay in the table, and are counted as *stale*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,6 +53,7 @@ pub(crate) enum Fate {
 pub(crate) struct Unclaimed {
     /// The serial numbers of the earlier rows whose inputs are still in the dataset.
     claimed: RangeSet<u64>,
+    /// The number of this run's first lease of the table. Earlier runs' parts have lower epochs.
     first_epoch: u32,
     is_appending: bool,
     vanished: VanishedResults,
@@ -148,8 +149,9 @@ impl Unclaimed {
             return Fate::Stays;
         }
         if row.outcome.is_error() {
-            // This run has met every fault of the listing that still exists, and writes a new error
-            // row for a file that it could not examine.
+            // An unclaimed error row stays only with `--append`, and only if this run does not
+            // supersede it. Each run writes new error rows for the problems that its listing finds,
+            // and for the files that it cannot examine.
             let is_unread = identity.kind != IdentityKind::Entry
                 && self
                     .by_address

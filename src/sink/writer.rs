@@ -24,7 +24,7 @@ use crate::lease::LEASE_TIME;
 use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::session::{Progress, Session};
 
-/// How often the lease of another run is read.
+/// The interval between polls of the table's lease while another job holds it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -43,7 +43,9 @@ pub struct WriterReport {
 }
 
 enum State {
+    /// The writer checks the output directory, and tries to acquire its lease.
     Admission(Box<Admission>),
+    /// The writer holds the lease, and may change the table.
     Session(Box<Session>),
     Ended,
 }

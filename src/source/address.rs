@@ -35,7 +35,8 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
     }
     let path = &*local_path(entry);
     check_scheme(path)?;
-    // Resolving this `..` could remove the `?` or the `:` by which a secret is recognized later.
+    // The entry may be a URL without a scheme, such as `host/a.jpg?key=a/../secret`. Resolving the
+    // `..` could remove the `?` or `:` by which `redact` later recognizes the secret.
     if let Some((before, _)) = path.rsplit_once("/../")
         && before.contains(['?', '#', ';', '&', ':', '%'])
         && redact(path) != path
@@ -64,9 +65,11 @@ fn local_path(entry: &str) -> Cow<'_, str> {
     }
 }
 
-/// Resolves `path` from the directory of `file`.
+/// Resolves `path` relative to the directory of `file`. `links_left` is the number of symbolic
+/// links that may still be followed.
 fn resolve_path(file: &str, path: &str, links_left: &mut u32) -> Result<String, FileError> {
     let directory = file.rsplit_once('/').unwrap_or_default().0;
+    // `top` is `s3://BUCKET`, or empty for a local path. `..` can shorten only the part `below`.
     let (top, below) = match directory.strip_prefix(S3_SCHEME) {
         _ if path.starts_with('/') => ("", ""),
         Some(rest) => directory.split_at(S3_SCHEME.len() + rest.find('/').unwrap_or(rest.len())),

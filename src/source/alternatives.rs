@@ -22,7 +22,8 @@ const SCANNED_INPUTS_MIN: usize = 200;
 /// The globs of all alternatives have at most this many bytes together.
 const GLOB_BYTES_MAX: usize = 64 << 20;
 
-/// The dataset's glob with one alternative in the place of its group.
+/// The dataset's glob with one pair of braces replaced by one of its alternatives, such as
+/// `valid/*.tar` for `{train,valid}/*.tar`.
 struct Alternative {
     glob: String,
     /// The glob, without its extension if the alternatives name files. Alternatives with the same
@@ -43,7 +44,8 @@ pub(crate) fn find_unmatched(
         return Ok(None);
     };
     if !is_complete {
-        // Listing the rest would walk all of `train` to find the first file of `valid`.
+        // List each unmatched alternative separately. Continuing the scan would walk all of `train`
+        // to find the first file of `valid`.
         for Alternative { glob, key } in &alternatives {
             if !matched.contains(&**key) && narrow(source, glob).has_inputs()? {
                 matched.insert(key);
@@ -55,7 +57,8 @@ pub(crate) fn find_unmatched(
         if unmatched.len() == count_max {
             break;
         }
-        // Inserting the key leaves out the other extensions of the same alternative.
+        // The insertion succeeds only for an unmatched key, and only once, so alternatives that
+        // differ only in their extension are reported once.
         if matched.insert(key) {
             unmatched.push(glob.clone());
         }
@@ -77,7 +80,7 @@ fn each_alternative(glob: &str) -> Result<Vec<Alternative>, GlobError> {
     let mut pending = vec![Choice { glob: glob.into(), span: 0..glob.len() }];
     while let Some(Choice { glob, span }) = pending.pop() {
         let mut groups = braces::groups(&glob);
-        // A single alternative is a range of numbers, or leaves no choice.
+        // Skip groups with one alternative: a numeric range such as `{0..9}`, or a plain `{a}`.
         groups.retain(|group| span.contains(&group.span.start) && group.alternatives.len() > 1);
         for group in groups {
             bytes += group.alternatives.len() * (glob.len() - group.span.len()) + group.span.len();
@@ -142,7 +145,8 @@ impl Candidate<'_> {
         let path = entry.path.as_path();
         match &self.glob {
             None => rest.starts_with(b"/"),
-            // A directory that cannot be read has an error row of its own.
+            // An unreadable directory that may hide matches counts as a match, because its error
+            // row already reports the problem.
             Some(glob) if matches!(entry.kind, EntryKind::Failed(_)) => {
                 glob.matches(path) || glob.may_match_below(path) && rest.is_empty()
             }

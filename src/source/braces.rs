@@ -63,8 +63,8 @@ pub(crate) fn groups(glob: &str) -> Vec<Group> {
     groups
 }
 
-/// Returns whether the last name of `glob` has no wildcard other than groups, as in
-/// `*/{cats,dogs}`.
+/// Returns whether the last path component of `glob` has no wildcard other than groups in braces,
+/// as in `*/{cats,dogs}`.
 pub(crate) fn spells_out_last_name(glob: &str) -> bool {
     let mut has_wildcard = false;
     let mut depth = 0_usize;
@@ -102,8 +102,8 @@ fn marks(glob: &str) -> Vec<(usize, char)> {
     marks
 }
 
-/// Unescapes the commas before the first group of `alternative`. A comma needs no escape there, and
-/// `literal_start` would keep the backslash.
+/// Unescapes the commas before the first group of `alternative`. Outside braces a comma needs no
+/// escape, and the backslash would end up in the glob's literal prefix (`literal_start`).
 fn unescape_commas(alternative: &str) -> String {
     let end = groups(alternative).first().map_or(alternative.len(), |group| group.span.start);
     alternative[..end].replace(r"\,", ",") + &alternative[end..]

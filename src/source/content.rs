@@ -1,5 +1,5 @@
-//! Errors in the content of a shard. This module is outside `shards`, whose formats all raise these
-//! errors, because `error` depends on it too.
+//! Errors in the content of a shard. They are defined here and not in the `shards` module, because
+//! the `error` module needs them too.
 //!
 //! A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of addresses. To
 //! *keep* a column or a tar member is to copy its values to the output, with `--keep`.
@@ -14,7 +14,8 @@ const NAMES_MAX: usize = 30;
 /// An error quotes at most this many characters of a library's message.
 const DETAIL_CHARS_MAX: usize = 200;
 
-/// What is wrong with the content of a shard. Each message can follow the shard's name.
+/// What is wrong with the content of a shard (a tar archive, a Parquet file or a text list). Each
+/// message is worded to be printed after the shard's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ContentError {
     /// The first header of an archive is invalid.
@@ -122,7 +123,8 @@ pub enum ContentError {
     OtherType(#[from] TypeConflict),
 }
 
-/// What is wrong with a record of a text list. Each message can follow the number of its line.
+/// What is wrong with a record of a text list. Each message completes a sentence that starts with
+/// "line N".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum LineError {
     /// The record has more or fewer fields than the first record.
@@ -167,8 +169,8 @@ pub enum LineError {
     /// With this line, a value of a column of `--keep` would be too large for a table.
     #[error("cannot be kept, because {0}")]
     KeptColumnTooLarge(TypeConflict),
-    /// The record's values for `--keep` have more than this many bytes, for all its addresses
-    /// together.
+    /// The record's values for `--keep` exceed this many bytes, when counted once for each image
+    /// address in the record.
     #[error("has more than {0} bytes of kept values: keep less")]
     KeptTooLarge(usize),
     /// The record's array of addresses is longer than this.

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | more than 100 images | images. The listing stops there |
 //! | no images | shards |
-//! | tar files, and the job keeps columns | shards if the images are as few as below, or else it is refused |
+//! | tar files, and the job keeps columns | the last two rows decide |
 //! | shards that do not [outweigh](Source::shards_outweigh) its images | images |
 //! | up to 10 images, or no more images than shards | shards |
 //! | anything else | it is refused, because either could be meant |
@@ -43,7 +43,8 @@ use crate::store::{Entry, EntryKind, Skip};
 const COUNTED_IMAGES_MAX: usize = 100;
 /// A directory with up to this many loose images can be read as shards, however few shards it has.
 const STRAY_IMAGES_MAX: usize = 10;
-/// Beside more images than this, a single shard is a backup or a description of them.
+/// In a directory with more images than this, a single shard is assumed to be a backup or a
+/// description of the images, and not the dataset.
 const IMAGES_BESIDE_ONE_SHARD_MAX: usize = 2;
 /// Shards are preferred to loose images only if they have more than this many inputs per image.
 const INPUTS_PER_IMAGE_MIN: u64 = 2;
@@ -128,7 +129,8 @@ impl Source {
 
     /// Keeps the source as a dataset of images. Fails if the job selects columns.
     fn with_images(self) -> Result<Source, RootError> {
-        // In a repeated run, the column may come from an earlier dataset.
+        // In a rerun, the input column may be inherited from the table's earlier dataset, so it is
+        // no error.
         let has_column = self.selection.column.is_some() && !self.selection.is_repeated();
         if has_column || !self.selection.kept.is_empty() {
             return Err(RootError::NoColumns(self.store.path().into()));
@@ -201,7 +203,7 @@ impl Source {
         if census.has_many_images() {
             return Ok(None);
         }
-        // Images have nothing to keep, so `--keep` names the members of the archives.
+        // Image files have no columns, so `--keep` must refer to the members of the tar archives.
         if !self.selection.kept.is_empty()
             && let Some(shards) = census.shards.get(&Format::Tar)
         {
@@ -247,12 +249,13 @@ impl Source {
             sampled.inputs += inputs;
             sampled.bytes += bytes;
         }
+        // Extrapolate from the sampled bytes to the total size of the shards.
         let inputs = sampled.inputs.saturating_mul(shards.bytes) / sampled.bytes.max(1);
         Ok(shards_with_inputs >= shards_min && inputs > INPUTS_PER_IMAGE_MIN * images.len() as u64)
     }
 
-    /// Counts the inputs at the start of `shard` that are not among the files of the root, whose
-    /// images have these `names`.
+    /// Counts the inputs at the start of `shard`. Inputs that point into the dataset's directory do
+    /// not count, nor do inputs with one of the `names` of its loose images.
     fn sample(&self, shard: &FilePart, names: &BTreeSet<OsString>) -> Result<Sampled, RootError> {
         record_progress();
         let listed = list_shard(self, &first_cursor(shard), &[])?;

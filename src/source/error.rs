@@ -113,7 +113,7 @@ pub enum FileError {
         /// quotes, so that such errors form one group in a summary.
         tried: String,
     },
-    /// A URL in a list of images has a user or parameters, but no scheme.
+    /// A URL in a list of images has a user name or query parameters, but no scheme.
     #[error("the entry is a URL without a scheme: begin it with https: or http:")]
     NoScheme,
     /// An address in a list of images has an unsupported scheme.
@@ -248,7 +248,7 @@ pub enum RootError {
         reader = .1.reader(.0)
     )]
     ManagedTable(PathBuf, TableKind),
-    /// This shard does not fit the options of the job.
+    /// The shard at this path does not suit the job's options, such as the selected columns.
     #[error("cannot use {0}: {1}")]
     Selection(PathBuf, ContentError),
     /// The coordinator has sent a position in a shard that this node cannot decode.
@@ -287,6 +287,7 @@ impl RootError {
     pub(crate) fn of_directory(path: impl Into<PathBuf>, cause: Errno) -> RootError {
         let path = path.into();
         match cause {
+            // Like `openat2`, this crate reports a path that leaves the shares as `EXDEV`.
             Errno::XDEV => RootError::NotShared(path),
             Errno::IO => RootError::Unavailable { path, cause },
             _ => RootError::of_machine(&path, cause).unwrap_or(RootError::Open { path, cause }),

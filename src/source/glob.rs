@@ -7,9 +7,10 @@
 //! | `{a,b}` | one of the alternatives |
 //! | `{000..127}` | one of the numbers, as in the names of WebDataset shards |
 //!
-//! A glob with the extension of shards also selects the contents of the directories that it
-//! matches, because Spark's `table.parquet` is a directory. A glob whose last name is spelled out,
-//! such as `{cats,dogs}`, does that too, because a single directory needs no final slash either.
+//! Two kinds of glob also select the contents of the directories that they match. One ends with the
+//! extension of a shard format, because Spark's `table.parquet` is a directory. The other spells
+//! out its last name: `{cats,dogs}` selects the files in both directories, just as the plain path
+//! `cats` selects the files in one.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -47,7 +48,7 @@ pub struct Glob {
     /// A matcher for each path component before the first `**`, or before alternatives that contain
     /// a slash.
     names: Vec<GlobMatcher>,
-    /// Whether no match is deeper than `names`.
+    /// Whether no matching path has more components than `names` has matchers.
     has_fixed_depth: bool,
     /// The literal prefix of all matching paths.
     start: String,
@@ -71,6 +72,8 @@ impl Glob {
         let expanded = expand_ranges(text)?;
         let parts = Vec::from_iter(expanded.split('/').filter(|name| !matches!(*name, "" | ".")));
         let fixed = parts.iter().take_while(|name| **name != "**");
+        // Splitting alternatives such as `{a/b,c}` at their slash leaves a component that does not
+        // compile. `names` ends there, and `is_cut` is true.
         let names = Vec::from_iter(fixed.map_while(|name| compile(name).ok()));
         let has_shards = Format::of(text) != Format::Images;
         let selects_contents = has_shards || braces::spells_out_last_name(text);
@@ -105,7 +108,8 @@ impl Glob {
         self.has_shards && self.whole.is_match(path)
     }
 
-    /// Returns whether the glob spells out the dot or the underscore with which `name` begins.
+    /// Returns whether the hidden `name` matches a component of the glob that itself begins with a
+    /// dot or an underscore. A plain `*` does not count.
     pub(crate) fn asks_for_hidden(&self, name: &OsStr) -> bool {
         self.hidden_names.iter().any(|glob| glob.is_match(name))
     }

@@ -36,7 +36,7 @@ pub(crate) fn config(
         .tls_config(tls.build())
         .proxy(None)
         .http_status_as_error(false)
-        // Only the configuration chooses the endpoint.
+        // Never follow a redirect automatically, because it could lead to any other server.
         .max_redirects(0)
         .max_idle_connections(IDLE_CONNECTIONS_MAX)
         .max_idle_connections_per_host(IDLE_CONNECTIONS_MAX)
@@ -82,7 +82,7 @@ impl Proxies {
         }
     }
 
-    /// Returns the proxy for requests to `url`.
+    /// Returns the proxy for requests to `url`, or `None` for a direct connection.
     pub(crate) fn select(&self, url: &Uri) -> Result<Option<Proxy>, HttpConfigError> {
         let (variable, address) = match url.scheme_str() {
             Some("https") => ("HTTPS_PROXY", &self.https),
@@ -165,7 +165,7 @@ pub enum HttpConfigError {
     /// The bundle has no certificate.
     #[error("{0} is malformed: check it with the AWS command-line tool")]
     Malformed(PathBuf),
-    /// This variable names no HTTP or HTTPS proxy.
+    /// The value of this environment variable is not the address of an HTTP or HTTPS proxy.
     #[error("{0} is invalid: set it to a URL such as http://HOST:3128. SOCKS is not supported")]
     InvalidProxy(&'static str),
 }

@@ -42,7 +42,7 @@ pub(crate) fn load_labels(store: &Arc<dyn Store>) -> Result<Labels, RootError> {
     }
 }
 
-/// Lists the images below a directory of the user's own, as a job would.
+/// Lists the images below a local directory, as a job would.
 ///
 /// # Errors
 /// The directory is missing, unreadable or empty.
@@ -104,7 +104,8 @@ fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
     let name = entry.path.as_path();
     let kind = match (entry.kind, header) {
         (_, Some(Err(SourceError::Root(error)))) => return Err(error),
-        // Whether the object or the store is at fault shows when a task reads it.
+        // Keep the object as an input. The task that reads it will find out whether the object or
+        // the store is at fault.
         (kind, Some(Err(SourceError::File(FileError::Download(_))))) => kind,
         (_, Some(Err(SourceError::File(error)))) => classify_unreadable(name, error),
         (kind, Some(Ok(header))) if is_image_header(&header) => kind,

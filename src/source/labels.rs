@@ -18,8 +18,8 @@ use crate::store::{FileReader, Store};
 /// The table of labels in a dataset's directory, with the columns `file` and `label`.
 pub const LABELS_FILE: &str = "labels.csv";
 
-/// The number of entries that decide whether the subdirectories of a dataset are splits such as
-/// `train` and `test`, rather than classes.
+/// The number of listed files that are examined to decide whether the subdirectories of a dataset
+/// are splits such as `train` and `test`, rather than classes.
 const EXAMINED_ENTRIES: usize = 1_000;
 /// The maximum size of a CSV record. This bounds the parser's memory, which is 8 bytes per field.
 const RECORD_BYTES_MAX: u64 = 2 << 20;
@@ -104,8 +104,8 @@ fn path_key(path: &str) -> PathKey {
 }
 
 impl Labels {
-    /// Reads the [`LABELS_FILE`] in `store`. Without one, the label of a file is the subdirectory
-    /// of the root that it is below, or the next one in the layout `SPLIT/CLASS/`.
+    /// Reads the [`LABELS_FILE`] in `store`. Without one, a file's label is the directory `CLASS`
+    /// in its path, which is `CLASS/...` or `SPLIT/CLASS/...`.
     ///
     /// # Errors
     /// The file is unusable. Callers report that, and continue with [`Labels::default`].
@@ -185,7 +185,8 @@ impl Labels {
                 }
                 match rest.split_once('/') {
                     Some((class, _)) => Some(class.into()),
-                    // A training set has classes, so these are probably pictures of trains.
+                    // A file directly in `test/` is unlabelled. A training split would have class
+                    // directories, so a file directly in `train/` is probably a picture of a train.
                     None => first.eq_ignore_ascii_case("train").then(|| first.into()),
                 }
             }
@@ -236,8 +237,8 @@ impl Split {
 }
 
 /// Returns whether the first images of `store` are all in the root or in subdirectories with the
-/// names of splits. Beside `bus`, `train` is a class. A failure of the store is left to the listing
-/// of the inputs.
+/// names of splits. If there is also a directory such as `bus`, then `train` is a class. Errors are
+/// ignored here, because the listing of the inputs reports them.
 fn has_only_splits(store: Arc<dyn Store>) -> bool {
     let entries = store.list(None, None).into_iter().flatten().map_while(Result::ok);
     let paths = entries.take(EXAMINED_ENTRIES).map(|entry| entry.path);

@@ -25,10 +25,10 @@ use crate::source::Source;
 use crate::store::{Entries, Entry, EntryKind, Store};
 use crate::{missing_paths, shards, witnesses};
 
-/// The time after which the first page of the dataset's listing ends on a slow mount. No task can
-/// start before that page.
+/// The time limit for filling the first page of a listing, which matters on a slow mount. It is
+/// short, because no task can start before that page.
 const FIRST_PAGE_TIME: Duration = Duration::from_secs(1);
-/// The time after which any later page of the dataset's listing ends on a slow mount.
+/// The time limit for filling each page of a listing after the first.
 const PAGE_TIME: Duration = Duration::from_secs(3);
 
 /// A listing of a source in progress, which yields pages of labelled inputs and shards. Keeping the
@@ -53,7 +53,8 @@ impl Listing {
     pub fn new(source: Source, cursor: Cursor) -> Result<Listing, RootError> {
         let after = (!cursor.position.is_empty()).then(|| RelativePath(cursor.position.clone()));
         let source = if after.is_none() { source.detect_format()? } else { source };
-        // These requests must not use up the time of the first page.
+        // Check now whether the root (the empty path) is a Delta, Hudi or Iceberg table, so that
+        // the check does not count against the first page's time limit.
         let mut tables = TableCheck::default();
         tables.check_shard(&source, &RelativePath([].into()))?;
         let mut missing_paths = Vec::new();
@@ -98,7 +99,8 @@ impl Listing {
         // Leave room for all missing paths, because they may be added to the page at once.
         let inputs_max =
             (PAGE_INPUTS_MAX - self.missing_paths.len()).min(self.source.selection.room_after(0));
-        // The error rows of a page precede the inputs of its shards, and would use up `--limit`.
+        // With `--limit`, a page ends at its first shard. A page's error rows are ordered before
+        // the inputs of its shards, so the errors of later files could use up the limit.
         let shards_max = if self.source.selection.limit.is_some() { 1 } else { PAGE_SHARDS_MAX };
         let (mut page, files) = self.take(|page, bytes| {
             page.files.len() >= inputs_max

@@ -21,7 +21,7 @@ use crate::{Decompressors, Shares, Source, address, shards};
 const INDEXES_MAX: usize = 16;
 
 /// Reads images by their names in the output's `file` column. A tar file has no index, so it is
-/// read up to the member, once.
+/// scanned up to the wanted member, and the positions of the members are cached.
 #[derive(Default)]
 pub struct Lookup {
     indexes: SmallLru<ArchiveId, ArchiveIndex, INDEXES_MAX>,
@@ -60,6 +60,7 @@ impl Lookup {
             (Format::Parquet, Some((shard, row, element))) if selection.uploaded.is_none() => {
                 let source = open()?;
                 let file = whole_file(&source, shard)?;
+                // The image's size (`bytes`) is unknown, and is not needed to read the row.
                 source.read(&[Locator::Row { file, row, element, bytes: 0 }]).remove(0)
             }
             _ => shares.read_address(&resolve_entry(root, &selection, file)?),

@@ -26,7 +26,10 @@ const NAMED_PATHS_MAX: usize = 5;
 
 /// A missing file, or a glob without a match.
 struct MissingPath {
+    /// The path or the glob, relative to the root of the dataset.
     key: String,
+    /// Which rows of earlier jobs are kept: those at or below a literal path (`Unread`), or those
+    /// that a glob may match (`Missing`).
     kind: IdentityKind,
 }
 
@@ -48,7 +51,8 @@ pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
                 paths.extend(find_in_ranges(&source, series)?);
                 paths.extend(unmatched.iter().map(|glob| MissingPath::new("", glob)));
             }
-            // A job without any input fails by itself.
+            // `None` means that the series matches nothing. If it is the only series, the job fails
+            // for lack of inputs, and needs no error row.
             None if all_series.len() == 1 => {}
             None => paths.push(MissingPath::new("", series)),
         }

@@ -1,4 +1,5 @@
-//! What the name of a file says: whether it is an image or a shard, and whether a walk skips it.
+//! Tells from a file's name whether it is an image or a shard, and whether a directory walk skips
+//! it. A *shard* is a file that contains or lists many images, such as a tar archive.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -13,8 +14,9 @@ pub fn is_ignored_name(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b".") || NAMES.iter().any(|known| name == *known)
 }
 
-/// Returns whether Spark leaves out `name` below a table, such as `_temporary` or `_SUCCESS`, but
-/// not the partition `_x=1`. This does not apply to images: cameras write `_DSC0001.JPG`.
+/// Returns whether Spark ignores `name` in a table's directory. It ignores `_temporary` and
+/// `_SUCCESS`, but not the partition `_x=1`. This does not apply to images: cameras write
+/// `_DSC0001.JPG`.
 pub(crate) fn is_hidden_by_spark(name: &OsStr) -> bool {
     let name = name.as_encoded_bytes();
     name.starts_with(b"_") && !name.contains(&b'=')
@@ -23,7 +25,7 @@ pub(crate) fn is_hidden_by_spark(name: &OsStr) -> bool {
 /// Returns the format of a file that is found in a directory, or `None` if the name does not
 /// suggest a shard.
 pub(crate) fn shard_format(path: &Path) -> Option<Format> {
-    /// Tables with these names describe a dataset, as does `00000_stats.csv`.
+    /// The stems of files such as `labels.csv`, which describe a dataset and are not its shards.
     const DESCRIPTIONS: [&str; 6] =
         ["classes", "labels", "metadata", "statistics", "stats", "summary"];
     let name = path.file_name()?.to_string_lossy().to_lowercase();
@@ -33,7 +35,7 @@ pub(crate) fn shard_format(path: &Path) -> Option<Format> {
     let is_shard = match format {
         Format::Images | Format::Unsupported(UnsupportedFormat::UnknownContent) => false,
         Format::Tar | Format::Parquet => true,
-        // Most of these files are notes, captions or settings, unless Spark has named them.
+        // Text and JSON files are mostly notes, captions or settings, except Spark's `part-*`.
         _ if format == Format::Lines || is_json => stem.starts_with("part-"),
         _ => !DESCRIPTIONS.contains(&stem) && !stem.ends_with("_stats"),
     };

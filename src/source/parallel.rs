@@ -23,7 +23,7 @@ pub(crate) fn in_parallel<Item: Sync, Reply: Send>(
         }
         let replies = threads.into_iter().zip(items).map(|(thread, item)| match thread {
             Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-            // The process has reached its limit of threads, which must only slow it down.
+            // No thread could be spawned, so make the request on this thread instead of failing.
             Err(_) => request(item),
         });
         replies.collect()

@@ -29,8 +29,8 @@ pub(crate) fn record_progress() {
     enter(Phase::Running(Instant::now()));
 }
 
-/// Runs `work`, which has a time limit of its own and does not touch the store. However long it
-/// takes, the store does not count as stalled.
+/// Runs `work` with stall detection suspended for the calling I/O thread. `work` must have a time
+/// limit of its own, and must not access the store (the dataset's directory or bucket).
 pub(crate) fn without_stalling<T>(work: impl FnOnce() -> T) -> T {
     enter(Phase::Computing);
     // The progress of requests to another store must not start the clock again.

@@ -42,6 +42,7 @@ impl ReadAhead {
     pub fn finish(self, cursor: &Cursor) -> Option<(Listing, ListedPage)> {
         while self.cursor == *cursor && self.operation.check().is_ok() {
             match self.result.recv_timeout(POLL_PERIOD) {
+                // The loop checks the listing for stalls, so this wait must not count as one.
                 Err(RecvTimeoutError::Timeout) => record_progress(),
                 result => return result.ok()?.ok(),
             }

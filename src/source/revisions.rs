@@ -18,7 +18,8 @@ use crate::shares::Shares;
 /// Records the size and revision of each file that this `page` of a list of addresses names, so
 /// that a later run reuses a row only if its file is unchanged. May block.
 ///
-/// An entry that this node cannot examine usually becomes a task, because another node may read it.
+/// If this node cannot examine a file, its revision is unknown. The entry then usually stays an
+/// input instead of becoming an error row, because another node may be able to read it.
 pub fn revise_entries(shares: &Shares, page: &mut ListedPage) {
     let mut buckets = BTreeMap::new();
     for entry in page.files.iter_mut().filter(|file| file.identity.is_some()) {
@@ -59,8 +60,8 @@ fn set_stamp(entry: &mut ListedFile, stamp: Option<FileStamp>) {
 fn revise_file(shares: &Shares, path: &str, entry: &mut ListedFile) {
     let stamp = shares.stamp_address(path);
     record_progress();
-    // Only the temporary node that `dlc infer` starts without a cluster trusts lists. It has no
-    // other node to ask, so the error is final.
+    // `trusts_lists` identifies the temporary node that `dlc infer` starts without a cluster. There
+    // is no other node that could read the file, so the error is final.
     if let Err(SourceError::File(error)) = &stamp
         && shares.trusts_lists
     {

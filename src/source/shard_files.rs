@@ -17,7 +17,8 @@ pub(crate) fn select_shards(entries: Entries, format: Format, glob: Option<Glob>
     Box::new(entries.map(move |entry| Ok(examine(entry?, format, glob.as_ref()))))
 }
 
-/// Returns whether Spark hides a name in `path` that `glob` does not ask for.
+/// Returns whether `path` has a component that Spark would ignore, such as `_temporary`. A
+/// component does not count if `glob` matches it with an explicit leading underscore.
 pub(crate) fn is_hidden(path: &Path, glob: Option<&Glob>) -> bool {
     let is_wanted = |name: &OsStr| glob.is_some_and(|glob| glob.asks_for_hidden(name));
     path.iter().any(|name| is_hidden_by_spark(name) && !is_wanted(name))
@@ -34,7 +35,8 @@ fn examine(entry: Entry, format: Format, glob: Option<&Glob>) -> Entry {
         kind if is_shard => kind,
         EntryKind::File(_) if has_image_extension(path) => EntryKind::Skipped(Skip::StrayImage),
         EntryKind::File(_) => EntryKind::Skipped(Skip::NotAnImage),
-        // Any other failure may concern a directory with shards.
+        // An extension such as `.json` shows that the unreadable entry is a file, and it is no
+        // shard. Without one, the entry stays failed, because it may be a directory of shards.
         EntryKind::Failed(error) if has_data_extension(path) => {
             EntryKind::Skipped(Skip::Unusable(error))
         }

@@ -72,8 +72,9 @@ impl Default for Shares {
 }
 
 impl Shares {
-    /// Shares directories, S3 addresses and URLs. A directory may be missing or hang. A directory
-    /// that is a symbolic link is also shared under its real path.
+    /// Allows reading the directories, S3 addresses and URLs in `paths`. A directory may be missing
+    /// or hang. A directory that is a symbolic link is also shared under its real path. `private`
+    /// has the paths that must never be shared: the node's key file and data directory.
     ///
     /// # Errors
     /// A path or the AWS configuration is invalid, or a directory contains one of the `private`
@@ -142,7 +143,8 @@ impl Shares {
         Downloader::new(self.web.clone())
     }
 
-    /// Reads the file, object or URL that the entry of a list names. May block.
+    /// Reads the file, S3 object or URL at `address`, which comes from a list of images such as a
+    /// CSV file. May block.
     ///
     /// # Errors
     /// The address is not shared, or cannot be read.
@@ -152,13 +154,14 @@ impl Shares {
             return Ok(web.and_then(|web| web.download(address)).map_err(FileError::Web)?);
         }
         let (store, path) = self.locate(address)?;
-        // The size of an object is not known beforehand, so no memory is reserved for it.
+        // An S3 object has a lower limit, because its size is not known beforehand, so no memory is
+        // reserved for it.
         let bytes_max = if store.is_remote() { FILE_BYTES_MAX } else { UNCONVERTED_BYTES_MAX };
         store.read_whole(&path, bytes_max).map_err(|error| name_if_missing(address, error))
     }
 
-    /// Returns the size and revision of the file or the object that the entry of a list names. May
-    /// block.
+    /// Returns the size and revision of the file or S3 object at `address`, which comes from a list
+    /// of images. May block.
     pub(crate) fn stamp_address(&self, address: &str) -> Result<FileStamp, SourceError> {
         let (store, path) = self.locate(address)?;
         store.stamp(&path).map_err(|error| name_if_missing(address, error))
@@ -182,7 +185,8 @@ impl Shares {
         Ok((store, RelativePath(path.strip_prefix('/').unwrap_or(".").as_bytes().into())))
     }
 
-    /// Opens the file system or the bucket of `address`, and returns it with its root.
+    /// Opens the whole file system or bucket that contains `address`, regardless of `--share`. Also
+    /// returns the prefix that was opened: `/` or `s3://BUCKET`.
     fn top_store<'a>(&self, address: &'a str) -> Result<(Arc<dyn Store>, &'a str), SourceError> {
         let Some(rest) = address.strip_prefix(S3_SCHEME) else {
             return Ok((Arc::new(Root::local(Path::new("/"))?), "/"));
@@ -240,8 +244,8 @@ impl Shares {
         Ok(Arc::new(Root::shared(&everything, Path::new(root))?))
     }
 
-    /// Returns the innermost location of `--share` that `root` starts with, which may be a mount of
-    /// its own.
+    /// Returns the innermost location of `--share` that contains `root`. The innermost one is
+    /// chosen because it may be a separate mount, which needs its own I/O threads.
     fn containing(&self, root: &str) -> Result<&Share, RootError> {
         let candidates = self.all.iter().filter(|share| is_below(root, &share.path));
         let innermost = candidates.max_by_key(|share| share.path.len());
@@ -307,7 +311,8 @@ fn normalize(path: &Path) -> Result<String, ShareError> {
     normalized.ok_or_else(|| ShareError::InvalidPath(path.into()))
 }
 
-/// Returns where `path` leads, and where it is itself if it is a symbolic link.
+/// Returns the real location of `path` itself, and that of its target. The two differ only if
+/// `path` is a symbolic link.
 fn locations(path: &Path) -> [PathBuf; 2] {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
     let link = path.parent().zip(path.file_name()).map(|(parent, name)| resolve(parent).join(name));
@@ -330,7 +335,7 @@ fn resolve_in_time(shares: &[String]) -> Vec<(PathBuf, PathBuf, bool)> {
     let (sender, resolved) = mpsc::sync_channel(shares.len());
     for share in shares.iter().map(PathBuf::from) {
         let sender = sender.clone();
-        // Without a thread, the share is treated like one that hangs.
+        // If the thread cannot start, the share is treated like one that hangs.
         let _ = std::thread::Builder::new().name("share".into()).spawn(move || {
             let real = resolve(&share);
             let is_directory = share.is_dir();

@@ -47,7 +47,7 @@ impl Source {
         root: &str,
         selection: Arc<Selection>,
     ) -> Result<Source, RootError> {
-        // Links to text lists must stay within the shares, even on the temporary node of
+        // Symbolic links to text lists must stay within the shares, even on the temporary node of
         // `dlc infer`: any file can pass for a text list, and its lines would then appear in the
         // rows.
         let store = if selection.format().is_text_list() {

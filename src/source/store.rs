@@ -1,4 +1,5 @@
-//! Storage apart from any format: a store lists files, and reads ranges of their bytes.
+//! Access to a directory or a bucket, independent of the dataset's format: a store lists files, and
+//! reads ranges of their bytes.
 //!
 //! A file's *stamp* is its size and revision (from its modification time or ETag). Reads compare
 //! stamps to detect that a file has changed since it was listed.
@@ -15,7 +16,8 @@ use dlc_protocol::omissions::Skipped;
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
 
-/// A [`FileReader`] reads as many bytes at once as it has read before, within these limits.
+/// A [`FileReader`] starts with reads of this size in bytes, and doubles them up to
+/// `PART_BYTES_MAX`.
 const PART_BYTES_MIN: u64 = 256 << 10;
 const PART_BYTES_MAX: u64 = 8 << 20;
 /// [`Store::peek`] asks for this many names.
@@ -33,7 +35,7 @@ pub trait Store: Send + Sync {
         None
     }
 
-    /// Returns whether each access is a request, which takes long and may be charged for.
+    /// Returns whether each access is a network request, which takes long and may be charged for.
     fn is_remote(&self) -> bool;
 
     /// Checks that the root is still the one that was opened, and is readable and has entries.
@@ -63,7 +65,8 @@ pub trait Store: Send + Sync {
     /// The file is missing or is not a regular file, or the root has failed.
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError>;
 
-    /// Returns the current sizes and revisions of many files, as far as they can be examined.
+    /// Returns the current sizes and revisions of many files. Files whose metadata cannot be read
+    /// are left out.
     fn stamp_all(&self, files: &[RelativePath]) -> Stamps {
         let found = files.iter().filter_map(|file| Some((file.clone(), self.stamp(file).ok()?)));
         Stamps { found: found.collect(), outage: None }

@@ -28,7 +28,8 @@ impl TableKind {
         }
     }
 
-    /// Returns whether a [`TableKind::log_directory`] that contains `files` is really a log.
+    /// Returns whether a [`TableKind::log_directory`] that contains `files` is really a transaction
+    /// log. Only Iceberg's needs a check, because `metadata` is a common name for a directory.
     pub(crate) fn is_log(self, files: &[String]) -> bool {
         self != TableKind::Iceberg || files.iter().any(|name| is_iceberg_metadata(name))
     }

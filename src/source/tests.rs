@@ -1,4 +1,5 @@
-//! Walks, labels, confinement and witnesses, on real directories.
+//! Tests on real directories: listing, labels, confinement to the shared directories, and witnesses
+//! (the sample files by which nodes check that they see the same directory).
 
 mod selection;
 
@@ -18,7 +19,7 @@ use super::*;
 
 const PNG: &[u8] = b"\x89PNG\r\n\x1a\n";
 
-/// A directory of which `share` and `second` are shared.
+/// A temporary directory whose subdirectories `share` and `second` are readable, as with `--share`.
 struct Tree(TempDir);
 
 impl Tree {

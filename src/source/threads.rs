@@ -1,4 +1,4 @@
-//! Threads for accesses that may never return.
+//! Thread pools for file system calls and bucket requests that may never return.
 //!
 //! A system call on a network mount cannot be interrupted, so its caller waits elsewhere, and gives
 //! up on an operation that has been *silent* for some time. The functions of this crate record
@@ -116,8 +116,9 @@ impl IoThreads {
         self.0.limits.threads_max()
     }
 
-    /// Returns how many small reads one operation should make. Waking a thread costs more than a
-    /// small file does, but less than the latency of an object.
+    /// Returns how many small reads one operation should make. Waking a thread takes longer than
+    /// reading a small file, so files are batched. Requests to a bucket are slower than either, so
+    /// they are not.
     pub fn reads_per_operation(&self) -> usize {
         self.0.limits.reads_per_operation
     }

@@ -2,9 +2,10 @@
 //! its files, the *witnesses*. Device and inode numbers differ between machines, and so may the S3
 //! endpoints.
 //!
-//! A witness that is missing proves nothing, so it keeps no node from reading inputs. But a node
-//! with another directory would list other files, and a node with other contents under the same
-//! names, sizes and times would compute wrong rows. No failed read would show either.
+//! A missing witness may just have been deleted, so the node may still read inputs. The witnesses
+//! detect two faults that cause no read error: a node with a different directory would list the
+//! wrong files, and a node with different contents under the same names, sizes and times would
+//! compute wrong rows.
 //!
 //! A file's *stamp* is its size and its revision, which comes from its modification time or ETag. A
 //! *repeated run* is a job whose output table (`--out DIR/`) has rows of an earlier job. It assumes
@@ -34,7 +35,8 @@ const FINGERPRINT_ENTRIES: usize = 200;
 /// As for [`Source::detect_format`].
 pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     let source = &source.clone().detect_format()?;
-    // A long response could be stuck behind the downloads of the nodes that have already started.
+    // A bucket gets only one short listing request, because a long response could be stuck behind
+    // the downloads of the nodes that have already started.
     let count = if source.store().is_remote() { FIRST_KEYS } else { FINGERPRINT_ENTRIES };
     let inputs = source
         .entries(None)?
@@ -80,8 +82,8 @@ fn first_witness(source: &Source, files: &[FilePart]) -> Option<Witness> {
 /// Files may have changed since they were listed, so one match is enough for [`Access::Ready`].
 ///
 /// # Errors
-/// A file has the same size and time and another content, so that sizes and times do not identify
-/// the files on this node.
+/// A witness has the expected size and time, but a different content. Sizes and times then do not
+/// identify the files on this node.
 pub fn verify(root: &dyn Store, witnesses: &[Witness]) -> Result<Access, RootError> {
     let mut has_match = false;
     let mut mismatch = None;

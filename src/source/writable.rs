@@ -29,7 +29,8 @@ pub struct Writable {
 }
 
 impl Writable {
-    /// Permits writes below directories and S3 addresses. A directory may be missing or hang.
+    /// Permits writes below the directories and S3 addresses in `paths`. A directory may be
+    /// missing, or on a hung mount. None may contain a `private` path, such as the node's key file.
     ///
     /// # Errors
     /// As for [`Shares::new`](crate::Shares::new).
@@ -69,8 +70,8 @@ impl Writable {
         paths.filter_map(|path| read(&path).map(|manifest| (path, manifest))).collect()
     }
 
-    /// Returns the storage of the output table at `root`. Nothing outside it can be changed through
-    /// it. Does not block.
+    /// Returns a storage handle that can change only the files of the output table at `root`. Does
+    /// not block.
     ///
     /// # Errors
     /// `root` is not normalized, or is not below a writable path.

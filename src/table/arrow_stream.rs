@@ -11,8 +11,9 @@ use crate::arrow::fields::Typing;
 use crate::cells::Cells;
 use crate::schema::Schema;
 
-/// Returns a whole stream with one batch. It has the columns of a Parquet table, except for `file`.
-/// `schema` must have no columns that `--keep` copies from the dataset.
+/// Encodes `outcomes` as a complete Arrow IPC stream with one record batch. It has the columns of a
+/// job's Parquet output, except for `file`. An embedding whose length differs from that in `schema`
+/// becomes an error row. `schema` must have no columns that `--keep` copies from the dataset.
 ///
 /// # Errors
 /// A row does not have this schema.
@@ -30,6 +31,7 @@ pub fn arrow_stream(schema: &Schema, outcomes: &[Outcome]) -> Result<Vec<u8>, Ar
         }
     }
     let fields = Typing::Declared.fields(schema);
+    // The first field is `file`.
     let columns = schema.fields().zip(&fields).skip(1).map(|(field, declared)| {
         let values = Vec::from_iter(rows.iter().map(|cells| cells.arrow_value(field)));
         arrays::build(declared.data_type(), &Vec::from_iter(&values)).map(make_array)

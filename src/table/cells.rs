@@ -23,7 +23,8 @@ pub(crate) enum Cell<'a> {
     Kept(&'a KeptType, &'a Value),
 }
 
-/// One decoded row.
+/// One decoded row: the input's name, the model's results (`record`) or the error, and the values
+/// that `--keep` copies from the dataset (`kept`).
 pub(crate) struct Cells<'a> {
     file: &'a str,
     record: Record,

@@ -13,8 +13,8 @@ use crate::record::Value;
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 const DAY_NANOSECONDS: i128 = 86_400_000_000_000;
 
-/// Converts a value that was copied from the dataset to JSON. Returns `None` if `kind` does not
-/// hold `value`.
+/// Converts a value that was copied from the dataset to JSON. Returns `None` if `value` does not
+/// fit the type `kind`.
 pub(crate) fn to_json(kind: &KeptType, value: &Value) -> Option<Json> {
     Some(match (kind, value) {
         (_, Value::Null) => Json::Null,

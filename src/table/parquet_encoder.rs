@@ -42,6 +42,8 @@ pub(crate) struct ParquetEncoder {
     writer: Option<ArrowWriter<Vec<u8>>>,
     /// Extra bytes to write after the file's four magic bytes. Parquet readers skip them.
     pub(crate) preamble: Vec<u8>,
+    /// The schema with the types that Parquet stores, without the richer Arrow types of the
+    /// metadata.
     plain: SchemaRef,
     metadata: Vec<(&'static str, String)>,
     /// The rows that the Parquet writer does not have yet.
@@ -184,7 +186,8 @@ fn properties(schema: &SchemaDescriptor) -> WriterProperties {
     for leaf in schema.columns().iter().filter(|leaf| leaf.physical_type() == PhysicalType::FLOAT) {
         let path = leaf.path().clone();
         builder = match leaf.max_rep_level() {
-            // Scalars rarely repeat, and nobody filters by the elements of a list.
+            // Level 0 is a float outside any list. Such values rarely repeat, so a dictionary is
+            // useless. Floats in lists need no statistics, because nobody filters by them.
             0 => builder.set_column_dictionary_enabled(path, false),
             _ => builder.set_column_statistics_enabled(path, EnabledStatistics::None),
         };

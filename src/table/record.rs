@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 
 /// The value of one column in one row.
 ///
-/// A kept value (a value copied from the dataset) stays valid when the type of its column widens:
-/// integers and dates (in days) are `Integer`, floats are `Double`, structs are `Fields`, and a map
-/// is a `List` of `Struct`.
+/// A value that `--keep` copies from the dataset uses a general variant, so that it stays valid if
+/// another shard widens the type of its column: integers and dates (in days) are `Integer`, floats
+/// are `Double`, structs are `Fields`, and a map is a `List` of `Struct`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Value {
-    /// No value. Only values that `--keep` copies from the dataset and optional fields have it
-    /// inside a list or a struct.
+    /// A null. Inside a list or a struct, it occurs only in optional fields and in values that
+    /// `--keep` copies from the dataset.
     Null,
     /// A [`ColumnType::Text`](crate::ColumnType::Text).
     Text(String),
@@ -106,7 +106,8 @@ impl Value {
         }
     }
 
-    /// Returns an integer or a decimal with exactly `scale` digits after the point.
+    /// Formats an integer or a decimal with exactly `scale` digits after the point. Returns `None`
+    /// if that would drop digits.
     pub(crate) fn to_decimal(&self, scale: u8) -> Option<String> {
         let scale = usize::from(scale);
         let text = self.to_text()?;

@@ -32,7 +32,8 @@ pub enum ColumnType {
     /// The bytes of a PNG file, outside of any list. A table has them as Hugging Face stores an
     /// image: a struct of `bytes` and a null `path`.
     Png,
-    /// A field of a struct that has this type, or is null. Any whole column can be null.
+    /// A field of a struct that has this type, or is null. A top-level column can be null without
+    /// this wrapper.
     Optional(Box<ColumnType>),
 }
 
@@ -79,8 +80,8 @@ impl Column {
         Column { name: name.into(), position, kind, ranks: None, is_exact: false }
     }
 
-    /// Iterates over the CSV columns of a top-k ranking, after its best entry: the rank from 0, and
-    /// a field's index and name.
+    /// Iterates over the CSV columns of a top-k ranking, after its best entry: each item has the
+    /// zero-based rank, and a field's index and name.
     pub(crate) fn lower_ranks(&self) -> impl Iterator<Item = (usize, usize, &str)> {
         (1..self.ranks.unwrap_or(0)).flat_map(|rank| {
             let fields = self.rank_fields().unwrap_or_default().iter().enumerate();
@@ -180,6 +181,8 @@ impl Schema {
         self.fields().flat_map(names).collect()
     }
 
+    /// Iterates over all columns in table order: `file`, the scalar results, `error`, the other
+    /// results, and the columns that are copied from the dataset.
     pub(crate) fn fields(&self) -> impl Iterator<Item = Field<'_>> {
         let columns = |are_scalar| {
             let columns = self.columns.iter();

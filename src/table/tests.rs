@@ -13,7 +13,8 @@ use super::*;
 
 const FORMATS: [TableFormat; 3] = [TableFormat::Csv, TableFormat::JsonLines, TableFormat::Parquet];
 
-/// The columns of a classifier, with two ranks. The last one is its embedding.
+/// Returns a schema with the first `columns` of a classifier's four columns: `label`, `confidence`,
+/// `top` (the two best classes) and `embedding`.
 pub(crate) fn classifier(columns: usize) -> Schema {
     let rank = [("label", ColumnType::Text), ("confidence", ColumnType::Float)];
     let top = Column::new("top", 2, ColumnType::list(ColumnType::fields(rank)));

@@ -51,7 +51,8 @@ fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
 }
 
 /// Formats a value that was copied from the dataset as a CSV field. Lists, structs and maps are
-/// JSON. Text is never escaped as a formula, because joins depend on it.
+/// JSON. Text that looks like a spreadsheet formula is not escaped, because joins with the dataset
+/// need the exact value.
 fn kept_csv_field<'a>(kind: &KeptType, value: &'a Value) -> Cow<'a, [u8]> {
     if matches!(value, Value::Null | Value::Double(_)) {
         return csv_field(Some(value));

@@ -28,7 +28,8 @@ pub(super) trait Module: Send {
     /// each operator, but their activations should fit in the CPU cache.
     fn batch_size_max(&self) -> usize;
 
-    /// Returns how many threads are worth waking for this many images.
+    /// Returns the most threads that still speed up a batch of this many images. By default, there
+    /// is no limit.
     fn useful_threads(&self, _images: usize) -> usize {
         usize::MAX
     }

@@ -87,6 +87,7 @@ impl ResNet50 {
                 inputs = width * EXPANSION;
             }
         }
+        // -1 accepts any number of classes.
         let head = Layer::load(weights, "fc", &[-1, inputs])?;
         Ok(ResNet50 { stem, blocks, head })
     }
@@ -100,6 +101,7 @@ impl Module for ResNet50 {
         for block in &self.blocks {
             activations = block.forward(activations)?;
         }
+        // Global average pooling over the height and the width.
         activations.f_mean_dim([2, 3].as_slice(), false, None)
     }
 

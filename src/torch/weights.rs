@@ -82,6 +82,7 @@ impl<'a> Weights<'a> {
 
     /// Converts a tensor to the target data type and device.
     pub(super) fn to_device(&self, tensor: &Tensor) -> Result<Tensor, BackendError> {
+        // The two flags are PyTorch's `non_blocking` and `copy`.
         let moved = tensor.f_to_dtype_layout(self.target, false, false);
         moved.map_err(torch_error)
     }

@@ -50,7 +50,7 @@ pub fn dial(
 ) -> Result<Channel, WireError> {
     let started = Instant::now();
     let stream = connect(addr, connect_timeout)?;
-    // Not `addr`: a connection to 0.0.0.0 arrives at 127.0.0.1.
+    // Use the actual peer address, because a connection to 0.0.0.0 arrives at 127.0.0.1.
     let to = canonical(stream.peer_addr()?);
     let remaining = connect_timeout.saturating_sub(started.elapsed());
     handshake(stream, to, purpose, keyring, remaining, timeout)

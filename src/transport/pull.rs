@@ -64,8 +64,8 @@ pub trait PullSink {
     /// The error of a failed write.
     type Error;
 
-    /// Starts an empty blob of `bytes` bytes. Called again if its download restarts at another
-    /// replica.
+    /// Starts a blob that will have `bytes` bytes. If its download restarts at another replica,
+    /// this is called again, and must discard the data so far.
     ///
     /// # Errors
     ///
@@ -198,7 +198,8 @@ impl Puller {
                     Received::Intact => Ok(()),
                     Received::Refused(reason) => Err(PullError::Refused(reason)),
                     Received::Corrupt => {
-                        // The node will not reply again until it has verified the whole replica.
+                        // `receive` has asked the node to verify its replica. That would delay any
+                        // later request on this connection, so it is not reused.
                         is_usable = false;
                         Err(PullError::Corrupt)
                     }

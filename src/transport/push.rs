@@ -106,8 +106,8 @@ impl Push {
         })
     }
 
-    /// Records the reply of the target at position `hop` in the current chain. Returns its index,
-    /// or `None` if it is unknown or has already replied.
+    /// Records the reply of the target at position `hop` in the current chain. Returns that
+    /// target's index in `Targets::addresses`, or `None` if it is unknown or has already replied.
     pub fn handle_reply(&mut self, hop: usize, has_stored: bool) -> Option<usize> {
         let index = if failpoints::is_active(Failpoint::ChainRepliesByArrival) {
             self.pending.first()?.0

@@ -158,7 +158,7 @@ pub fn host_name() -> NodeId {
         if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' }
     };
     let name = system.nodename().to_string_lossy();
-    // Leave room for a numeric suffix.
+    // A node name has at most 63 characters. Leave room for a numeric suffix.
     let name: String = name.chars().take(60).map(sanitize).collect();
     NodeId::new(&name).unwrap_or_else(|_| NodeId::new("node").expect("a valid name"))
 }

@@ -111,7 +111,7 @@ fn run(python: &Path, component: Component) -> io::Result<Result<Fetch, FetchErr
     let (messages, stderr) = io::pipe()?;
     let (output, stdout) = io::pipe()?;
     let mut command = Command::new(python);
-    // Python would prefer a package `dlc` in the working directory.
+    // Run in `/`, because a package `dlc` in the working directory would shadow the installed one.
     command.args(["-m", "dlc.fetch", component.name()]).current_dir("/");
     let _child = TiedChild::spawn(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))?;
     // Close this process's write ends of the pipes, so that reading ends when the child exits.

@@ -81,13 +81,15 @@ impl Drop for FileLock {
 #[derive(Debug)]
 struct Lease {
     path: PathBuf,
-    /// The inode of the lease file. The renewal thread keeps the file open, so it is not reused.
+    /// The inode number of the lease file. The renewal thread keeps the file open, so no other file
+    /// can get this number.
     inode: u64,
     /// The stop signal of the renewal thread, which exits when this sender is dropped.
     _renewal: Sender<()>,
 }
 
 impl Lease {
+    /// Acquires the lease file `path`. Returns `None` if another holder's lease has not expired.
     fn try_new(path: PathBuf) -> io::Result<Option<Lease>> {
         let renewed = path.metadata().and_then(|metadata| metadata.modified());
         match renewed.map(|time| time.elapsed()) {

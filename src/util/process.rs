@@ -10,7 +10,7 @@ use rustix::process::{self, Pid, Signal};
 use crate::signals;
 
 /// A child in its own process group. Dropping it kills the group, and the kernel kills the child
-/// when the thread that has started it ends, as it does on `kill -9`.
+/// when the thread that has started it ends, even if the parent dies of `kill -9`.
 pub struct TiedChild(Child);
 
 impl TiedChild {
@@ -22,6 +22,7 @@ impl TiedChild {
     pub fn spawn(command: &mut Command) -> io::Result<TiedChild> {
         let parent = process::getpid();
         let tie = move || {
+            // The child inherits the signal mask, which may block SIGINT, SIGTERM and SIGHUP.
             signals::change_mask(libc::SIG_UNBLOCK);
             process::set_parent_process_death_signal(Some(Signal::KILL))?;
             // The parent may have died before that call.

@@ -24,7 +24,8 @@ static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 ///
 /// Fails if a handler cannot be installed or its thread cannot be spawned.
 pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::Result<()> {
-    // A process inherits the mask of the thread that has started it.
+    // The signals may be blocked, because a process inherits the signal mask of the thread that has
+    // started it. The handler threads that start below must have them unblocked.
     change_mask(libc::SIG_UNBLOCK);
     let handle = Arc::new(handle);
     let on_interrupt = handle.clone();

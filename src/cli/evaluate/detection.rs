@@ -35,6 +35,7 @@ pub(super) fn compare(
     if let Some(target) = report {
         target.write(&report::render_comparison(job, summary, &comparison, &warnings))?;
     }
+    // The warnings are part of the text, but not of the JSON, so print them separately.
     if caller.wants_json {
         warnings.iter().for_each(|warning| notice(warning));
     }

@@ -202,9 +202,9 @@ fn read_list(path: &str, selection: &Selection) -> Result<Dataset, LocalDatasetE
     let _watch = progress::watch(path.as_ref());
     let list = read_limited(path, File::open(path), selection)?;
     let (directory, name) = split(path);
-    // A link in a stranger's dataset may lead to any of the user's files, and any text passes for a
-    // list. The cache of Hugging Face consists of links, so a Parquet file may be anywhere. `PAR1`
-    // is Parquet's magic number.
+    // Refuse a symbolic link that leaves its directory: in a stranger's dataset it may lead to any
+    // of the user's files, and any text would be uploaded as a list. Parquet files (magic number
+    // `PAR1`) are exempt, because the cache of Hugging Face consists of such links.
     let target = std::fs::canonicalize(path)
         .map_err(|cause| LocalDatasetError::ReadList(path.into(), cause))?;
     let is_parquet = selection.format() == Format::Parquet && list.starts_with(b"PAR1");
@@ -259,6 +259,8 @@ fn read_entries(file: impl Read, selection: &Selection) -> io::Result<Vec<u8>> {
     Ok(list)
 }
 
+/// Returns a dataset whose `list` will be uploaded with the job, and which is named like the file
+/// `name` in `directory`.
 fn uploaded(
     directory: &str,
     name: Option<&str>,
@@ -319,6 +321,7 @@ pub(super) fn split(dataset: &str) -> (String, Option<String>) {
     let (directory, glob) = match rest {
         "" => (literal.into(), None),
         name if path.is_file() && Format::of(name) != Format::Images => {
+            // Without a glob, `join_glob` escapes the wildcard characters in `name`.
             (literal.into(), Some(join_glob(name, None).trim_end_matches('/').into()))
         }
         name if path.is_file() && has_image_extension(path) => {

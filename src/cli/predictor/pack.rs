@@ -41,7 +41,7 @@ enum NotImported {
 
 impl PackArguments {
     /// Writes the model file for a `dlc.Predictor` from local files or Hugging Face, without a
-    /// node. Returns `None` if only a node can resolve one of their names.
+    /// node. Returns `None` if only a node can resolve the name of one of the models.
     pub fn pack_imported(&self) -> Option<Result<CommandOutput, CommandError>> {
         let names = self.options.models(&self.model);
         let found = names.find(&self.options.request(), |name, _, request| {
@@ -83,6 +83,7 @@ impl PackArguments {
         command_output(format!("wrote {}", self.file.display()), json)
     }
 
+    /// Creates the package file, and returns its BLAKE3 digest in hexadecimal.
     fn write(&self, package: &Package) -> Result<String, PredictorError> {
         package.write(&mut File::create_new(&self.file)?)?;
         let mut hasher = blake3::Hasher::new();

@@ -2,14 +2,14 @@
 //! socket that is its standard input.
 //!
 //! The parent sends a [`Package`] with the model, and then requests. A *frame* is a byte string
-//! with a length prefix. A request is a frame with one letter per image, and a frame for each of
-//! those. The response is one frame with an Arrow stream.
+//! with a length prefix. A request is a frame with one letter per image, followed by one frame per
+//! image, whose content depends on its letter. The response is one frame with an Arrow stream.
 //!
 //! | letter | its frame |
 //! |---|---|
 //! | `b` | an encoded image |
 //! | `p` | the absolute path of an image |
-//! | `e` | the text of its error row |
+//! | `e` | the error message for an image that the parent could not supply |
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader};
@@ -94,6 +94,7 @@ fn serve(device: Device) -> Result<(), PredictorError> {
     Ok(())
 }
 
+/// Waits for the next request. Returns `false` if the socket is closed, fails or times out.
 fn has_request(input: &mut BufReader<&UnixStream>) -> bool {
     loop {
         match input.fill_buf() {

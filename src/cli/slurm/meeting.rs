@@ -121,8 +121,8 @@ impl Meeting {
             Err(error) => Err(self.error(error)),
             Ok(()) => {
                 self.remove_stale_meetings();
-                // Creating the file also succeeds if another leader has run the whole command and
-                // cleaned up since this task read the state.
+                // The claim may be too late: since this task read the state, another leader may
+                // have run the whole command and removed its own file.
                 Ok(self.state()? != State::Ended)
             }
         }

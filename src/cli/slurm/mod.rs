@@ -6,7 +6,8 @@
 //!
 //! Each other task, a *worker*, holds an idle TCP connection to the leader, its *lifeline*, which
 //! breaks when the leader exits for any reason. If the command is unfinished then, a worker takes
-//! over and runs it again. The rows so far survive only with `--out DIR/`.
+//! over and runs it again. Successive leaders have rising numbers, called *terms*. The rows so far
+//! survive only with `--out DIR/`.
 
 mod meeting;
 
@@ -91,6 +92,7 @@ impl SlurmError {
 #[derive(Clone, Debug)]
 pub struct Task {
     job: u64,
+    /// How often Slurm has restarted or requeued the job.
     restarts: u32,
     /// Identifies the step, the working directory and the arguments.
     command: Digest,
@@ -206,7 +208,8 @@ impl Task {
             return Ok(None);
         }
         *LED_MEETING.lock() = Some(meeting.clone());
-        // The kernel accepts the lifelines, and nothing is ever sent on them.
+        // No call of `accept` is needed: the kernel completes the connections in the listen
+        // backlog, and nothing is ever sent on them.
         let leadership = Leadership { _lifelines: lifelines };
         let Task { rank, count, .. } = self;
         terminal::notice(&match term {

@@ -36,7 +36,8 @@ pub(super) struct Health {
 }
 
 impl Health {
-    /// Assesses the cluster's health. `events` are the lines of the node's event log, oldest first.
+    /// Assesses the cluster's health. `missing_voters` are the Raft voters that are not live
+    /// members. `events` are the lines of the node's event log, oldest first.
     pub(super) fn new(
         members: &[MemberInfo],
         missing_voters: &[NodeId],

@@ -41,6 +41,7 @@ pub struct LocalDataset {
 pub(super) struct LocalFile {
     /// The file's name in SDFS.
     pub(super) name: FileName,
+    /// The file's ground-truth label, if it has one.
     pub(super) truth: Option<String>,
 }
 

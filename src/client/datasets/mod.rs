@@ -32,7 +32,8 @@ pub fn list(client: &mut Client) -> Result<Vec<DatasetInfo>, ClientError> {
 /// Deletes a dataset and its SDFS files atomically, and returns the number of its files.
 ///
 /// # Errors
-/// Nothing matches, a pattern matches files of a dataset, or the request fails.
+/// Nothing matches, `dataset` is a pattern that matches files which belong to an uploaded dataset,
+/// or the request fails.
 pub fn delete(client: &mut Client, dataset: &FileName) -> Result<u64, ClientError> {
     ask!(client.change(DatasetCommand::Delete(dataset.clone())), Reply::Deleted)
 }

@@ -67,6 +67,7 @@ pub struct TemporaryDataset {
     source: Source,
     files: Vec<ListedFile>,
     bytes: u64,
+    /// The number of files that the dataset's table of labels names.
     labelled_files: u64,
     skipped: Skipped,
 }
@@ -175,7 +176,7 @@ impl TemporaryDataset {
             _ => {
                 // The file is unreadable, or SDFS cannot hold its name. Store it under a substitute
                 // name, and keep its real path for the row. No relative path begins with a slash,
-                // so this name is free.
+                // so the double slash cannot collide with the name of another file.
                 let name = FileName::new(&format!("{}//{index}", self.name)).expect("a valid name");
                 NewFile { name, content, truth, original: Some(Original { key, error }) }
             }

@@ -30,7 +30,8 @@ pub struct UploadReport {
     pub skipped: usize,
     /// The number of files that are a new version of an existing name.
     pub replaced: usize,
-    /// The number of files that were deleted, because only earlier uploads had them.
+    /// The number of files that were deleted, because they belonged only to earlier uploads of this
+    /// dataset.
     pub deleted: usize,
 }
 
@@ -58,6 +59,7 @@ pub fn upload(
         Ok(NewFile { name: file.name.clone(), content, truth: file.truth.clone(), original: None })
     };
     let mut report = append(client, &upload, dataset.files.iter().map(open), &stored, bar)?;
+    // This count includes the files that `labels.csv` lists, but that the directory lacks.
     let labelled_files = dataset.labelled_count() as u64 + dataset.absent_files;
     let total = dataset.files.len();
     let commit =
@@ -70,6 +72,7 @@ pub fn upload(
 pub(super) struct NewFile {
     pub(super) name: FileName,
     pub(super) content: Content,
+    /// The image's true label, if the dataset has one for it.
     pub(super) truth: Option<String>,
     /// The real path and any read error, if this file is stored under a substitute name.
     pub(super) original: Option<Original>,
@@ -99,8 +102,8 @@ pub(super) fn append(
         offset += count;
         bar.inc(count as u64);
     }
-    // Clear the bar before the commit, which a node logs to the same terminal if this is its
-    // console.
+    // Clear the bar before the caller commits the dataset. In a node's console, the log message
+    // about the commit goes to the same terminal as the bar.
     bar.finish_and_clear();
     Ok(report)
 }

@@ -62,6 +62,7 @@ impl Merge {
         Ok(Some(row))
     }
 
+    /// Inserts `run` into `runs` under the index of its next row, or drops it if it has none left.
     fn queue(&mut self, mut run: Run) -> io::Result<()> {
         while let Some(row) = self.read(&mut run)? {
             // Skip duplicates. A running job may move a row into a part while this client reads, so

@@ -18,7 +18,8 @@ use super::POLL_PERIOD_MIN;
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, registry};
 
-/// Maximum number of nodes that are asked with which Hugging Face commits a table was computed.
+/// Maximum number of nodes to try when looking up the Hugging Face commits of the models that
+/// computed an existing output table.
 const ASKED_NODES_MAX: usize = 3;
 
 /// Returns the addresses of the members that may write to `root`, the directory or bucket prefix of
@@ -43,7 +44,7 @@ pub fn find_writers(client: &mut Client, root: &str) -> Result<Vec<SocketAddr>, 
 /// table was computed.
 ///
 /// # Errors
-/// As for [`registry::find_for`], or the models cannot be joined.
+/// As for [`registry::find_for`], or the models cannot be combined.
 pub fn find_model(
     client: &mut Client,
     models: &registry::JobModels<String>,

@@ -118,8 +118,8 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
     // missed, but rows are rarely shown twice.
     let opened = info.parts.as_ref().filter(|(_, progress)| progress.is_open);
     let parts = opened.map(|(spec, _)| Parts::list(client, job, &spec.root, None)).transpose()?;
-    // The logged rows are read before the parts in SDFS are listed, to which they may move
-    // meanwhile.
+    // Rows move from the Raft log to parts in SDFS. Read the log before `Rows::new` lists those
+    // parts, so that a row that moves in between is not missed.
     let logged = logged_rows(client, job)?;
     let holders = ask!(client.request(ReadRequest::RowHolders(job)), Reply::RowHolders)?;
     let model = ModelKey { name: info.model, digest: info.digest };

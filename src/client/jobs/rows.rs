@@ -42,7 +42,8 @@ pub struct Rows<'a> {
     pub output: OutputSpec,
     /// Where the input images of the rows are, if that is known.
     pub location: Option<FileLocation>,
-    /// The number of rows that the summary of an ended job promises.
+    /// The row count in the summary of an ended job, which is checked after the last row. `None`
+    /// for a running job, and after that check.
     pub(super) expected: Option<u64>,
     client: &'a mut Client,
     failover: Failover,
@@ -57,7 +58,7 @@ pub struct Rows<'a> {
     /// The workers of a running job that have unwritten rows in memory. They are asked before any
     /// Parquet file is read.
     holders: Vec<(SocketAddr, RowSpan)>,
-    /// The job's unread Parquet files in SDFS, by their first rows.
+    /// The job's unread Parquet files in SDFS, ordered by the input index of their first row.
     stored: BTreeSet<(RowSpan, FileName)>,
     /// The rows from the Raft log, the workers and SDFS that were read, and not returned yet.
     merge: Merge,
@@ -177,7 +178,7 @@ impl<'a> Rows<'a> {
             return Ok(());
         }
         self.holders.sort_by_key(|(_, span)| span.last);
-        // No row before this input is among the last rows.
+        // Rows with a lower input index than this cannot be among the last `count`.
         let mut wanted_from = 0;
         while let Some((addr, span)) = self.holders.pop() {
             if span.last < wanted_from {
@@ -206,7 +207,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Reads the last `count` rows within `span` from a worker. A worker that does not answer has
-    /// probably lost its rows, so they are no longer among the job's rows so far.
+    /// probably lost its rows, so they are left out without an error.
     fn read_held(&self, addr: SocketAddr, span: RowSpan, count: usize) -> Vec<Row> {
         let mut rows: Vec<Row> = Vec::new();
         let Some(mut worker) = self.client.of_member(addr, WORKER_TIMEOUT) else { return rows };
@@ -250,6 +251,8 @@ impl<'a> Rows<'a> {
         Ok(self.decoded.pop_front().map(|row| Row { index: self.returned as u32, ..row }))
     }
 
+    /// Returns the row with the lowest input index from SDFS, the workers and the Raft log. First
+    /// downloads each file that could contain that row.
     fn next_in_order(&mut self) -> Result<Option<Row>, ClientError> {
         while let Some((span, _)) = self.stored.first()
             && self.merge.next_index().is_none_or(|next| span.first <= next)

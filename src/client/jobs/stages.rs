@@ -4,7 +4,8 @@ use dlc_protocol::job::OutputSpec;
 use dlc_protocol::stages::{JobStages, NodeWork, Stage, StageTimes};
 use serde_json::{Map, Value, json};
 
-/// Returns a phrase such as "limited by decoding: the GPU was 40 % busy", once a task has finished.
+/// Returns a phrase such as "limited by decoding: the GPU was 40 % busy", or `None` if no task has
+/// finished yet.
 pub fn describe_limit(times: &StageTimes) -> Option<String> {
     let stage = match times.bottleneck()? {
         Stage::Waiting => "waiting for tasks",
@@ -21,7 +22,8 @@ pub fn describe_limit(times: &StageTimes) -> Option<String> {
 pub fn add_to_json(job: &mut Value, stages: &JobStages, output: &OutputSpec) {
     add_times(job, &stages.total);
     if !output.also.is_empty() {
-        // The first model has no single column.
+        // Each extra model fills one column. The main model comes first, and may fill several, so
+        // its `column` is null.
         let columns =
             std::iter::once(None).chain(output.also.iter().map(|extra| Some(&extra.name)));
         let mut models = Vec::new();

@@ -29,9 +29,9 @@ pub fn thumbnail(
     }
 }
 
-/// Creates a JPEG thumbnail of `file` in the local `dataset` from which a job's images were
-/// uploaded. A server must not call this function, because it reads outside the directories of
-/// `--share`.
+/// Creates a JPEG thumbnail of `file` in `dataset`, the local directory or glob from which a job's
+/// images were uploaded. Returns `None` if the file cannot be read or decoded. A server must not
+/// call this function, because it reads outside the directories of `--share`.
 pub fn local_thumbnail(dataset: &str, file: &str, side: u32) -> Option<Vec<u8>> {
     let (root, _) = split_root(dataset)?;
     let is_below = Path::new(file).components().all(|part| matches!(part, Component::Normal(_)));

@@ -48,7 +48,7 @@ pub(super) fn find_snapshot(
     let name = snapshot.repository.to_string();
     let commit = snapshot.commit();
     if commit.is_some() {
-        // The main branch may be at the same commit.
+        // A model that was published from the main branch serves too, if it has this commit.
         let origins =
             [name.clone(), snapshot.repository.at("main").to_string()].map(ModelOrigin::Hub);
         for entry in published(client)? {

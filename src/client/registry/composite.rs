@@ -21,7 +21,7 @@ use crate::{Client, ClientError, transfer};
 
 /// The models of one job. `M` is a model's name before resolution, and the model itself afterwards.
 pub struct JobModels<M> {
-    /// The model to which the options of the job belong.
+    /// The job's main model, as opposed to those of `--each-box` and `--also`.
     pub first: M,
     /// The model that runs on each box of the first model.
     pub each_box: Option<M>,
@@ -29,7 +29,8 @@ pub struct JobModels<M> {
     pub also: Vec<(String, M)>,
 }
 
-/// What is needed of each model to describe the combination of a job's models.
+/// One of the models that make up a composite model, with the size of its weights in place of the
+/// weights themselves.
 struct Member {
     manifest: Manifest,
     origin: ModelOrigin,

@@ -24,7 +24,8 @@ use crate::{Client, ClientError};
 const NAME_LENGTH_MAX: usize = 55;
 
 /// Stores a model in the cluster under a free name, or returns the identical model that is already
-/// there.
+/// there. A new commit on Hugging Face, or a model whose labels or settings files have changed,
+/// replaces its earlier version instead.
 ///
 /// `display_name` appears in messages to this user.
 ///
@@ -54,7 +55,8 @@ fn publish_under_free_name(
     let content = ModelContent::with_digest(file, weights, "onnx");
     loop {
         let models = published(client)?;
-        // A branch on the hub has one published model, which follows its commits.
+        // The cluster has one model per branch of a Hugging Face repository, so a new commit
+        // replaces the model of the earlier commit.
         let earlier_commit = match origin {
             ModelOrigin::Hub(_) => models.iter().find(|entry| entry.model.origin == origin),
             _ => None,
@@ -99,7 +101,8 @@ fn publish_under_free_name(
     }
 }
 
-/// Imports a model without labels again if a label file has since been added beside its file.
+/// If `existing` has no labels, and a label file has since been added beside its ONNX file, imports
+/// and publishes it again. Otherwise returns `existing`.
 ///
 /// # Errors
 /// As for [`publish_imported`].
@@ -113,7 +116,8 @@ pub(crate) fn refresh_labels(
         && (task.is_classifier()
             || matches!(task, OutputKind::Detection | OutputKind::Segmentation))
         && let ModelOrigin::OnnxFile(path) = origin
-        // Any other origin is a name on the hub, which a server must not download.
+        // A `path` that is not absolute names a Hugging Face repository, which a server must not
+        // download.
         && Path::new(path).is_absolute()
         && dlc_import::is_onnx_path(path)
         && let Ok(Some(model)) = dlc_import::resolve(path, &request)

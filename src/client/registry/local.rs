@@ -17,7 +17,8 @@ fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
     ask!(client.request(ConnectionRequest::LocalModels), Reply::LocalModels)
 }
 
-/// Lists the complete models in the node's model directory. Empty if the node cannot read it.
+/// Lists the models in the node's model directory that have a valid manifest and their weights. The
+/// list is empty if the node cannot read the directory.
 pub(crate) fn names(client: &mut Client) -> Vec<ModelName> {
     let models = list(client).unwrap_or_default().into_iter();
     let complete = models.filter(|model| model.problem.is_none());

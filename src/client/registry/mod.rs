@@ -52,7 +52,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 /// Number of polls after which the user is told that a model is still loading. They take at least
 /// 30 s.
 const SILENT_POLLS: usize = 1_500;
-/// ResNet-50 with the 1,000 labels of ImageNet.
+/// The name of the ResNet-50 model with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
 
 /// Lists the models that are stored in the cluster, ready for jobs.
@@ -102,6 +102,7 @@ pub fn find_pinned(
     recorded: Option<&HubCommit>,
 ) -> Result<PublishedModel, ClientError> {
     if let Some(repository) = dlc_import::hub_repository(name) {
+        // The name may have the form `REPOSITORY:FILE`.
         let without_file = name.split(':').next().unwrap_or_default();
         let recorded = recorded.filter(|recorded| recorded.repository == without_file);
         return match recorded.and_then(|recorded| Snapshot::recorded(repository, &recorded.commit))
@@ -199,6 +200,8 @@ fn published_from(
     Ok(entry)
 }
 
+/// Returns the cluster's model `name`, and publishes it from a local copy if necessary. Returns
+/// `None` if there is no such model, or if a user has removed it.
 fn find_named(
     client: &mut Client,
     name: &ModelName,

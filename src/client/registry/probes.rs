@@ -54,6 +54,7 @@ pub(super) fn find_embedding_model(
 ) -> Result<PublishedModel, ClientError> {
     let request = OutputRequest { has_embedding: true, ..OutputRequest::default() };
     let model = super::find_for(client, name, &request)?;
+    // For other tasks, the manifest shows whether the model also works with `--task embedding`.
     if !model.model.task.is_classifier() && model.model.task != OutputKind::Embedding {
         let request = OutputRequest { task: Some(OutputKind::Embedding), ..request };
         postprocess::resolve(&request, &super::read_manifest(client, &model)?)
@@ -75,7 +76,7 @@ pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientErr
 /// Stores `backbone` with a new `head` for these `labels` in the cluster, as the model `name`. Also
 /// saves the head in this user's data directory.
 ///
-/// `trained_on` tells users where the examples were.
+/// `trained_on` names the training dataset, and is only shown to users.
 ///
 /// # Errors
 /// The model fails its warm-up, or cannot be stored.

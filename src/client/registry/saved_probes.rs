@@ -122,7 +122,8 @@ pub(super) fn warn_if_different(PublishedModel { model, manifest, .. }: &Publish
 }
 
 /// Locates the weights that `probe` was trained on, and stores its backbone in the cluster if
-/// necessary.
+/// necessary. Returns `None` if the backbone's weights have changed, or if the cluster lacks the
+/// weights and the probe names no backbone.
 fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedBlob>, ClientError> {
     let matches = |weights: &LocatedBlob| Some(weights.blob.digest) == probe.weights_digest();
     if let Some(weights) = published(client)?.into_iter().map(|entry| entry.weights).find(matches) {

@@ -20,7 +20,8 @@ use indicatif::ProgressBar;
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
-/// Attempts to locate and read a file. Replicas move, so a later lookup may return other nodes.
+/// The maximum number of attempts to locate and read a file. Replicas move, so a later lookup may
+/// return other nodes.
 pub(crate) const LOCATE_ATTEMPTS_MAX: u32 = 3;
 /// Delay between attempts to locate and read a file.
 pub(crate) const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -34,7 +35,8 @@ pub enum Consistency {
     Stale,
 }
 
-/// Downloads up to `newest` versions of `name`, each to the local file that `path` returns for it.
+/// Downloads the most recent versions of `name`, at most `newest` of them, each to the local file
+/// that `path` returns for it.
 ///
 /// Returns them newest first. No file appears until all are complete. The rows of a job are read
 /// with [`jobs::results`](crate::jobs::results) instead.

@@ -110,7 +110,8 @@ impl Content {
         Ok(Digest(*hasher.finalize().as_bytes()))
     }
 
-    /// Returns the file's inode number and ctime. Unlike mtime, programs cannot set ctime.
+    /// Returns the file's inode number and ctime (seconds, nanoseconds), which reveal a change:
+    /// programs can set mtime, but not ctime. `None` for bytes in memory, or if `stat` fails.
     fn change_stamp(&self) -> Option<(u64, i64, i64)> {
         let Content::File(path, _) = self else {
             return None;
@@ -220,7 +221,8 @@ fn with_target_error(refusal: Refusal, target_error: Option<String>) -> ClientEr
 }
 
 enum Event {
-    /// The transfer is still running. Its thread learns from a failed send that the upload is over.
+    /// The transfer is still running. The event has no effect, but a failure to send it tells the
+    /// transfer thread that the upload has ended.
     Heartbeat,
     /// A node that was to store a replica failed with this error.
     TargetFailed(String),

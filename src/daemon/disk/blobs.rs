@@ -362,8 +362,8 @@ impl BlobStore {
 
     /// Handles a failed read of `path`, and returns the error to report.
     ///
-    /// After a media error the file is moved to `unreadable/` until the next start. Those files are
-    /// never deleted, because the disk failure may be transient.
+    /// After a media error the file is moved to `unreadable/` until the next start. Unlike
+    /// `corrupt/`, that directory has no size limit, because the disk failure may be transient.
     fn handle_read_error(&self, path: &Path, cause: io::Error) -> DiskError {
         let error = io_error("read", path)(cause);
         if !error.is_data_loss() {

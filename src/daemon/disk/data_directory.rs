@@ -74,9 +74,9 @@ pub fn last_address(path: &Path) -> Option<SocketAddr> {
     fs::read_to_string(path.join(ADDRESS_FILE)).ok()?.parse().ok()
 }
 
-/// Gives the data directory `path` a new name and storage id, because the live node at `holder` has
-/// the same name or runs on a copy of the directory. The replicas and the Raft log are kept, so
-/// that the cluster can adopt the files that only this log lists.
+/// Gives the data directory `path` the name `node` and the id `new_storage`, because the live node
+/// at `holder` has the same name or runs on a copy of the directory. The replicas and the Raft log
+/// are kept, so that the cluster can adopt the files that only this log lists.
 ///
 /// # Errors
 ///
@@ -126,9 +126,9 @@ fn next_identity(
                 requested: node.clone(),
             });
         }
-        // Either the first start did not finish, or an operator has moved a corrupt log away.
-        // The votes and acknowledgements in that log are lost, so Raft must see a new server
-        // id. The blobs are kept.
+        // The directory has an identity but no Raft log: either the first start did not finish, or
+        // an operator has moved a corrupt log away. The votes and acknowledgements in that log are
+        // lost, so Raft must see a new server id. The blobs are kept.
         Some(identity) if !path.join("format").exists() && !path.join("log").exists() => {
             Identity { storage: new_storage, ..identity }
         }

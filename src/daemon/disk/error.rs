@@ -116,7 +116,7 @@ pub enum DiskError {
     LogDamaged {
         /// The log file.
         path: PathBuf,
-        /// The start of the first invalid frame.
+        /// The byte offset of the first invalid frame. A frame holds the records of one write.
         offset: usize,
         /// What is wrong with the log.
         damage: LogDamage,

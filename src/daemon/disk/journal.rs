@@ -78,6 +78,7 @@ impl Journal {
     /// an initialized directory. This server may have sent votes that depend on the lost data.
     pub fn open(directory: &Path) -> Result<(Journal, PersistentState), DiskError> {
         let path = directory.join("log");
+        // The file `format` marks an initialized data directory.
         if !path.exists() && directory.join("format").exists() {
             return Err(damaged(&path, 0, LogDamage::Missing));
         }

@@ -23,7 +23,7 @@
 //! 2020).
 //!
 //! A *blob* is the immutable content of one version of an SDFS file. Its id consists of a Raft term
-//! and a counter.
+//! and a counter. The *storage id* is a random number that identifies the data directory.
 
 mod blobs;
 mod data_directory;

@@ -2,7 +2,7 @@
 //!
 //! A *view* is the failure detector's current list of members. Membership events and views go to
 //! the `node` thread. The incarnation and the members' addresses go to the `disk` thread to be
-//! persisted.
+//! persisted. As in SWIM, the *incarnation* is a counter that orders the updates about this node.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -63,6 +63,7 @@ pub(crate) struct MembershipDriver {
     members_saved_at: Option<Time>,
     /// The listen address, which gives the port and whether the node is loopback-only.
     listen: SocketAddr,
+    /// The current addresses of the introducers and of `--advertise`.
     resolved: ResolvedHosts,
     /// When to check this machine's address next.
     address_check_due: Time,
@@ -155,8 +156,8 @@ impl MembershipDriver {
     }
 
     /// Requests a restart as a new node if another live node has the same name or runs on a copy of
-    /// this data directory. Returns whether a restart was requested. A name conflict alone never
-    /// overrides `--name`.
+    /// this data directory. Returns whether a restart was requested. A node that was named with
+    /// `--name` restarts only in the second case.
     fn restart_with_new_name(&self, reason: &JoinRefusal) -> bool {
         let (free, holder) = match reason {
             JoinRefusal::NameInUse { suggested_name: free, holder }

@@ -9,7 +9,8 @@ use dlc_transport::source_ip_for;
 
 use crate::config::ResolvedHosts;
 
-/// Addresses reserved for documentation (RFC 5737, RFC 3849), which select the default route.
+/// Addresses reserved for documentation (RFC 5737, RFC 3849), for which a route lookup normally
+/// finds the default route.
 const DISTANT_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),

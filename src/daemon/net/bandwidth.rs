@@ -57,7 +57,8 @@ pub(crate) struct BandwidthMonitor {
     pub(crate) shared: Arc<Shared>,
     pub(crate) blobs: Arc<BlobStore>,
     pub(crate) uploads: Arc<ActiveUploads>,
-    /// Slow-link events, to `node`.
+    /// The channel on which the `node` thread learns that the link has become slow or has
+    /// recovered.
     pub(crate) messages: Sender<NodeEvent>,
     pub(crate) driver_requests: Sender<DriverRequest>,
 }

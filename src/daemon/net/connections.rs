@@ -188,6 +188,8 @@ fn serve(
     service.serve(&mut connection, purpose)
 }
 
+/// Reads a connection's first message, and returns its purpose. Fails if the peer has another
+/// protocol version, or has dialed an address that is not this process's.
 fn read_hello(channel: &mut Channel, shared: &Shared) -> Result<Purpose, WireError> {
     set_tcp_options(channel.stream())?;
     channel.stream().set_write_timeout(Some(FRAME_TIMEOUT))?;

@@ -87,6 +87,8 @@ fn is_udp_reachable(to: SocketAddr, keyring: &Keyring) -> bool {
     let mut round_trip = |attempt: u64| -> io::Result<bool> {
         socket.set_read_timeout(Some(UDP_PROBE_TIMEOUT))?;
         let now = Time(0) + UDP_PROBE_TIMEOUT * attempt as u32;
+        // Sending an empty message starts a handshake, whose first datagram serves as the probe.
+        // The peer's response to it opens as `Consumed`.
         sessions.send(now, to, Vec::new());
         while let Some((_, probe)) = sessions.poll_output() {
             socket.send(&probe)?;

@@ -15,6 +15,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports address changes to the `ping` thread until `stop` is closed.
 pub(crate) fn run(arguments: &NodeArguments, stop: &Receiver<()>, ping: &PingHandle) {
+    // Hosts that are IP literals need no lookup, so they count as already reported.
     let mut reported = ResolvedHosts::resolve_with(arguments, HostPort::literal);
     loop {
         let resolve = |host: &HostPort| {

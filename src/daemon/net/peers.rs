@@ -29,6 +29,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// How long an idle thread sleeps before it checks again that its connection's key is valid.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// A member is reported unreachable once connecting has failed for this long. By then membership
 /// has removed a member that crashed.
@@ -207,7 +208,8 @@ impl PeerThread {
                     return CloseReason::Closed;
                 }
             }
-            // The peer never writes, so a readable socket means that it was closed.
+            // `wait` returns whether the socket is readable. The peer never writes, so a readable
+            // socket means that it was closed.
             match self.waker.wait(channel.as_fd(), WAIT_MAX) {
                 Ok(false) => {}
                 Ok(true) | Err(_) => return CloseReason::Closed,

@@ -56,6 +56,8 @@ fn serve() -> io::Result<()> {
     })
 }
 
+/// Parses a request: the file's length as a little-endian `u64`, the file, and the encoded
+/// `OutputSpec`. Returns `None` if the request is malformed.
 fn split(request: &[u8]) -> Option<(&[u8], OutputSpec)> {
     let (length, rest) = request.split_first_chunk()?;
     let (file, output) = rest.split_at_checked(u64::from_le_bytes(*length) as usize)?;

@@ -13,6 +13,7 @@ use super::encoder::PartEncoder;
 use crate::storage::reader::ReplicaReader;
 
 pub(super) struct NodeEnvironment {
+    /// The directories and buckets that this node may write to (`--writable`).
     pub(super) writable: Writable,
     /// The path or S3 address of the job's output directory.
     pub(super) root: String,

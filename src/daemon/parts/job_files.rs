@@ -21,6 +21,8 @@ use super::encoder::PartEncoder;
 use super::uploader::Uploader;
 use crate::storage::scrub::Scrubber;
 
+/// A request to store a file in SDFS (`Push`), or to read back the page of a job's input listing
+/// that begins at the input index `first`.
 pub(crate) enum JobFileCommand {
     Push(Box<JobFileUpload>),
     ReadPage { job: JobId, first: u32, file: LocatedBlob },
@@ -69,6 +71,8 @@ impl JobFileThread {
         NodeEvent::Pushed { file, accuracy }
     }
 
+    /// Returns the content of the file, or `None` if it cannot be encoded or needs class names that
+    /// cannot be read.
     fn encode(&mut self, upload: &JobFileUpload) -> Option<Vec<u8>> {
         // Class names are recorded in the summary, and in the parts of a job with `--out DIR/`.
         let needs_labels = match &upload.file.content {

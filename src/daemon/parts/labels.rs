@@ -15,8 +15,9 @@ use crate::storage::reader::{ReadError, ReplicaReader, read_local};
 /// Size limit of a manifest or of zero-shot labels, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
-/// Returns the class names in the model's order. `file` holds zero-shot labels if `output` has its
-/// own label set, and the model's manifest otherwise. The result is cached. May block.
+/// Returns the class names in the model's order. `file` holds zero-shot labels if they replace the
+/// classes of the job's first model, and the model's manifest otherwise. The result is cached. May
+/// block.
 ///
 /// # Errors
 /// No replica of the file can be read.
@@ -30,6 +31,7 @@ pub(super) fn read_labels(
         return Ok(labels);
     }
     // Other nodes come first, because a worker whose disk hangs must still write its rows.
+    // `NoReplica` is the error to return if no other node holds the file.
     let mut remote = reader.read_remote(std::slice::from_ref(file), vec![ReadError::NoReplica]);
     let content = match remote.pop().expect("one result per file") {
         Ok(content) => content,

@@ -104,7 +104,8 @@ impl PartThread {
             && let Some(file) = &order.labels
         {
             self.encoder.labels = self.uploader.read_labels(&order.format.output, file);
-            // A job that has failed because its model is unreadable still keeps its rows.
+            // Unreadable labels are tolerated once the job is stopped, so that a job that has
+            // failed because its model is unreadable still keeps its rows.
             if self.encoder.labels.is_none() && !order.is_cancelled {
                 let name = &file.blob.name;
                 return Err(PartFailure::Upload(format!("cannot read the labels in {name}")));

@@ -34,6 +34,7 @@ const LABEL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// instructions. Dropping the mailbox stops the thread.
 struct Mailbox {
     sender: Sender<WriterOrders>,
+    /// A second receiver of the channel, with which the sender discards outdated instructions.
     unread: Receiver<WriterOrders>,
     cancellation: Cancellation,
 }

@@ -2,8 +2,9 @@
 //! on shutdown or when their key is revoked.
 //!
 //! Each [`Pool`] has its own limit, so that none can starve another. The limits shrink with
-//! `RLIMIT_NOFILE`, because a node that cannot open its log must stop: each pool gets about a
-//! quarter of the descriptors, pending handshakes get an eighth, and the rest is for files.
+//! `RLIMIT_NOFILE`, because a node without a file descriptor for its Raft log must stop. Each pool
+//! gets about a quarter of the descriptors, pending handshakes get an eighth, and the rest is for
+//! files.
 
 use std::collections::BTreeMap;
 use std::net::{Shutdown, TcpStream};
@@ -43,6 +44,7 @@ impl Pool {
 
     /// Returns the pool's connection limit in a process that may open `descriptors` files.
     fn limit(self, descriptors: usize) -> usize {
+        // The pool's quarter is divided by the number of descriptors that each connection costs.
         let share = descriptors / 4;
         match self {
             // An upload also holds a file, a directory, and a connection to the next node.

@@ -38,7 +38,8 @@ pub(crate) struct Shared {
     /// The images that still had tiles or crops left when their task ended.
     pub(crate) unfinished: UnfinishedImages,
     pub(crate) connections: Connections,
-    /// The class names of recently used models, by the digest of their manifest or label file.
+    /// The class names of recently used models, by the digest of their manifest or label file. A
+    /// value is `None` until that file has been read.
     pub(crate) labels: SmallLru<Digest, Option<Arc<[String]>>, CACHED_LABEL_LISTS>,
     /// This node's name, and the random id of its data directory. Unused by an introducer.
     pub(crate) me: ServerId,

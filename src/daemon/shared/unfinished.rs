@@ -51,7 +51,8 @@ struct Entry {
     expiry: Time,
 }
 
-/// The images that still had tiles or crops left when the last task of each job ended.
+/// For each job, the images that still had tiles or crops left after its most recent task on this
+/// node.
 #[derive(Default)]
 pub(crate) struct UnfinishedImages(Mutex<BTreeMap<JobId, Entry>>);
 

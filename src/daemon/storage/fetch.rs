@@ -29,6 +29,8 @@ pub(crate) const REQUESTS_MAX: usize = 64;
 /// Interval of the progress reports to the state machine.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Runs one `fetch-N` thread. `duty_cycle` is the percentage of the time that it may work while
+/// this node runs inference.
 pub(crate) fn run(
     requests: Receiver<Vec<LocatedBlob>>,
     blobs: Arc<BlobStore>,

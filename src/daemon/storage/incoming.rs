@@ -185,7 +185,7 @@ impl<'a> IncomingUpload<'a> {
         Ok(())
     }
 
-    /// Returns a guard that closes the upload on drop, which stops the thread reading from it.
+    /// Returns a guard that closes the upload on drop, which stops the thread that forwards it.
     pub(crate) fn close_on_drop(&self) -> impl Drop {
         struct CloseGuard<'a, 'b>(&'b IncomingUpload<'a>);
         impl Drop for CloseGuard<'_, '_> {

@@ -61,7 +61,7 @@ impl ReplicaReader {
         }
     }
 
-    /// The part of the last remote read's duration that came after `time`.
+    /// Returns how long the last read from another node went on after `time`.
     pub(crate) fn waited_since(&self, time: Time) -> Duration {
         self.last_remote_read.end.since(self.last_remote_read.start.max(time))
     }

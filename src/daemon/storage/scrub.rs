@@ -54,7 +54,8 @@ impl Scrubber {
 
     /// Reads a replica to the end, and reports it to the state machine if it is lost.
     ///
-    /// `on_read` is called with the size of each read. Its error aborts the check.
+    /// `on_read` is called with the size of each read. If it fails, the check stops and returns
+    /// that error.
     pub(crate) fn verify<E>(
         &self,
         blob: BlobId,

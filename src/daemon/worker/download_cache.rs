@@ -113,7 +113,7 @@ mod tests {
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).expect("set");
         }
         assert!(is_cached(b"aaaa"));
-        // The cache may take 8 of 16 bytes.
+        // With 8 bytes cached and 8 free, the limit is half of 16 bytes.
         cache.insert(Digest::of(b"cccc"), b"cccc", 8);
         cache.insert(Digest::of(b"too large"), b"too large", 8);
         let cached = [&b"aaaa"[..], b"bbbb", b"cccc", b"too large"].map(is_cached);

@@ -299,7 +299,8 @@ impl InPlaceReader {
         Some(self.queue.drain(..count).collect())
     }
 
-    /// Returns how many of the first queued reads can share an operation on `threads`.
+    /// Returns how many reads from the front of the queue form the next chunk, which one of
+    /// `threads` reads in a single operation.
     fn chunk_length(&self, threads: &IoThreads) -> usize {
         let first = &self.queue[0].file;
         let (files_max, bytes_max) = match first.locator.shard() {
@@ -333,6 +334,7 @@ impl InPlaceReader {
         let run = move || {
             let reads = own_reads;
             let contents = read_files(&sources, &reads);
+            // The decoder takes a closure that reads each file. These files are already read.
             let files = contents.into_iter().map(|content| || content);
             let inputs = reads.iter().map(|read| DecodeSpec::clone(&read.spec));
             decoder::spawn(files.zip(inputs), move |decoded| {

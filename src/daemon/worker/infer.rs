@@ -61,7 +61,7 @@ impl InferenceTask {
         shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
 
         for batch in failed_batches {
-            // A batch is excused if the death of its runner does not count against it. Its inputs
+            // A batch is excused if its runner has died, but its images are not blamed. Its inputs
             // get no outcome, so the coordinator assigns them again. An input with an error is
             // retried on its own, and only its second error is final.
             if !deaths.excuse(self.job.0, &batch) {

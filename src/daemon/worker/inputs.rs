@@ -22,8 +22,8 @@ use dlc_util::compute_threads;
 
 use crate::storage::reader::{ReplicaReader, read_local};
 
-/// Maximum number of inputs that are read together, to bound memory use. A batch may always have
-/// one input per compute thread.
+/// Maximum number of inputs that are read together, to bound memory use. If there are more compute
+/// threads than this, the limit is one input per thread.
 pub(super) const BATCH_INPUTS_MAX: usize = 64;
 const BATCH_BYTES_MAX: u64 = 64 << 20;
 
@@ -130,8 +130,9 @@ pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -
     count
 }
 
-/// Reads and decodes `inputs`, and returns the results by position. Once `should_continue` returns
-/// `false`, the SDFS files that are not yet read are left out.
+/// Reads and decodes the SDFS files among `inputs`, and hands the other inputs back unread. The
+/// results are keyed by their index in `inputs`. Once `should_continue` returns `false`, the SDFS
+/// files that are not yet read are left out.
 pub(crate) fn read_and_decode(
     reader: &mut ReplicaReader,
     inputs: &[LocatedInput],

@@ -113,6 +113,8 @@ fn component_of(file: &Path) -> Option<Component> {
     }
 }
 
+/// Starts or polls the download of `component`, and returns its directory once it is complete.
+/// Until then, the error is a reply for the client with the download's progress or failure.
 fn poll(python: &Path, component: Component) -> Result<PathBuf, Box<Reply>> {
     match fetch::poll(python, component) {
         Ok(Fetch::Done(directory)) => Ok(directory),

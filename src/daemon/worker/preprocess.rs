@@ -38,8 +38,9 @@ use super::prefetch::Prefetcher;
 use crate::shared::{Resumption, Shared};
 use crate::storage::reader::ReplicaReader;
 
-/// Time after which a task gives up the inputs whose reads have not begun. A task should take less
-/// than a second, so its storage must be hanging, or its images are far larger than earlier images.
+/// How long after its first read a task gives up the inputs whose reads have not begun. A task
+/// should take less than a second, so this limit is reached only if the storage hangs, or the
+/// images are far larger than earlier images.
 const READ_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A task that this node has accepted.
@@ -254,7 +255,9 @@ impl PreprocessThread {
         let now = self.shared.clock.now();
         let Some(task) = &mut self.task else { return false };
         let is_queued = self.in_place.next_key().is_some_and(|key| task.awaited.contains_key(key));
-        // Reads that were queued before the task's first read must not delay the task.
+        // Wait while the next queued read is for one of this task's inputs. Before the task's first
+        // batch, such a read is left over from prefetching or an earlier task, so do not wait for
+        // it.
         if task.first_read.is_some() && is_queued || task.feed.room() == 0 {
             return false;
         }
@@ -279,8 +282,8 @@ impl PreprocessThread {
     }
 
     /// Prefetches the next batch of upcoming inputs, and returns whether there was a batch. SDFS
-    /// files are read at once, until a task arrives. Reads from shared directories and buckets are
-    /// only queued.
+    /// files are read synchronously, which stops early if a new task arrives in `tasks`. Reads from
+    /// shared directories and buckets are only queued.
     fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) -> bool {
         let now = self.shared.clock.now();
         // Prefetches come with a task, so there are none before the first feed.

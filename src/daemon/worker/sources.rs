@@ -85,6 +85,7 @@ pub(crate) struct JobSources {
 pub(crate) struct VerifiedRoot {
     pub(crate) path: Arc<str>,
     pub(crate) selection: Arc<Selection>,
+    /// The directory's identity on this machine, or `None` if the source is not a directory.
     pub(crate) id: Option<RootId>,
     pub(crate) decompressors: Decompressors,
 }
@@ -163,6 +164,7 @@ struct JobSource {
 
 #[derive(Default)]
 struct SourceState {
+    /// When the last check or listing of this job was requested.
     renewed: Option<Instant>,
     selection: Arc<Selection>,
     /// The list of inputs that the client has uploaded to SDFS, once this node was asked to list
@@ -183,8 +185,8 @@ struct SourceState {
 struct Verified {
     id: Option<RootId>,
     witnesses: Vec<Witness>,
-    /// Whether the directory is known to match. Otherwise no sample file matched or contradicted
-    /// it.
+    /// Whether the directory is known to match. If false, the comparison was inconclusive, because
+    /// the sample files are missing or have changed.
     is_confirmed: bool,
 }
 
@@ -287,7 +289,8 @@ impl JobSource {
         let witnesses = request.source.witnesses.as_deref().unwrap_or_default();
         let source = source.resuming(&self.state.lock().decompressors);
         let mut listed = list_shard(&source, &request.cursor, witnesses)?;
-        // If no retry can help, the coordinator may accept the shard's error row at once.
+        // If no retry can help, clear `failure`, so that the coordinator accepts the shard's error
+        // row without further evidence.
         if listed.error.as_ref().is_some_and(|error| self.shares.is_final(error)) {
             listed.page.failure = None;
         }

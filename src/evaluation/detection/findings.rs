@@ -28,7 +28,7 @@ pub fn overview_warnings(summary: &ResultSummary, overview: &Overview) -> Vec<St
     warnings
 }
 
-/// Formats an average precision from 0 to 1, which may be undefined.
+/// Formats an average precision (0 to 1) with three decimals, or as `-` if it is `None`.
 pub fn ratio(value: impl Into<Option<f64>>) -> String {
     value.into().map_or("-".into(), |value| format!("{value:.3}"))
 }
@@ -127,7 +127,7 @@ fn label_warnings(summary: &ResultSummary, comparison: &Comparison) -> Vec<Strin
     warnings
 }
 
-/// Returns the classes with true boxes that the model cannot predict.
+/// Returns the labels of the annotated classes that are not among the model's labels.
 pub fn unknown_labels<'a>(summary: &ResultSummary, comparison: &'a Comparison) -> Vec<&'a str> {
     let is_unknown = |class: &&ClassPrecision| !summary.labels.contains(&class.label);
     comparison.classes.iter().filter(is_unknown).map(|class| class.label.as_str()).collect()

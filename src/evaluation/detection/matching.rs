@@ -95,7 +95,7 @@ pub(super) struct Matcher<'a> {
 /// A detection with the true boxes that it can match at the lowest threshold.
 struct Candidates {
     area: f64,
-    /// The index of each box and its overlap, in the order of the boxes.
+    /// The index of each true box and its overlap with the detection, by ascending index.
     overlaps: Vec<(usize, f64)>,
 }
 
@@ -118,8 +118,8 @@ impl<'a> Matcher<'a> {
     /// matching.
     ///
     /// In order of confidence, each detection takes the unmatched true box that it overlaps most,
-    /// and the last box in a tie. Boxes that count for `areas` are preferred to all others. A crowd
-    /// region can match any number of detections.
+    /// and the last box in a tie. Boxes that are not crowds, and whose area is within `areas`, are
+    /// preferred to all others. A crowd region can match any number of detections.
     pub(super) fn judge(&self, iou_min: f64, areas: &RangeInclusive<f64>) -> Vec<Verdict> {
         let is_required = |truth: usize| self.truths[truth].is_required(areas);
         let mut is_taken = vec![false; self.truths.len()];

@@ -52,7 +52,8 @@ impl Tally {
     }
 }
 
-/// Mean average precisions from 0 to 1. Each is `None` if no true box counts for it.
+/// Mean average precisions from 0 to 1. Each is `None` if there is no true box in its range of
+/// object sizes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Metrics {
     /// The mean over the classes and the IoU thresholds 0.50, 0.55, … 0.95.

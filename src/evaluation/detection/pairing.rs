@@ -17,6 +17,7 @@ pub(super) enum Pair {
 
 /// The numbers of annotated images and of rows that share one base name.
 struct BaseNameCounts {
+    /// The index of the first annotated image with this base name.
     first_image: usize,
     images: u64,
     rows: u64,

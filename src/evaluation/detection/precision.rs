@@ -68,12 +68,13 @@ impl ClassAccumulator {
         }
     }
 
-    /// Returns the number of true boxes of all sizes, without crowds.
+    /// Returns the number of ground-truth boxes of all sizes, not counting COCO's crowd regions.
     pub(super) fn support(&self) -> u64 {
         self.support[0]
     }
 
-    /// Returns the AP in each range of areas, or `None` for a range without a true box.
+    /// Returns the average precisions for all, small, medium and large objects, in that order. An
+    /// entry is `None` if no ground-truth box has such a size.
     pub(super) fn finish(mut self) -> [Option<Precisions>; AREA_RANGES.len()] {
         // The sort is stable, so ties within an image keep the order of its row.
         self.detections.sort_by(|left, right| {
@@ -85,6 +86,8 @@ impl ClassAccumulator {
         })
     }
 
+    /// Computes the average precision from the sorted detections. `range` is an index into
+    /// `AREA_RANGES`, and `threshold` is the index of an IoU threshold.
     fn average_precision(&self, range: usize, threshold: usize) -> f64 {
         // The precision at each true positive. No other detection can be a maximum of the curve.
         let mut precisions = Vec::new();

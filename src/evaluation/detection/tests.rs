@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// A row's file and boxes, or `None` for an error row.
+/// A row's file name and boxes. The boxes are `None` for an error row.
 type TestRow = (String, Option<Vec<Detection>>);
 
 fn parse(file: &Value) -> Result<Annotations, AnnotationsProblem> {
@@ -52,8 +52,9 @@ fn assert_agrees(comparison: &Comparison, expected: &Value) {
     }
 }
 
-/// Evaluates an example with a crowd, a tie between images, an overlap and an area on a threshold,
-/// a mask smaller than its box, an error row, and a correct detection after a hundred others.
+/// Evaluates an example with a crowd annotation, equal confidences in two images, an IoU and an
+/// area that each equal a COCO threshold, a mask smaller than its box, an error row, and a correct
+/// detection beyond COCO's limit of 100 per image and class.
 fn example() -> Comparison {
     let truth = |image: u8, category: u8, bbox: [u16; 4], area: u16, is_crowd: u8| {
         json!({

@@ -89,7 +89,7 @@ impl Examples {
         }
     }
 
-    /// Returns the index of the class of the image with this index.
+    /// Returns the position in `classes` of the true label of `images[image]`.
     pub(super) fn class_of(&self, image: usize) -> usize {
         self.classes.binary_search(&self.images[image].truth).expect("each true label is a class")
     }

@@ -29,7 +29,7 @@ const LEGEND: [(BoxKind, &str); 6] = [
     (BoxKind::Crowd, "crowd"),
 ];
 
-/// Renders the report of a job with annotations.
+/// Renders the HTML report that compares a job's detections with the ground-truth boxes.
 pub fn render_comparison(
     job: &mut impl EndedJob,
     summary: &ResultSummary,
@@ -149,8 +149,9 @@ fn cards(
     format!("<div class=\"detections {coloring}\">\n{}</div>\n", cards.collect::<String>())
 }
 
-/// Draws a box in percent of its image, so that lines and captions keep their size on any screen. A
-/// caption without a `place` is only a tooltip.
+/// Returns the SVG of one box. Coordinates are percentages of the image's size, so that lines and
+/// captions keep their size on any screen. `place` is the caption's area in pixels. If it is
+/// `None`, the caption appears only as a tooltip.
 fn shape(drawn: &DrawnBox, place: Option<Rectangle>, image: &DrawnImage, color: &str) -> String {
     let in_percent = |Rectangle { x, y, width, height }| {
         let [x, width] = [x, width].map(|pixels| 100.0 * pixels / f64::from(image.width));

@@ -11,8 +11,8 @@ const LINE_HEIGHT: f64 = 16.0;
 /// A box with a side shorter than this many lines of text is small, and no caption may cover it.
 const SMALL_LINES: f64 = 3.0;
 
-/// Returns for each box the area of its caption in the image's pixels, or `None` if there is no
-/// room.
+/// Returns for each box the rectangle of its caption in the image's pixels, or `None` if there is
+/// no room or the box needs no caption.
 pub(super) fn place_captions(image: &DrawnImage) -> Vec<Option<Rectangle>> {
     let image_width = f64::from(image.width);
     let image_height = f64::from(image.height);

@@ -97,6 +97,8 @@ fn matrix_title(label: &str, scope: &str) -> String {
     format!("<th scope=\"{scope}\" title=\"{label}\"><span>{label}</span></th>")
 }
 
+/// Renders the confusion matrix's row for the true class `index`. `shown` has the indexes of the
+/// classes that have a column.
 fn matrix_row(evaluation: &Evaluation, index: usize, shown: &[usize]) -> String {
     let class = &evaluation.classes[index];
     let row = evaluation.confusion_row(class);
@@ -113,6 +115,7 @@ fn matrix_row(evaluation: &Evaluation, index: usize, shown: &[usize]) -> String 
     format!("<tr>{}{cells}{}</tr>\n", matrix_title(&class.label, "row"), cell("wrong", other))
 }
 
+/// Returns the file name of a misclassified image, and its caption in HTML.
 fn mistake_card(mistake: &Mistake) -> (&str, String) {
     let truth = escape(&mistake.truth);
     let label = escape(&mistake.label);

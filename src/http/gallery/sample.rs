@@ -71,6 +71,7 @@ struct Tile {
 }
 
 pub(super) struct Sample {
+    /// Where the job's input images are, if that is known.
     pub(super) location: Option<FileLocation>,
     /// Whether the job had ended, so that no later sample differs.
     is_final: bool,
@@ -97,6 +98,8 @@ impl Sample {
         results.next().is_some_and(|tile| jobs::has_expired(client, location, &tile.file))
     }
 
+    /// Returns the file name of the row with the id `row`, or `None` if that row is an error or is
+    /// not in the sample.
     pub(super) fn file_of(&self, row: &str) -> Option<&str> {
         Some(&self.tile_of(row)?.file)
     }
@@ -196,6 +199,7 @@ fn label_of(outcome: &Outcome) -> Result<Vec<Prediction>, String> {
     Ok(best.into_iter().map(describe).collect())
 }
 
+/// Returns the image's width and height, and its most confident boxes.
 fn boxes_of(outcome: &Outcome) -> Result<(Option<[u32; 2]>, Vec<Prediction>), String> {
     let found = detection::of_row(outcome).map_err(|error| error.to_string())?;
     let detection::Detections { width, height, .. } = found;

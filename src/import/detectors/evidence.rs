@@ -30,9 +30,12 @@ pub(crate) struct DetectorSettings {
     pub(super) scores: Option<String>,
     /// The name of the output with the class of each box.
     pub(super) classes: Option<String>,
+    /// The IoU threshold of non-maximum suppression.
     pub(super) iou: Option<f32>,
     pub(super) boxes_max: Option<u32>,
+    /// Whether a box also suppresses boxes of other classes.
     pub(super) across_classes: bool,
+    /// Whether normalized box coordinates refer to the image without its padding.
     pub(super) ignores_padding: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Recognizes the detectors that return a list each of boxes, confidences and classes.
+//! Recognizes the detectors that return three parallel lists: boxes, confidences and classes.
 //!
 //! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
 //! and any outputs for a test image. A layout is the output format of one family of detectors. In a
@@ -22,7 +22,8 @@ struct Lists<'a> {
 /// Returns whether the outputs look like lists of boxes, confidences and classes, for a model that
 /// is not declared to be a detector.
 pub(super) fn is_likely(evidence: &Evidence) -> bool {
-    // A single box looks like the scores of four classes, so its name must contain "box".
+    // An output of shape `[4]` may be one box or the scores of four classes, so it counts only if
+    // its name contains "box".
     find_lists(evidence)
         .iter()
         .any(|lists| matches!(lists.boxes.shape[..], [_, 4]) || lists.boxes.is_named_like("box"))
@@ -47,7 +48,8 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
     // that were rounded, or clipped to the image size of 1 x 1 that dlc passes.
     let has_fractions = boxes.may_be_fractions() && !boxes.may_be_whole_numbers();
     let graph = evidence.graph;
-    // TensorFlow puts y before x, which no test image without objects can show.
+    // TensorFlow's boxes have y before x. The test image has no objects and cannot reveal the
+    // order, so the user must name the layout of a model that may come from TensorFlow.
     let may_be_tensorflow = graph.form.is_channels_last || graph.producer == "tf2onnx";
     let names = [boxes, scores, classes].map(|output| output.name.as_str());
     let may_be_transposed = may_be_tensorflow && names != TORCHVISION_NAMES;

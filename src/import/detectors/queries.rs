@@ -1,9 +1,9 @@
 //! Recognizes the detectors that give each *query* a box and a vector of logits, as DETR does.
 //!
-//! These detectors have the same shapes, but two meanings. Most queries find nothing in a test
-//! image, and the logits show how the model says so. DETR has a last class "no object", which then
-//! wins the softmax. Its successors judge each class with a sigmoid, so all their logits are then
-//! negative.
+//! The outputs of these detectors have the same shapes, but their logits follow two conventions.
+//! Most queries find nothing in a test image, and the logits show how the model says so. DETR has a
+//! last class "no object", which then wins the softmax. Its successors judge each class with a
+//! sigmoid, so all their logits are then negative.
 //!
 //! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
 //! and any outputs for a test image. A layout is the output format of one family of detectors.
@@ -17,6 +17,7 @@ use crate::roles::prefer;
 
 /// Each `model_type` that is decoded like RT-DETR, but keeps fewer pairs of query and class.
 const FEWER_PAIRS: [&str; 3] = ["conditional_detr", "deformable_detr", "dab-detr"];
+/// The maximum number of boxes per image for the model types in `FEWER_PAIRS`.
 const FEWER_PAIRS_MAX: u32 = 100;
 /// The minimum number of DETR queries that is needed to infer anything from their values for the
 /// test image.
@@ -106,6 +107,7 @@ fn find_pairs<'a>(evidence: &'a Evidence) -> Vec<Pair<'a>> {
     for boxes in evidence.candidates(&settings.boxes, may_be_boxes) {
         for &logits in &all_logits {
             let has_same_queries = match (boxes.shape.first(), logits.shape.first()) {
+                // A negative size is unknown, and matches any number of queries.
                 (Some(a @ 0..), Some(b @ 0..)) => a == b,
                 _ => true,
             };
@@ -167,7 +169,8 @@ impl Pair<'_> {
         for logits in &queries {
             let (last, others) = logits.split_last().expect("a chunk is not empty");
             if !others.is_empty() && others.iter().all(|logit| logit + LOGIT_MARGIN < *last) {
-                // A softmax ignores a common shift, so a negative winner fits both meanings.
+                // A softmax ignores a common shift, so a negative winner fits a softmax as well as
+                // a sigmoid, and is not counted.
                 last_wins += usize::from(*last > 0.0);
             } else if logits.iter().all(|logit| *logit < -LOGIT_MARGIN) {
                 all_negative += 1;
@@ -184,8 +187,9 @@ impl Pair<'_> {
         }
     }
 
-    /// Returns whether the last class has clearly lower logits than the first class. Some datasets
-    /// number their classes from 1, so a wrong guess would shift every label.
+    /// Returns whether the last class has clearly lower logits than the first class, which suggests
+    /// that the last logit is the one without a label. In datasets that number their classes from 1
+    /// it is the first, and a wrong guess would shift every label.
     fn has_unused_last_class(&self) -> bool {
         let queries = self.queries();
         let mut lead_of_first = 0.0;

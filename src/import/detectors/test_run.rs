@@ -39,11 +39,13 @@ pub(crate) fn observe(evidence: &mut Evidence, file: &[u8]) {
     let shape = input_shape(evidence);
     let mut tensors = match run(evidence, file, shape) {
         Ok(tensors) => tensors,
-        // The model may only need another size. Without values, its shapes and labels must suffice.
+        // This is not fatal: the model may just need another image size. It is then recognized from
+        // its declared shapes and its labels alone.
         Err(error) => return detail(&format!("the model fails on a test image: {error}")),
     };
     for output in &mut evidence.outputs {
         let Some(mut tensor) = tensors.remove(&output.name) else { continue };
+        // Remove the batch axis, if the output has one.
         if tensor.shape.first() == Some(&(shape[0] as usize)) {
             tensor = tensor.slice(0);
         }

@@ -31,8 +31,8 @@ pub(super) fn is_likely(evidence: &Evidence) -> bool {
     if graph.metadata.contains_key("stride") {
         return true;
     }
-    // A transformer's tokens are a matrix too, but they do not fit the labels or the number of
-    // anchors by chance. YOLOv8 has one anchor per grid cell, and YOLOv5 has three.
+    // A transformer's tokens are a matrix too, but its shape is unlikely to match the number of
+    // labels or anchors. YOLOv8 has one anchor per grid cell, and YOLOv5 has three.
     let has_anchors = cell_counts(graph).iter().any(|cells| columns == *cells || rows == 3 * cells);
     let has_labels = evidence.metadata.labels(None).is_some();
     let Ok(Some(found)) = find(evidence) else { return false };
@@ -44,6 +44,8 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
     let Some((boxes, shape)) = find_matrix(evidence) else { return Ok(None) };
     let head = find_head(evidence, shape)?;
     let mut roles = vec![(boxes, Role::Boxes)];
+    // The number of values after each box. For masks, it is the number of prototypes, which is
+    // filled in below. A size of -1 is unknown.
     let mut appended = head.map_or(0, |head| head.value_count(0) as i64);
     if head == Some(YoloHead::Segment) {
         let Some(prototypes) = find_prototypes(evidence) else { return Ok(None) };
@@ -102,7 +104,7 @@ fn find_head(evidence: &Evidence, shape: [i64; 2]) -> Result<Option<YoloHead>, D
 fn has_masks(evidence: &Evidence, shape: [i64; 2]) -> bool {
     let Some(prototypes) = find_prototypes(evidence) else { return false };
     let input_height = evidence.graph.input_shape.get(2).copied().flatten();
-    // A feature map has a stride of at least 8.
+    // The stride tells prototypes from a feature map, whose stride is at least 8.
     let has_stride =
         input_height.is_none_or(|height| prototypes.shape[1] == (height / PROTOTYPE_STRIDE) as i64);
     let count = prototypes.shape[0];
@@ -136,6 +138,8 @@ fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -
         return None;
     }
 
+    // Whether an axis of `size` can hold one anchor: `box_values` (four coordinates, plus the
+    // objectness in YOLOv5), one score per class, and the appended values.
     let fits = |size: i64, box_values: i64| {
         let classes = size - box_values - appended;
         match metadata.labels(None) {
@@ -144,7 +148,8 @@ fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -
             None => classes > 0 && (rows == -1 || columns == -1 || size == rows.min(columns)),
         }
     };
-    // Ultralytics writes a task, and has no layout with objectness.
+    // Exports of the `ultralytics` package name a task in their metadata, and never have an
+    // objectness. The original YOLOv5 writes `stride`, but no task.
     let is_yolov5 = !is_ultralytics(graph) && graph.metadata.contains_key("stride");
     let may_be_yolov5 = !is_ultralytics(graph) && fits(columns, 5);
     let may_be_yolov8 = !is_yolov5 && fits(rows, 4);

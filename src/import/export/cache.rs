@@ -19,10 +19,12 @@ use super::error::ExportError;
 
 /// The directory in dlc's cache that has one subdirectory per kind of entry.
 const ROOT: &str = "export";
+/// The name of the file that marks a cached directory as complete, and lists its files' sizes.
 const INVENTORY: &str = ".complete";
 /// The name of the file that holds one digest over all top-level files of a cached directory.
 const DIGEST: &str = ".digest";
 const LOCK_POLL_PERIOD: Duration = Duration::from_millis(100);
+/// The number of hexadecimal digits of the key's hash in the name of a cached directory.
 const KEY_DIGITS: usize = 12;
 const NAME_CHARS_MAX: usize = 40;
 

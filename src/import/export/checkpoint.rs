@@ -76,6 +76,8 @@ impl Checkpoint {
         Checkpoint::with_base(path, |_| None)
     }
 
+    /// Opens the checkpoint in `path`, together with its base model if it is a PEFT adapter.
+    /// `find_local` returns the local directory, if any, of a model that the checkpoint names.
     fn with_base(
         path: &Path,
         find_local: impl Fn(&str) -> Option<PathBuf>,
@@ -200,8 +202,8 @@ fn add_files(
     Ok(())
 }
 
-/// Returns the library of the checkpoint in `directory`. Fails unless the exporter may understand
-/// it.
+/// Returns the library, such as transformers or timm, that has saved the checkpoint in `directory`.
+/// Fails if there is no checkpoint, or its configuration rules out an export.
 pub(super) fn check_directory(directory: &ModelDirectory) -> Result<Library, ExportError> {
     let library = Library::detect(|name| Ok(directory.has(name)))?.ok_or(ExportError::NoModel)?;
     library.check_configuration(directory).map(|()| library)
@@ -240,6 +242,7 @@ fn further_files(
 ) -> Result<BTreeSet<String>, ExportError> {
     let mut names = BTreeSet::new();
     for index in weights.iter().filter(|name| name.ends_with(".json")) {
+        // An index is named like `model.safetensors.index.json`, which shows its shards' extension.
         let extension = index.rsplit('.').nth(2).unwrap_or_default();
         let shards = read_json(directory, index)?["weight_map"].take();
         for shard in shards.as_object().into_iter().flat_map(|shards| shards.values()) {

@@ -27,7 +27,7 @@ const STORED_VALUES_MAX: usize = 1 << 20;
 /// Two opacities or depths are the same if they differ by no more than this share of their range.
 const MAP_DIFFERENCE_MAX: f32 = 0.02;
 /// The fraction of the pixels in a mask or a depth map that may differ from Python's for the same
-/// input, because near ties of two classes flip.
+/// input, because rounding decides between two classes with nearly equal scores.
 pub(super) const TIED_PIXELS_MAX: f64 = 0.002;
 /// The fraction of the pixels in a mask or a depth map that may differ from Python's if the input
 /// tensors differ by rounding.
@@ -55,7 +55,7 @@ impl From<classification::Prediction> for Prediction {
 }
 
 /// Returns the mean difference of input tensors of the same shape, in 8-bit levels. `std` has the
-/// divisor of each channel.
+/// standard deviation by which each channel was normalized.
 pub(super) fn levels(actual: &[f32], expected: &[f32], std: &[f32]) -> f64 {
     let plane = actual.len() / std.len();
     let differences = actual.iter().zip(expected).enumerate();
@@ -140,6 +140,7 @@ pub(super) fn map(
 /// a confidence. Classes with similar confidences may change places, and may share a label.
 pub(super) fn ranking(actual: &[(String, f32)], expected: &[Prediction]) -> Result<f64, Mismatch> {
     let best = expected.iter().map(|class| class.confidence).fold(0.0, f64::max);
+    // If dlc has no label, -1 puts the difference beyond the tolerance.
     let actual_best = actual.first().map_or(-1.0, |(_, confidence)| f64::from(*confidence));
     let mut largest = (best - actual_best).abs();
     for (label, confidence) in actual.iter().take(USUAL_TOP as usize) {
@@ -158,6 +159,7 @@ pub(super) struct BoxMatch {
     pub(super) count: usize,
     /// The largest difference of a coordinate between matched boxes, in pixels.
     pub(super) pixels: f64,
+    /// The largest difference of the confidence between matched boxes.
     pub(super) confidence: f64,
     /// The number of boxes that were compared, from dlc and from Python together.
     total: usize,
@@ -192,6 +194,7 @@ impl BoxMatch {
         matched
     }
 
+    /// Fails if more than the fraction `unmatched_share` of the boxes have no counterpart.
     fn allow(self, unmatched_share: f64) -> Result<BoxMatch, Mismatch> {
         let BoxMatch { unmatched, total, .. } = self;
         let is_close = unmatched as f64 <= unmatched_share * total as f64;
@@ -222,7 +225,8 @@ pub(super) fn all_boxes(
 }
 
 /// Compares the boxes that a user gets by default, except those so close to the threshold, or to
-/// the last box that the detector keeps, that a slightly different input could drop them.
+/// the least confident box that the detector keeps, that a slightly different input could drop
+/// them.
 pub(super) fn confident_boxes(
     actual: &[Prediction],
     expected: &[Prediction],

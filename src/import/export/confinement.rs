@@ -21,8 +21,8 @@ const INSTALLATION_FILE: &str = "installation.json";
 /// A Python that has been chosen for the exporter.
 pub(super) enum Interpreter {
     Confined(Installation),
-    /// The command that starts Python without a sandbox, with `DLC_SANDBOX=off`. It runs as the
-    /// user has named it, so it may be a wrapper that starts a container.
+    /// The command that starts Python without a sandbox (`DLC_SANDBOX=off`). The user's program is
+    /// not resolved to an interpreter, so it may be a wrapper that starts a container.
     Unconfined(Command),
 }
 
@@ -35,6 +35,7 @@ pub(super) struct Installation {
     /// The environment variables that the interpreter needs to find its modules and libraries in
     /// the sandbox.
     environment: BTreeMap<String, String>,
+    /// The paths of the installation that the sandbox must let the exporter read.
     readable: Vec<PathBuf>,
     library_directories: Vec<PathBuf>,
 }
@@ -73,7 +74,8 @@ impl Installation {
 }
 
 impl Interpreter {
-    /// Returns the command that starts Python for `checkpoint`. The caller adds its arguments.
+    /// Returns the command that starts Python to export `checkpoint`, with `work` as the directory
+    /// for its output. The caller adds its arguments.
     pub(super) fn command(
         &self,
         checkpoint: &Checkpoint,
@@ -83,6 +85,7 @@ impl Interpreter {
             Interpreter::Confined(installation) => installation.confined_command(checkpoint, work),
             Interpreter::Unconfined(python) => {
                 let mut command = Command::new(python.get_program());
+                // `PYTHONSAFEPATH` would hide the exporter's package in the current directory.
                 command.args(python.get_args()).env_remove("PYTHONSAFEPATH");
                 Ok(command)
             }

@@ -1,6 +1,7 @@
 //! Reads what the exporter has found out about a model, and turns that into a manifest.
 //!
-//! Nothing is derived from processor files here. `dlc_export/reference.py` writes the description.
+//! `dlc_export/reference.py` writes the description. The preprocessing comes from it alone, and not
+//! from files such as `preprocessor_config.json`.
 //!
 //! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX. A
 //! manifest is the TOML file that describes a model's preprocessing, outputs and labels. An
@@ -130,8 +131,9 @@ impl Description {
         self.brief.as_ref().unwrap_or(&self.summary)
     }
 
-    /// Returns whether some images may get another tensor than in Python. The exporter then leaves
-    /// the summary unabridged, because only the summary names those images.
+    /// Returns whether dlc may preprocess some images differently from Python. The exporter signals
+    /// this by making `brief` equal to `summary`, because only the full text says which images
+    /// differ.
     pub(super) fn differs_from_python(&self) -> bool {
         self.brief() == self.summary
     }
@@ -144,7 +146,7 @@ impl Description {
     ) -> Result<ObservedOutputs, ExportError> {
         let mut observed = ObservedOutputs::new();
         for output in &self.outputs {
-            // One image shows how a detector behaves.
+            // Choosing an activation takes all test images. One is enough to recognize a detector.
             let count = if needs_activation(output) { self.samples.len() } else { 1 };
             let files = self
                 .samples
@@ -211,8 +213,8 @@ impl Description {
         let mut metadata = ExportMetadata::of_labels(&self.labels, graph);
         metadata.config = serde_json::json!({ "model_type": self.model_type });
         let mut evidence = Evidence::new(graph, &metadata, &self.detector);
-        // The values of an untrained model could mislead. They are not needed if the predictions of
-        // the model's library will verify the layout.
+        // Use output values to infer a detector's layout only if the model's library has given no
+        // predictions that will verify it, because the values of an untrained model could mislead.
         if self.samples.iter().all(|sample| sample.predictions.is_none()) {
             let first = observed
                 .iter()
@@ -255,7 +257,8 @@ impl Description {
     fn assign_roles(&self, manifest: &mut Manifest, evidence: &Evidence) -> Result<(), TaskError> {
         let Manifest { task, outputs, .. } = manifest;
         let named = self.output.as_deref();
-        // A model that an earlier release has saved keeps its roles, and so its rows.
+        // Keep any roles that an earlier release has saved, so that the model's results do not
+        // change.
         if outputs.iter().all(|output| output.role.is_none()) {
             let is_regression = *task == OutputKind::Raw && !self.labels.is_empty();
             let regression_output = named.filter(|_| is_regression);
@@ -272,8 +275,8 @@ impl Description {
                 return check_unsorted(evidence.graph, outputs);
             }
             OutputKind::Detection => Some(detectors::assume(evidence)?),
-            // A model with raw outputs gets its layout too, if that is clear, for
-            // `--task detection`.
+            // If the outputs are clearly those of a detector, record its layout, so that a later
+            // job can use `--task detection`.
             OutputKind::Raw => detectors::assume(evidence).ok(),
             _ => None,
         };

@@ -36,7 +36,7 @@ pub enum ExportError {
          adapter with `merge_and_unload`"
     )]
     NoBase(String),
-    /// The configuration refers to Python files of the repository.
+    /// The configuration file with this name refers to Python code in the repository.
     #[error(
         "it needs remote code (`auto_map` in {0}), which dlc never runs: if you trust it, load \
          it in Python, and use `dlc.Model.from_torch`"
@@ -80,7 +80,8 @@ pub enum ExportError {
         /// The underlying error.
         cause: ModelFileError,
     },
-    /// The cached configuration of a text tower or a backbone is unusable.
+    /// The checkpoint names another model as its text encoder, image encoder or backbone, and that
+    /// model's cached configuration is unusable.
     #[error("it needs the configuration of another model: {0}")]
     Tower(HubError),
     /// The checkpoint was written while the exporter read it.

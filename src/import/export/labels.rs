@@ -31,7 +31,8 @@ struct TextEmbeddings {
     bias: f32,
 }
 
-/// Returns the head that computes the logits of `labels` from unit image embeddings.
+/// Returns the linear layer that computes the logits of `labels` from L2-normalized image
+/// embeddings. `revision` is the commit or digest of the checkpoint that was exported.
 pub(crate) fn head(
     origin: &ModelOrigin,
     revision: &str,
@@ -54,7 +55,7 @@ pub(crate) fn head(
     Ok(LinearHead { weights, biases: vec![bias; labels.len()] })
 }
 
-/// Writes the embeddings of the labels in `request` into the directory `out`.
+/// Writes the embeddings of the labels in `request`, a JSON array, into the directory `out`.
 fn embed(
     origin: &ModelOrigin,
     revision: &str,

@@ -16,7 +16,7 @@ use crate::exporters::LABEL_FILES;
 use crate::file_names::CONFIG_FILES;
 use crate::hub::{Repository, is_offline, is_plain_path};
 
-/// The name of the ONNX file in its download.
+/// The local name of the downloaded ONNX file, whatever its name in the repository.
 const GRAPH_FILE: &str = "model.onnx";
 /// The maximum number of external data files to download. Each file costs a request.
 const WEIGHTS_FILES_MAX: usize = 64;
@@ -41,8 +41,8 @@ pub(super) fn is_cached(repository: Repository) -> bool {
 
 /// Returns the ONNX file of `repository`, and downloads it unless it is in the cache.
 pub(crate) fn get(repository: Repository) -> Result<Download, ExportError> {
-    // Without the hub, a file that is not on this machine looks like a file that does not exist.
-    // Such an incomplete copy must not be kept.
+    // In offline mode, a file that is not on this machine looks like a file that the repository
+    // lacks. The copy may then be incomplete, so it must not become a new cache entry.
     if let Some(entry) = cache_entry(repository)
         && (entry.is_complete() || !is_offline())
     {

@@ -144,8 +144,8 @@ impl Exporter<'_> {
         self.inspect(environment::python()?)
     }
 
-    /// Asks `python` where it is installed, to build its sandbox. This run is not confined, so it
-    /// does not touch the checkpoint.
+    /// Asks `python` where it is installed, to build its sandbox. This query runs outside the
+    /// sandbox, and so must not touch the untrusted checkpoint.
     fn inspect(&mut self, mut python: Command) -> Result<Interpreter, ExportError> {
         if dlc_sandbox::is_off() {
             return Ok(Interpreter::Unconfined(python));
@@ -206,6 +206,8 @@ impl Exporter<'_> {
     }
 }
 
+/// Returns whether `command` ran this program to start Python in a sandbox, and that failed before
+/// Python started.
 fn is_launcher_failure(command: &Command, status: ExitStatus) -> bool {
     command.get_program() == OWN_PROGRAM && status.code() == Some(NOT_STARTED_STATUS)
 }

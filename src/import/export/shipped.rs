@@ -39,8 +39,9 @@ use crate::preprocessor::read_processor_file;
 /// The archive of the shipped graphs. For each model, it has `NAME.json` with a [`ShippedGraph`],
 /// and then `NAME.onnx`.
 const ARCHIVE: &[u8] = include_bytes!("../../../models/graphs.tar.gz");
-/// The maximum size of a classification head with which a checkpoint can use a graph that ships
-/// with dlc. An untrusted checkpoint chooses this size, and a larger head is left to the exporter.
+/// The maximum number of class scores that a checkpoint's head may output, if the checkpoint is to
+/// use a graph that ships with dlc. An untrusted checkpoint chooses this number, and a larger head
+/// is left to the Python exporter.
 const SCORES_MAX: u64 = 100_000;
 
 /// An ONNX graph without weights that ships with dlc, and the requirements for a checkpoint to use
@@ -144,7 +145,8 @@ impl ShippedGraph {
             .ok_or(Difference::Classes)
     }
 
-    /// Returns the number of scores of the checkpoint's head, if the graph has a head.
+    /// Checks that a checkpoint's `tensors` have the expected names, types and shapes. Returns the
+    /// number of class scores that its head outputs, or `None` if the graph has no head.
     fn compare_tensors(&self, tensors: &Tensors) -> Result<Option<u64>, Difference> {
         for (name, expected) in &self.tensors {
             if !expected.is_optional && !tensors.contains_key(name) {
@@ -219,7 +221,8 @@ fn read_weights(name: &str, tensor: &StoredTensor) -> Result<FloatTensor, Export
     let mut data = vec![0; tensor.bytes as usize];
     let read = tensor.open().and_then(|mut file| file.read_exact(&mut data));
     read.map_err(ExportError::io(&tensor.path))?;
-    // Catch a diverged training run here, because the model is not run as it is in an export.
+    // Catch the weights of a diverged training run here. An export would notice them when it runs
+    // the model, but a shipped graph gets no such test run.
     if !data.as_chunks().0.iter().all(|value| f32::from_le_bytes(*value).is_finite()) {
         return Err(invalid(&subject, "it has NaN or infinity"));
     }

@@ -83,7 +83,8 @@ impl Original {
 }
 
 /// The largest differences between dlc and the original model over all test images. Its display
-/// text follows the model's name: "agrees with the original on …".
+/// text follows the model's name: "agrees with the original on …". A field is `None` if that kind
+/// of result was not compared.
 #[derive(Default)]
 pub(super) struct Agreement {
     images: usize,
@@ -137,6 +138,7 @@ impl fmt::Display for Agreement {
 
 /// Each method compares one of our results with the original, and records the difference.
 impl Agreement {
+    /// Compares dlc's input tensor with Python's, and returns dlc's preprocessed image.
     fn add_input(&mut self, original: &Original, manifest: &Manifest) -> Result<View, Mismatch> {
         let view_and_difference = |is_full_decode| {
             let input = InputSpec { is_full_decode, ..manifest.input.clone() };
@@ -362,8 +364,9 @@ impl Verifier<'_> {
         let Manifest { task, detector, .. } = self.manifest;
         if let (OutputKind::Detection, Some(detector)) = (task, detector) {
             let rows = self.predict(above_zero())?;
-            // With non-maximum suppression, a single level of a pixel can decide which box stays.
-            // In that case, or without expected boxes, check only that the rows are valid.
+            // With non-maximum suppression, changing a pixel value by 1 can decide which box stays.
+            // The detectors that may use it, YOLO and torchvision, are those without relative
+            // boxes. For them, or without expected boxes, check only that the rows are valid.
             if !detector.layout.has_relative_boxes() || self.originals[0].predictions.is_none() {
                 return self.compare(&rows, |_, _, row| boxes(row).map(drop));
             }

@@ -58,7 +58,7 @@ impl CachedSnapshot {
         let (file, length) = directory.open(name, bytes_max).map_err(refused)?;
         let mut copy = File::create(path).map_err(HubError::Write)?;
         io::copy(&mut file.take(length), &mut copy).map_err(HubError::Write)?;
-        // The name of a blob is its digest.
+        // A snapshot's files are links into `blobs/`, where each file is named after its digest.
         let blob = directory.resolve(name).map_err(refused)?;
         if let Some(digest) = blob.file_name().and_then(|name| FileDigest::parse(name.to_str()?))
             && !digest.matches(path).map_err(HubError::Write)?

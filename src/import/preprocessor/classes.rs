@@ -32,7 +32,7 @@ const SYMMETRIC: Statistics = Statistics { mean: [0.5; 3], std: [0.5; 3] };
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
     Generic,
-    /// Crops `crop_pct` of the shorter side, but stretches the image from 384 pixels on.
+    /// Crops `crop_pct` of the shorter side. If `size` is 384 or more, stretches the image instead.
     ConvNext,
     /// Never crops. An integer `size` is the shorter side, and `max_size` bounds the longer side.
     Detr,
@@ -153,6 +153,7 @@ impl Class {
         Class { do_center_crop: true, ..self.optional_crop(side) }
     }
 
+    /// Sets the default `crop_size`, but does not enable `do_center_crop`.
     const fn optional_crop(self, side: u32) -> Class {
         Class { crop_size: Some(side), ..self }
     }

@@ -1,4 +1,5 @@
-//! How an image is brought to the size of the tensor, and how a graph with fixed sides changes it.
+//! How an image is resized and cropped to a model's input tensor. A height or width that is fixed
+//! in the ONNX graph overrides the configured one.
 
 use dlc_model::manifest::{Fit, InputSpec, Resize};
 
@@ -44,7 +45,8 @@ impl Layout {
         }
     }
 
-    /// Keeps the aspect ratio, so that the crop is `fraction` of the shorter side.
+    /// Switches to a resize that keeps the aspect ratio, such that the crop's longer side is
+    /// `fraction` of the resized image's shorter side.
     pub(super) fn with_crop_fraction(self, fraction: f64) -> Layout {
         Layout { resize: Some(Resize::Shorter(enlarge(self.longer_side(), fraction))), ..self }
     }

@@ -69,7 +69,7 @@ pub(crate) struct Sourced<T> {
 }
 
 impl<T> Sourced<T> {
-    /// Returns `None` if `source` has no such metadata.
+    /// Pairs `value` with its `source`, or returns `None` if there is no value.
     pub(crate) fn new(value: Option<T>, source: &'static str) -> Option<Sourced<T>> {
         Some(Sourced { value: value?, source })
     }

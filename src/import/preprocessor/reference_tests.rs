@@ -14,6 +14,7 @@ use serde_json::json;
 use super::classes::CLASSES;
 use super::*;
 
+/// An input shape with three channels, and any batch size, height and width.
 const DYNAMIC: [Option<u64>; 4] = [None, Some(3), None, None];
 /// Limits of the absolute error in 8-bit levels. The resizers round differently.
 const ERROR_MAX: f32 = 2.1;
@@ -79,8 +80,8 @@ fn find_difference(root: &Path, case: &Case) -> Option<String> {
     })
 }
 
-/// Compares the sizes of a detector's tensors. Each row is `[width, height]` of an image and of
-/// its tensor.
+/// Describes how dlc's tensor sizes for the processor `class` differ from Python's, if they do.
+/// Each row is `[image width, image height, expected tensor width, expected tensor height]`.
 fn find_size_difference(class: &str, rows: &[[u32; 4]]) -> Option<String> {
     let value = json!({ "image_processor_type": format!("{class}ImageProcessor") });
     let sources = [Sourced { value, source: HUGGING_FACE_CONFIG }];

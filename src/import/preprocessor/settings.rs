@@ -191,8 +191,8 @@ impl<'a> Settings<'a> {
         }
     }
 
-    /// Reads a Boolean. `null` is false if the settings name an image processor class, as in
-    /// `transformers`, and otherwise the same as an absent setting.
+    /// Reads a Boolean, or returns `default` if it is absent. An explicit `null` means false if the
+    /// settings name an image processor class, as in `transformers`, and otherwise `default`.
     pub(super) fn flag(
         &self,
         key: &'static str,

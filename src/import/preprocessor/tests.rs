@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::*;
 
+/// A graph's input shape (batch, channels, height, width), in which `None` is a dynamic dimension.
 const DYNAMIC: [Option<u64>; 4] = [None, Some(3), None, None];
 
 fn fixed(side: u64) -> [Option<u64>; 4] {

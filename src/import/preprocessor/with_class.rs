@@ -17,7 +17,8 @@ const LEVIT_ENLARGEMENT: f64 = 256.0 / 224.0;
 const DETR_LONGER_SIDE: u32 = 1333;
 const YOLOS_PATCH_SIDE: u32 = 16;
 
-/// Derives the resize and the crop.
+/// Derives the resize and the crop. `graph` has the height and width of the ONNX input, with `None`
+/// for a dynamic side.
 pub(super) fn layout(
     settings: &Settings,
     class: &Class,
@@ -40,6 +41,7 @@ pub(super) fn layout(
             Ok(Layout::crop(Resize::Shorter(side), crop, graph))
         }
         (_, Some(_), _) => Err(settings.refuse("size", "without `longest_edge` before a crop")),
+        // The processor's output size depends on the image, but the graph accepts only one size.
         (_, None, [Some(height), Some(width)]) => {
             Ok(Layout { configured: None, ..Layout::stretch([height, width], graph) })
         }
@@ -77,7 +79,7 @@ fn read_size(settings: &Settings, class: &Class) -> Result<Size, PreprocessingEr
     Ok(if is_square { Size::Exact([side; 2]) } else { Size::Shorter(side) })
 }
 
-/// Returns the sides of the generic center crop, if there is one.
+/// Returns the `[height, width]` of the crop that `do_center_crop` enables, if it applies.
 fn read_crop(
     settings: &Settings,
     class: &Class,
@@ -115,7 +117,7 @@ fn convnext_layout(
     Ok(stretched.with_crop_fraction(fraction))
 }
 
-/// Fails unless DPT's own settings leave a plain resize.
+/// Fails if DPT's processor would keep the aspect ratio, pad, or round the size.
 fn check_dpt(settings: &Settings, size: Size) -> Result<(), PreprocessingError> {
     for key in ["keep_aspect_ratio", "do_pad"] {
         if settings.flag(key, false)? {
@@ -173,6 +175,8 @@ pub(super) fn colors(
         colors.mean = read("image_mean", Some(class.statistics.mean))?;
         colors.std = read_std()?;
     }
+    // This processor subtracts 1 with `rescale_offset`, and divides by `image_std` a second time
+    // with `include_top`. Both steps are folded into the mean and the standard deviation.
     if class.family == Family::EfficientNet {
         if settings.flag("do_rescale", true)? && settings.flag("rescale_offset", false)? {
             colors.mean.iter_mut().for_each(|mean| *mean += 1.0);

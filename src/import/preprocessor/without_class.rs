@@ -14,7 +14,7 @@ const DEFAULT_SIDE: u32 = 224;
 /// The usual center crop, as a fraction of the shorter side (224 / 256).
 const DEFAULT_CROP_FRACTION: f64 = 0.875;
 
-/// Derives the resize and the crop.
+/// Derives the resize and the crop from settings that name no image processor class.
 pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, PreprocessingError> {
     if settings.is_empty() {
         return Ok(guess_layout(graph));
@@ -31,7 +31,7 @@ pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, P
     if settings.flag("letterbox", false)? {
         return Ok(Layout { fit: Fit::Letterbox, resize: None, ..stretched });
     }
-    // timm omits `crop_pct` if it has the default value.
+    // `input_size` marks timm's configuration, which omits `crop_pct` if it has the default value.
     let default_fraction = settings.has("input_size").then_some(DEFAULT_CROP_FRACTION);
     match (settings.factor("crop_pct", None)?.or(default_fraction), is_squashed(settings)?) {
         (Some(fraction), true) => {
@@ -50,6 +50,7 @@ pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, P
     }
 }
 
+/// Guesses the resize and the crop of a model that comes without preprocessing settings.
 fn guess_layout(graph: GraphSides) -> Layout {
     let layout = Layout::stretch(graph.map(|side| side.unwrap_or(DEFAULT_SIDE)), graph);
     // Models with a rectangular input are usually trained on stretched, uncropped images.
@@ -79,6 +80,8 @@ fn read_resize(settings: &Settings, has_crop: bool) -> Result<Option<Resize>, Pr
     })
 }
 
+/// Returns whether timm's `crop_mode` says to ignore the aspect ratio in the resize before the
+/// crop.
 fn is_squashed(settings: &Settings) -> Result<bool, PreprocessingError> {
     match settings.get("crop_mode") {
         mode if mode == "squash" => Ok(true),
@@ -94,7 +97,7 @@ pub(super) fn colors(settings: &Settings, channels: usize) -> Result<Colors, Pre
     if !settings.flag("do_normalize", true)? {
         return colors.rescaled(settings);
     }
-    // ImageNet's statistics are for RGB values from 0 to 1.
+    // Default to ImageNet's statistics, but only for RGB values from 0 to 1.
     if channels == 3
         && !settings.has("do_flip_channel_order")
         && settings.flag("do_rescale", true)?

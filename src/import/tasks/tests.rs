@@ -46,11 +46,13 @@ impl Case {
         self
     }
 
-    /// Checks that the task with its layout and its outputs, or else the error, contains
-    /// `expected`.
+    /// Checks that the description of the result contains `expected`. A detector is described as
+    /// `=LAYOUT HEAD`, another model as `=TASK SCORES_OUTPUT EMBEDDING_OUTPUT` with `-` for a
+    /// missing output, and an error by its message.
     #[track_caller]
     fn gives(self, expected: &str) {
         let outputs = self.outputs.iter();
+        // The ONNX element type 1 is float32, and the size -1 is dynamic.
         let outputs = outputs.map(|(name, shape)| value(name, 1, &[&[-1], &shape[..]].concat()));
         let input = value("x", 1, &[-1, 3, 640, 640]);
         let file = file(graph(&[], &[], &[input], &Vec::from_iter(outputs)));

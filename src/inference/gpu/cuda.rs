@@ -26,8 +26,9 @@ const DEPENDENCIES: [&str; 4] =
 /// Loads the CUDA libraries. Must be called before the sandbox restricts this process's file
 /// access.
 pub(crate) fn preload() -> Result<(), GpuError> {
-    // After a boot, the driver's first user creates this device, which a confined process cannot
-    // do. A child does it, because the driver starts threads. `list` reports any failure later.
+    // After a boot, the first process that initializes the driver creates `/dev/nvidia-uvm`, which
+    // a sandboxed process cannot do. A child process does it, so that the driver starts no threads
+    // here before the sandbox is in place. `list` reports any failure later.
     if Path::new("/proc/driver/nvidia").exists() && !Path::new("/dev/nvidia-uvm").exists() {
         let mut init = Command::new(OWN_PROGRAM);
         let _ = init.args([SANDBOX_FLAG, INIT_WORKLOAD]).stdin(Stdio::null()).output();
@@ -71,6 +72,7 @@ pub(crate) fn list() -> Result<Vec<String>, GpuError> {
     }
 }
 
+/// Makes the session run on the CUDA device `index`.
 pub(super) fn attach(builder: SessionBuilder, index: u8) -> ort::Result<SessionBuilder> {
     let provider = CUDA::default()
         .with_device_id(index.into())

@@ -153,7 +153,8 @@ impl CpuModel {
         }
     }
 
-    /// Creates the session that the threads share, if there is memory for it and for their images.
+    /// Creates the `per_thread` session, if it is worthwhile and there is memory for it and for one
+    /// image per thread.
     pub(super) fn add_session(&mut self, file: &[u8]) -> Result<(), BackendError> {
         let threads = rayon::current_num_threads() as u64;
         let needed = self.session_bytes + threads * self.image_bytes;
@@ -195,8 +196,8 @@ impl Model for CpuModel {
         let batch_min = self.signature.fixed_batch.unwrap_or(1).min(batch_size);
         let count = images.list.len();
         let threads = rayon::current_num_threads();
-        // Guided self-scheduling: batches shrink, so that all threads finish at about the same
-        // time.
+        // Guided self-scheduling: each batch takes 1 / `shares` of the remaining images. Batches
+        // thus shrink, so that all threads finish at about the same time.
         let (session, threads, shares) = match &self.per_thread {
             Some(session) if count >= threads => (session, threads, 2 * threads),
             _ => (&self.intra_op, 1, 1),

@@ -1,7 +1,7 @@
 //! Runs an ONNX model on a GPU.
 //!
-//! A driver reserves address space and tunes its kernels long after the warm-up, and spends little
-//! CPU time. So the limits here are on resident memory and on the wall clock.
+//! A GPU driver reserves address space and tunes its kernels long after the warm-up, and spends
+//! little CPU time. So the sandbox limits resident memory and wall-clock time here.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use crate::runner::{Images, Model, Operators, ROUND_IMAGES_MAX, Readiness, Runne
 /// The batch duration at which the warm-up stops doubling the batch size. It dwarfs the cost of
 /// launching the kernels.
 const BATCH_TIME: Duration = Duration::from_millis(15);
-/// The number of input values beyond which the warm-up does not grow a batch.
+/// The maximum number of elements in the input tensor of a batch whose size dlc chooses.
 const BATCH_VALUES_MAX: usize = 64 << 20;
 /// The time limit of a batch, as a multiple of the time measured during warm-up.
 const TIME_FACTOR: u32 = 8;

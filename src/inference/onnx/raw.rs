@@ -80,7 +80,8 @@ fn size_in_bytes(tensor: &Tensor) -> usize {
     }
 }
 
-/// Returns NumPy's name of the elements, or `None` unless `outlet` is a tensor of numbers.
+/// Returns the NumPy dtype of a model's input or output, or `None` unless it is a tensor of numbers
+/// or booleans.
 fn numpy_type(outlet: &Outlet) -> Option<&'static str> {
     Some(match outlet.dtype().tensor_type()? {
         Type::Float16 => "float16",

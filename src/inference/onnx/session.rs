@@ -190,8 +190,8 @@ pub(crate) fn to_input<T: PrimitiveTensorElementType + Debug + Clone + 'static>(
     Ok(tensor.map_err(ort_error)?.into_dyn())
 }
 
-/// Runs one batch, and returns the whole outputs with these `names`. On the CPU, several threads
-/// may do so at once.
+/// Runs one batch, and returns the output tensors with these `names`, not yet split by image. On
+/// the CPU, several threads may do so at once.
 pub(crate) fn evaluate(
     session: &Session,
     inputs: &[DynValue],
@@ -201,8 +201,8 @@ pub(crate) fn evaluate(
     outputs.iter().map(|output| to_tensor(output).map_err(ort_error)).collect()
 }
 
-/// Runs a session through the C API, which allows concurrent calls. `Session::run` needs exclusive
-/// access for the sake of some providers, but the CPU provider does not.
+/// Runs a session through the C API, which allows concurrent calls. `Session::run` requires
+/// exclusive access, which some execution providers need, but not the CPU provider.
 fn run(session: &Session, inputs: &[DynValue], names: &[&str]) -> ort::Result<Vec<DynValue>> {
     let input_names = session.inputs().iter().map(|outlet| CString::new(outlet.name()));
     let input_names = input_names.collect::<Result<Vec<_>, _>>()?;

@@ -24,6 +24,7 @@ pub(super) struct Signature {
     normalization: Normalization,
     /// Whether the graph takes 8-bit pixel values and normalizes them itself.
     takes_levels: bool,
+    /// Whether the graph has a second input, a mask that is 1 for the image and 0 for its padding.
     takes_mask: bool,
     /// The only batch size that the graph accepts, if there is one.
     pub(super) fixed_batch: Option<usize>,
@@ -84,7 +85,7 @@ impl Signature {
         Ok(signature)
     }
 
-    /// Returns a batch of `count` images of the largest size.
+    /// Returns a batch of `count` copies of a noise image, of the largest size that `input` allows.
     pub(super) fn noise(&self, input: &InputSpec, count: usize) -> Result<Batch, BackendError> {
         if count.saturating_mul(input.len()) > VALUES_MAX {
             return Err(BackendError::BatchOutOfMemory);

@@ -159,6 +159,7 @@ fn unusable_files_are_rejected_with_a_reason() {
 
 #[test]
 fn any_output_is_returned_by_its_name() {
+    // In ONNX, the data type 1 is float32, 7 is int64, and 10 is float16.
     let to_half = [integer("to", 10)];
     let nodes = [
         node("Neg", &["x"], &["map"], &[]),
@@ -219,6 +220,7 @@ fn extended_logits_match_onnx_runtime_in_python() {
         let file = inlined.map_or_else(|| file.clone(), |chunks| chunks.concat());
         let images = read_floats(path.with_extension("images"));
         let expected = read_floats(path.with_extension("logits"));
+        // The file has three square images with three channels each.
         let side = (images.len() / 9).isqrt() as u32;
         let model = load(input(3, side), &file).expect("usable");
         let logits = &onnx::describe(&file).expect("valid").outputs[0].name;

@@ -67,7 +67,8 @@ pub fn serve_model<M: Model>(
     options: &RunnerOptions,
     load: impl Fn(&[u8]) -> Result<M, BackendError> + Sync,
 ) -> io::Result<()> {
-    // The runtime starts one more thread per compute thread, and hangs if it cannot.
+    // The runtime starts one more thread per compute thread, and hangs if it cannot. So check how
+    // many pairs of threads the system allows.
     let threads = compute_threads::startable(options.threads, 2, SPARE_THREADS);
     let pool = rayon::ThreadPoolBuilder::new().num_threads(threads);
     // On the CPU, the thread that receives a request also computes, which saves two wake-ups per
@@ -84,8 +85,8 @@ pub fn serve_model<M: Model>(
             Ok(dlc_protocol::encode(&loaded.get_or_init(|| model).readiness()))
         }
     };
-    // While a GPU computes one request, the images of the next request are converted to planar
-    // form.
+    // While a GPU computes one request, the images of the next request are converted to input
+    // tensors.
     if options.gpu.is_some() { server.serve_overlapping(work) } else { server.serve(work) }
 }
 

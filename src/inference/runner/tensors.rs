@@ -1,6 +1,6 @@
 //! The encoding of the tensors that a model's sandboxed process returns. For each image and each
 //! requested output, it has the number of dimensions, their sizes, whether the elements are
-//! integers, and the elements, all in this machine's representation.
+//! integers, and the elements, all in native byte order.
 
 use bytemuck::{Pod, bytes_of, cast_slice, pod_collect_to_vec};
 use dlc_model::tensor::{Elements, NamedTensors, Tensor};

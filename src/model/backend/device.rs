@@ -14,7 +14,7 @@ pub enum Device {
     Auto,
     /// The CPU.
     Cpu,
-    /// The NVIDIA GPU with this index, or all visible NVIDIA GPUs.
+    /// The NVIDIA GPU with this index. `None` means all visible NVIDIA GPUs.
     Cuda(Option<u8>),
     /// Any GPU with a Vulkan driver.
     WebGpu,

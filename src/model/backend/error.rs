@@ -71,8 +71,8 @@ pub enum BackendError {
          in each job, or a larger machine"
     )]
     BundleOutOfMemory(usize),
-    /// A model that `--also` adds cannot run its default task. Holds the model's name and the
-    /// reason.
+    /// A model that `--also` adds cannot run its default task. Holds the model's name, followed by
+    /// the reason.
     #[error("its model {0}")]
     UnusableExtra(String),
     /// One of the models that `--also` combines in a job cannot be loaded. Holds that model's name

@@ -24,7 +24,8 @@ pub struct Detector {
     /// Whether a better box of any class suppresses a box. Its TOML key is `across_classes`.
     #[serde(rename = "across_classes", default, skip_serializing_if = "is_default")]
     pub suppresses_across_classes: bool,
-    /// Whether relative boxes refer to the image without its padding, as in transformers.
+    /// Whether box coordinates from 0 to 1 span the image without its padding, as in transformers.
+    /// Otherwise they span the whole input tensor.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ignores_padding: bool,
     /// The meaning of any further values at the end of each box of a YOLO model.

@@ -123,7 +123,7 @@ pub enum FieldError {
     /// This text is not a digest.
     #[error("{0:?}: a BLAKE3 digest has 64 hexadecimal digits: correct it or remove the field")]
     Digest(String),
-    /// The input is invalid for any architecture.
+    /// The manifest's `input` is invalid, regardless of the architecture.
     #[error(transparent)]
     Input(#[from] dlc_image::InputSpecError),
     /// A model on libtorch has inputs of varying size.

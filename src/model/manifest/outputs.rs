@@ -90,7 +90,7 @@ impl Output {
     }
 
     /// Returns whether the output can be one vector per image, as opposed to tokens or a spatial
-    /// map.
+    /// map. An undeclared shape gives `true`.
     pub fn may_be_vector(&self) -> bool {
         self.shape.iter().flatten().filter(|size| **size > 1).count() <= 1
     }

@@ -43,6 +43,7 @@ pub struct InputForm {
 struct ChainBuilder {
     /// The nodes so far, encoded as `GraphProto.node` fields.
     nodes: Vec<u8>,
+    /// The name of the value at the end of the chain, which the next operator consumes.
     output: Vec<u8>,
     /// The prefix of the name of each added node and value.
     prefix: &'static str,
@@ -56,6 +57,7 @@ impl ChainBuilder {
         output
     }
 
+    /// Appends an operator that consumes the chain's output, and whose result is the new output.
     fn apply(&mut self, operator: &str, attribute: &[u8]) {
         self.output = self.add_node(operator, &[&self.output.clone()], attribute);
     }
@@ -124,7 +126,8 @@ impl ChainBuilder {
         }
     }
 
-    /// Fills a mask `[batch, height, width]`, or a size `[batch, 2]`, with ones.
+    /// Adds nodes that compute a tensor of ones in place of the graph's `input`, which is a padding
+    /// mask `[batch, height, width]` or an image size `[batch, 2]`.
     fn fill_with_ones(&mut self, input: &ValueInfo) {
         let shape = self.add_node("Shape", &[INPUT_NAME], &[]);
         let mut sizes = Vec::new();
@@ -168,7 +171,8 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
         Some(mask) => chain.fill_with_ones(mask),
         None => {}
     }
-    // With a size of 1 x 1, the boxes are fractions of the image, whichever side comes first.
+    // Some detectors multiply their boxes by an input with the image's size. A size of 1 x 1 leaves
+    // the boxes as fractions of the image, whether the model expects the width or the height first.
     if let Some(size) = &info.size_input {
         chain.fill_with_ones(size);
     }
@@ -177,7 +181,8 @@ pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError
     let declared =
         declared.iter().filter_map(|output| get_bytes(output, value_info_proto::NAME).ok());
     let declared = Vec::from_iter(declared);
-    // An output that the graph does not declare is the input of a `ZipMap`. Declare it.
+    // `describe` replaces the output of a `ZipMap` (a map from classes to scores) with the tensor
+    // that goes into it. The graph does not declare that tensor as an output yet, so declare it.
     let mut added: Vec<u8> = Vec::new();
     for output in &info.outputs {
         let name = output.name.as_bytes();

@@ -19,6 +19,8 @@ pub(super) fn check(file: &[u8]) -> Result<(), OnnxError> {
     check_message(file, MessageType::Model, DEPTH_MAX, &mut 0)
 }
 
+/// Checks a protobuf message recursively. `depth` is the number of nesting levels that are still
+/// allowed, and `field_count` is the running total for the whole file.
 fn check_message(
     message: &[u8],
     message_type: MessageType,

@@ -37,7 +37,8 @@ const DYNAMIC_QUANTIZATION_OPERATORS: [&str; 5] = [
 /// The operators of a layer with weights. Only the operators after the last such layer determine
 /// what an output means.
 const LAYER_OPERATORS: [&str; 3] = ["Gemm", "MatMul", "Conv"];
-/// The operators with which a graph may compute probabilities in several steps.
+/// Operators that may confine values to the range from 0 to 1, either alone or as one step of a
+/// hand-written softmax or sigmoid.
 const SQUASHING_OPERATORS: [&str; 7] =
     ["Softmax", "Sigmoid", "HardSigmoid", "Exp", "Reciprocal", "Tanh", "Clip"];
 /// The second input of a DETR-like model, which marks the pixels that are not padding.
@@ -71,7 +72,7 @@ pub struct GraphInfo<'a> {
     pub producer: String,
     /// The file's `metadata_props`, by key.
     pub metadata: BTreeMap<String, String>,
-    /// The node name of the first convolution.
+    /// The node name of the first convolution, or an empty string if there is none.
     pub first_convolution: String,
     pub(super) image_input: ValueInfo<'a>,
     pub(super) mask_input: Option<ValueInfo<'a>>,
@@ -169,7 +170,9 @@ impl<'a> ValueInfo<'a> {
         })
     }
 
-    /// Returns the shape without the batch dimension. `batch` is that dimension of the input.
+    /// Returns this output's shape without the batch dimension, and with -1 for a dynamic
+    /// dimension, or `None` if it declares no dimensions. `batch` is the batch size of the graph's
+    /// input, or `None` if that is dynamic.
     fn shape_per_image(&self, batch: Option<u64>) -> Option<Vec<i64>> {
         let has_batch = match self.shape[..] {
             [] => return None,
@@ -282,12 +285,13 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     Ok(info)
 }
 
-/// Returns whether a graph with a dynamic batch size suppresses boxes. Exporters trace that loop
-/// for the images of their example, so any further image of a batch would silently get no boxes.
+/// Returns whether a graph with a dynamic batch size has non-maximum suppression. Exporters unroll
+/// its loop over the images for the batch size of their example input, so any further image of a
+/// batch would silently get no boxes.
 fn has_unrolled_suppression(info: &GraphInfo, nodes: &[Node]) -> bool {
     let has_dynamic_batch = info.input_shape.first() == Some(&None);
     let has_operator = nodes.iter().any(|node| node.operator == "NonMaxSuppression");
-    // Rotated boxes are suppressed with ordinary operators.
+    // Ultralytics suppresses rotated boxes without that operator, so check its metadata too.
     has_dynamic_batch && (has_operator || info.has_ultralytics_nms())
 }
 

@@ -5,8 +5,8 @@
 //! each pixel, or a billion boxes. So all work that grows faster than the tensors themselves is
 //! paid for from a [`Budget`], before it is done.
 //!
-//! The budget counts steps and bytes instead of measuring them. An image therefore gets the same
-//! row on every machine, however busy that machine is.
+//! The budget counts steps and bytes, and measures neither real time nor real memory use. An image
+//! therefore gets the same row on every machine, however busy that machine is.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -117,7 +117,7 @@ impl<'a> Classification<'a> {
         let extract = |image| self.embedding.extract(image, &mut Budget::new(stop));
         let embeddings = Vec::from_iter(tensors.iter().map(extract));
         let expected = head.weights.ncols();
-        // The rows of unusable embeddings stay zero, and their logits are not used.
+        // The matrix has one row per image. If an embedding is unusable, its logits are ignored.
         let mut matrix = Array2::zeros((embeddings.len(), expected));
         for (mut row, embedding) in matrix.outer_iter_mut().zip(&embeddings) {
             let row = row.as_slice_mut().expect("the matrix is row-major");
@@ -193,7 +193,7 @@ impl<'a> Classification<'a> {
     }
 
     /// Returns the labels that `--top` and `--threshold` select, most confident first. The best
-    /// label is always included.
+    /// label is always included. `output` names the model's output in error messages.
     fn rank(
         &self,
         output: &str,
@@ -311,7 +311,7 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
 
 /// Returns a test of whether a model with these `labels` can predict a label.
 ///
-/// A model without labels predicts the numbers of its outputs, so any number may be one of them.
+/// A model without labels predicts class indexes, so the test then accepts any such number.
 pub fn can_predict(labels: &[String]) -> impl Fn(&str) -> bool {
     let known: HashSet<&str> = labels.iter().map(String::as_str).collect();
     move |label| {

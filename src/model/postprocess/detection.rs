@@ -55,7 +55,7 @@ pub struct Detection {
     pub confidence: f32,
     /// The bounding box `[x0, y0, x1, y1]`, in pixels of the upright, full-size image.
     pub bounds: [f32; 4],
-    /// The mask, the keypoints or the corners, if the model has them.
+    /// The instance mask, the keypoints or the corners of a rotated box, if the model has them.
     pub detail: Option<BoxDetail>,
     /// The second model's result for the crop of this box, in a job with `--each-box`.
     pub crop: Option<Value>,
@@ -86,8 +86,8 @@ impl Detection {
     }
 }
 
-/// Returns the columns of a detector. `crop` has the columns of the model that `--each-box` runs on
-/// each box, if any.
+/// Returns the columns of a detector. `field` says whether each box also has a mask, keypoints or
+/// corners. `crop` has the columns of the model that `--each-box` runs on each box, if any.
 pub(super) fn schema(field: Option<BoxField>, crop: Option<Schema>) -> Schema {
     let mut fields = vec![
         ("label".into(), ColumnType::Text),

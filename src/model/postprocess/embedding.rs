@@ -28,6 +28,7 @@ pub(super) fn column() -> Column {
 
 /// The postprocessor of embedding models. Classifiers also use it to extract their embeddings.
 pub(super) struct Embedding<'a> {
+    /// The name of the model's output tensor with the embedding, or `None` if it has none.
     pub(super) output: Option<&'a str>,
     is_normalized: bool,
 }
@@ -40,8 +41,8 @@ impl<'a> Embedding<'a> {
         Embedding { output, is_normalized: spec.is_normalized }
     }
 
-    /// Returns the embedding without normalizing it: the output vector, or the first of a list of
-    /// tokens.
+    /// Returns the embedding without normalizing it: the output vector, or the first token's vector
+    /// if the output has the shape `[tokens, length]`.
     pub(super) fn extract(
         &self,
         tensors: &NamedTensors,
@@ -98,8 +99,8 @@ pub fn is_included(spec: &OutputSpec) -> bool {
     spec.has_embedding && spec.each_box.is_none() || spec.kind == OutputKind::Embedding
 }
 
-/// Returns the length of the embedding in a row that `spec` describes, or `None` if the row has no
-/// embedding.
+/// Returns the number of values in the embedding of a row that `spec` describes, or `None` if the
+/// row has no embedding.
 pub fn length(spec: &OutputSpec, outcome: &Outcome) -> Option<u32> {
     if !is_included(spec) {
         return None;

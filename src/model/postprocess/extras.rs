@@ -19,7 +19,8 @@ use super::schema;
 const METADATA: &str = "metadata";
 const NAME_LENGTH_MAX: usize = 64;
 /// The lowest position in a row for a value of `--also` or `--metadata`. Readers look for a label,
-/// an embedding or a map at the earlier positions, whatever the task is.
+/// an embedding or a map at the earlier positions, whatever the task is. The last of those,
+/// `DEPTH_MAX`, holds the maximum of a depth map.
 const FIRST_POSITION_MIN: usize = super::maps::DEPTH_MAX + 1;
 const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
 
@@ -137,7 +138,8 @@ fn metadata_type() -> ColumnType {
     ColumnType::fields(fields.map(|(name, kind)| (name, ColumnType::Optional(kind.into()))))
 }
 
-/// Returns the value of the column `metadata`, for an image of this upright width and height.
+/// Returns the value of the column `metadata`. The width and height are those after the EXIF
+/// rotation.
 pub fn metadata_value((width, height): (u32, u32), file: FileMetadata) -> Value {
     let taken_at =
         file.capture.taken_at.map(|seconds| i128::from(seconds) * NANOSECONDS_PER_SECOND);

@@ -39,7 +39,8 @@ const STEPS_PER_PIXEL: usize = 256;
 /// background.
 const OVERSHOOT_MAX: f32 = 0.25;
 
-// The positions of the values in a row, after the width and the height.
+// The positions of the values in a row, after the width and the height. A row has either areas or a
+// depth range, so they share position 3.
 const MAP: usize = 2;
 const AREAS: usize = 3;
 const DEPTH_MIN: usize = 3;

@@ -104,8 +104,10 @@ fn reserve(
     budget.reserve(count, if output.is_integer { value_bytes } else { 4 * size_of::<f32>() })
 }
 
-/// Returns a shape with `rank` dimensions for the same elements. The column of an output without a
-/// declared shape is one flat list, and a dimension of size 1 may have been taken for the batch.
+/// Reshapes a tensor's `shape` to the `rank` of its column. Rank 1 flattens the tensor, as for an
+/// output without a declared shape. Higher ranks get leading dimensions of size 1, because such a
+/// dimension may have been removed as the batch dimension. Returns `None` if the shape does not fit
+/// the rank, or would need too many lists.
 fn column_shape(shape: &[usize], rank: usize) -> Option<Vec<usize>> {
     let product =
         |sizes: &[usize]| sizes.iter().try_fold(1, |all: usize, size| all.checked_mul(*size));

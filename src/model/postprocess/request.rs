@@ -75,7 +75,8 @@ impl OutputRequest {
     }
 }
 
-/// Why a model cannot give the requested rows. The message follows the model's name.
+/// Why a model cannot give the requested rows. Each message lacks a subject, so the caller must put
+/// the model's name before it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// `--output` names no output.
@@ -378,9 +379,13 @@ fn select<'a>(names: &[String], manifest: &'a Manifest) -> Result<Vec<&'a Output
     Ok(selected)
 }
 
+/// Returns whether the model can run the task of `spec` with the outputs that `--output` has
+/// `selected`, or with its default output if there are none.
 fn is_suitable(spec: &OutputSpec, selected: &[&Output], manifest: &Manifest) -> bool {
     let selected = selected.first().copied();
     match spec.kind {
+        // A linear head on the embedding replaces the model's own scores, so no output may be
+        // selected.
         OutputKind::Classification | OutputKind::MultiLabel if manifest.head.is_some() => {
             selected.is_none()
         }

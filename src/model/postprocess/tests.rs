@@ -433,8 +433,8 @@ fn a_raised_signal_stops_a_postprocessor() {
     assert_eq!(error, OutputError::Stopped.to_string());
 }
 
-/// Merges `count` boxes, whose corners follow from their numbers, in an image of 6,400 pixels a
-/// side.
+/// Merges `count` boxes in a tiled image of 6,400 x 6,400 pixels, and returns how many remain.
+/// `corners` maps the index of a box to its corners.
 fn merge(count: u32, corners: impl Fn(f32) -> [f32; 4]) -> Result<usize, OutputError> {
     let tiling = dlc_protocol::job::Tiling { size: 100, overlap: 0 };
     let mut tiles = detection::tiles::Tiles::new(Geometry::new(6_400, 6_400), tiling);

@@ -91,7 +91,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a forwarded client request.
+    /// Handles a forwarded client request. `to` identifies the forwarding node, which gets the
+    /// reply.
     pub(crate) fn handle_request(&mut self, ctx: &mut Context, to: ForwardId, request: Request) {
         // Both conditions are temporary, so the client is not refused. Its node retries until the
         // request times out.
@@ -121,7 +122,8 @@ impl Coordinator {
                     match is_shared {
                         Some(true) => spec.source = SourceSpec::Share,
                         Some(false) => {}
-                        // Guessing after a takeover would refuse a job whose node has not reported.
+                        // Some nodes have not yet reported their shares to this new coordinator. A
+                        // guess could refuse a valid job.
                         None => return send_retry(ctx, to),
                     }
                 }
@@ -182,7 +184,8 @@ impl Coordinator {
         if let Err(refusal) = self.validate_change(ctx, &request) {
             return send_reply(ctx, to, Reply::Refused(refusal));
         }
-        // A cancelled job takes no more rows, so the rows that are computed already go first.
+        // A cancelled job takes no more rows, so the finished tasks that wait for a log entry are
+        // proposed before this command.
         if let Change::Job(JobCommand::Control { .. } | JobCommand::CancelAll) = request {
             while let Some(tasks) = self.scheduler.take_proposal() {
                 ctx.propose(None, JobCommand::TasksFinished(tasks));
@@ -191,7 +194,8 @@ impl Coordinator {
         if request.uploads().is_empty() {
             propose_change(ctx, id, request.clone());
         } else {
-            // The catalog must not list a file before it has its replicas (guarantee P3).
+            // The catalog must not list a file before it has its replicas (guarantee P3 in
+            // `guarantees.md`). `propose_upload` continues once it has them.
             let files = self.planner.add_new_files(request.uploads());
             self.new_files.insert(CommitOwner::Upload(id), files);
         }
@@ -393,7 +397,7 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
     // Output directories are compared as text, so another spelling would let two jobs into one
-    // directory.
+    // directory. A job with an output directory also must not limit its number of inputs.
     if let Some(parts) = spec.parts()
         && (normalize_root(&parts.root).as_ref() != Some(&parts.root) || spec.limit.is_some())
     {

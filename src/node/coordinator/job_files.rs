@@ -2,8 +2,9 @@
 //! the rows that the coordinator has, and `JOB.csv`.
 //!
 //! The coordinator's node uploads a file as a client would, and the file is fully replicated like
-//! any other upload. One log entry then adds it to both the catalog and its job. A file that a
-//! takeover interrupts is never listed, so its replicas are collected as garbage.
+//! any other upload. One log entry then adds it to both the catalog and its job. If the coordinator
+//! changes before that, the file never enters the catalog, and its replicas are collected as
+//! garbage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,8 +34,9 @@ pub(super) struct PendingFiles {
     files: BTreeMap<BlobId, (Arc<JobFile>, Accuracy)>,
     /// The log entry of each file that is proposed.
     proposed: BTreeMap<Index, BlobId>,
-    /// The last token in the [`ForwardId`] of an upload that the coordinator has begun itself. The
-    /// gateway's tokens start at a random value, so the two sequences do not collide.
+    /// The counter from which the coordinator's own uploads get the token of their [`ForwardId`].
+    /// The tokens of forwarded client requests start at a random value, so the two sequences do not
+    /// collide.
     token: u64,
 }
 
@@ -53,7 +55,8 @@ impl Coordinator {
         ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, format, labels }));
     }
 
-    /// Locates the file that names the labels of `job`. A job can end without those names.
+    /// Locates the SDFS file with the class names of `job`. Returns `None` if that file is missing
+    /// or the job has given up on its model's files. The job can still end without the names.
     pub(super) fn locate_labels(&self, ctx: &Context, job: &Job) -> Option<LocatedBlob> {
         if self.scheduler.has_lost_model(ctx.now, job) {
             return None;
@@ -61,7 +64,8 @@ impl Coordinator {
         ctx.locate_file(job.label_file())
     }
 
-    /// Chooses the id and the targets of the file `name`, which `uploader` will send.
+    /// Chooses the blob id of the file `name`, and the nodes to which `uploader` will send its
+    /// replicas.
     pub(super) fn place(
         &mut self,
         ctx: &Context,

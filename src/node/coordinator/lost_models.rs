@@ -1,4 +1,5 @@
-//! Restores model files that have no readable replica from the nodes' model directories.
+//! Restores model files that have lost all readable SDFS replicas, using the copies in the nodes'
+//! local model directories.
 //!
 //! The coordinator does not know which node has which files there, so it sends a pull command
 //! without holders to every storage node. A node that finds bytes with the right digest stores them

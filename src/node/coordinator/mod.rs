@@ -269,7 +269,8 @@ impl Coordinator {
         }
     }
 
-    /// Adopts the files of a log that `rebuild` has replaced, as the newest versions.
+    /// Adds `files` to the catalog as the newest versions. The member `from` knows them from its
+    /// old Raft log, which `rebuild` has replaced.
     fn adopt(&mut self, ctx: &mut Context, from: &ServerId, mut files: Vec<LocatedVersion>) {
         // Several nodes report the same files, and a deleted file must not come back (guarantee
         // P4).
@@ -343,8 +344,9 @@ impl Coordinator {
     pub(crate) fn may_list(&self, state: &ReplicatedState, blob: &BlobId) -> bool {
         let is_listed = state.catalog.record(blob).is_some();
         let is_uploaded = self.uploads.contains(blob);
-        // `rebuild` adopts the blobs that it finds on disk. It can still begin while the catalog
-        // has never contained a file; only this coordinator's own uploads are certainly exempt.
+        // `rebuild` adopts the blobs that it finds on disk, and it can still be started as long as
+        // the catalog has never contained a file. During that time, only blobs whose ids this
+        // coordinator has issued can be garbage.
         let is_new = self.uploads.has_issued(blob);
         let may_be_adopted = state.is_rebuilding || (state.catalog.revision() == 0 && !is_new);
         // A blob of a later term belongs to a successor of which this coordinator has not heard.

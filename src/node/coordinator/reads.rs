@@ -47,6 +47,7 @@ impl Coordinator {
                 )
             }
             ReadRequest::SubmittedJob(key) => {
+                // `Done` means that no known job has this idempotency key.
                 jobs.find_submitted(key)?.map_or(Reply::Done, Reply::Submitted)
             }
             ReadRequest::Datasets => Reply::Datasets(ctx.state.datasets.describe()),
@@ -113,8 +114,8 @@ impl Coordinator {
         lost
     }
 
-    /// Returns the addresses of the members that may write to `root`, or `None` if that is not
-    /// known yet.
+    /// Returns the addresses of the members that may write to the output directory `root`, or
+    /// `None` if that is not known yet.
     pub(super) fn find_writers(
         &self,
         ctx: &Context,
@@ -135,7 +136,8 @@ impl Coordinator {
         self.scheduler.has_share(ctx.now, |share| is_below(&root, share))
     }
 
-    /// Locates a version, omitting holders that have reported their replica as corrupt.
+    /// Returns a file version with the live nodes that hold it, except those that have reported
+    /// their replica as corrupt.
     fn locate_readable(&self, ctx: &Context, record: &VersionRecord) -> LocatedVersion {
         let holders = self.planner.readable_holders(record, &ctx.view);
         let file = LocatedBlob::from_holders(&record.blob, holders, &ctx.view);
@@ -256,7 +258,8 @@ impl Coordinator {
             (ApplyOutcome::Deleted(versions), _) => Reply::Deleted(versions),
             (ApplyOutcome::Published(version), _) => Reply::Published(version),
             (ApplyOutcome::Submitted(job), _) => Reply::Submitted(job),
-            // The coordinator knows that a task was assigned before any row reaches the log.
+            // The replicated state calls a job queued until its first row is logged. The
+            // coordinator knows earlier that the job has started, because it assigns the tasks.
             (
                 ApplyOutcome::Controlled(JobStatus::Queued),
                 Change::Job(JobCommand::Control { job, .. }),

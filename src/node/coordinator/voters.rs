@@ -53,7 +53,8 @@ pub(crate) fn next(
             && candidate().is_some_and(|candidate| colocated_voters(candidate) == 0)
     };
     let mut changed = voters.clone();
-    // Add before removing, so that the log stays on as many disks as before.
+    // Add before removing, so that the log stays on as many disks as before. To improve the spread,
+    // add one voter above the target: a later call removes one that shares a machine.
     if healthy < target
         || (healthy == target && departed.is_none() && !leaving.contains(me) && improves_spread())
     {
@@ -175,7 +176,8 @@ mod tests {
         assert_eq!(next, None);
     }
 
-    /// If only voter 1 and the leader remained, it could not leave once its disk began to hang.
+    /// If only voter 1 and the leader remained, a majority would need both, so the leader could not
+    /// leave if its disk began to hang.
     #[test]
     fn a_leaving_leader_is_removed_before_surplus_voters() {
         let next =

@@ -78,6 +78,7 @@ impl Coordinator {
         let job = ctx.state.jobs.job(job).ok_or(Refusal::UnknownJob(job))?;
         let worker = ctx.view.members.get(&node).ok_or(Refusal::Busy)?;
         let span = RowSpan::of(&inputs);
+        // If the job has an output directory, a part is in SDFS only temporarily, if at all.
         let name =
             if job.writing.is_some() { span.pending_name(job.id) } else { span.part_name(job.id) };
         let (id, target) = match staging {
@@ -169,8 +170,9 @@ impl Coordinator {
         pending.stage = propose(ctx, LoggedPart { file, ..*part.clone() });
     }
 
-    /// Tells the scheduler that the Parquet file in the log entry `index` is stored, if there is
-    /// such a file. Before the entry is applied, the scheduler would order the same rows again.
+    /// If the applied log entry `index` commits a worker's Parquet file, tells the scheduler that
+    /// the file is stored. If it were told before the entry is applied, it would order the same
+    /// rows again.
     pub(super) fn finish_applied_part(&mut self, ctx: &Context, index: Index) {
         let mut parts = self.worker_parts.iter();
         let applied =

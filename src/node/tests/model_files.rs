@@ -1,4 +1,5 @@
-//! The deletion of the model files that nothing needs.
+//! Tests the garbage collection of model files in SDFS. A *publication* protects the files of a
+//! model while a client is still uploading and registering it.
 
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ impl Cluster {
         cluster
     }
 
+    /// Stores a replica of `file` on the node, but does not add the file to the catalog.
     fn upload(&mut self, file: &FileName) -> UploadedFile {
         let Reply::Placements(placements) = self.request(put_begin(file.as_str())) else {
             panic!("the put of {file} was refused");

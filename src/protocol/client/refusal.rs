@@ -239,13 +239,13 @@ pub enum Refusal {
     /// The node is shutting down.
     #[error("the node is stopping: use another node")]
     Stopping,
-    /// I/O or inference has failed in a driver, outside the state machines. Carries its diagnostic.
+    /// I/O or inference has failed on the node. Carries the error message.
     #[error("{0}")]
     Failed(String),
     /// The request concerns an uploaded dataset.
     #[error(transparent)]
     Dataset(#[from] DatasetRefusal),
-    /// This job has the idempotency key of the submission, but other parameters.
+    /// The submission reuses the idempotency key of this earlier job, but with other parameters.
     #[error(
         "job {0} was submitted with this Idempotency-Key and another request: use a new key for \
          each new job"

@@ -68,7 +68,8 @@ fn significant_bits(number: i128) -> u8 {
 }
 
 impl KeptType {
-    /// Returns the type that holds all values of both types exactly, if they have this `extent`.
+    /// Returns the type that holds all values of both types exactly, or `None` if there is no such
+    /// type. `extent` bounds the magnitude of the values that actually occur.
     pub fn promote(&self, other: &KeptType, extent: Extent) -> Option<KeptType> {
         if self == other {
             return Some(self.clone());

@@ -11,7 +11,7 @@ use crate::frame::{decode, encode};
 
 /// Types nest at most this deeply, so that a forged type cannot overflow the stack.
 const DEPTH_MAX: usize = 24;
-/// The encoding of a type has at most this many bytes, because the log carries it.
+/// The maximum size of a serialized type, which is stored in the Raft log.
 const TYPE_BYTES_MAX: usize = 16 << 10;
 
 /// The type of a column that a job copies from its dataset. Any value may be null, at any depth.
@@ -46,7 +46,7 @@ pub enum KeptType {
     Date,
     /// A time of day.
     Time(TimeUnit),
-    /// An instant that is shown in this time zone, or else a local date and time.
+    /// An instant with the time zone in which it is shown. With `None`, a local date and time.
     Timestamp(TimeUnit, Option<String>),
     /// A length of time.
     Duration(TimeUnit),
@@ -72,14 +72,15 @@ pub enum KeptType {
 /// can therefore stand for a thousand slots.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Slots {
-    /// The slots of a value whose lists are empty.
+    /// The number of 16-byte slots that a value takes if all its lists are empty.
     per_value: usize,
     /// The maximum number of slots that one element of any list in the value takes.
     per_element: usize,
 }
 
 impl Slots {
-    /// Returns the most slots of a value whose lists have this many `elements` together.
+    /// Returns an upper bound on the memory of a value, in slots of about 16 bytes. `elements` is
+    /// the total number of elements in all its lists.
     pub fn with_elements(self, elements: usize) -> usize {
         self.per_element.saturating_mul(elements).saturating_add(self.per_value)
     }
@@ -93,7 +94,7 @@ pub type KeptField = (String, KeptType);
 pub enum Representation {
     /// Text, bytes or a list with 64-bit offsets.
     Large,
-    /// Views of text, bytes or lists.
+    /// Text, bytes or a list in one of Arrow's view layouts, such as `Utf8View`.
     View,
     /// Text or bytes in a dictionary, as for a categorical.
     Dictionary,
@@ -169,7 +170,7 @@ impl KeptType {
         slots
     }
 
-    /// Returns whether the type's definition is small and shallow enough for the log.
+    /// Returns whether the type's definition is small and shallow enough for the Raft log.
     pub fn is_within_limits(&self) -> bool {
         let bytes = encode(self);
         bytes.len() <= TYPE_BYTES_MAX && decode::<KeptType>(&bytes).is_ok()

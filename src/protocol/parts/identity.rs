@@ -58,7 +58,8 @@ pub enum IdentityKind {
     Invalid,
     /// A whole shard, which has no row of its own.
     Shard,
-    /// A path that the listing could not examine. The results at and below it stay.
+    /// A path that the listing could not examine. The earlier results at and below it stay in the
+    /// table.
     Unread,
     /// A glob that matches no file, made for one number of a numeric range in the dataset's
     /// pattern. The earlier results that the glob may match stay.
@@ -100,7 +101,8 @@ impl Identity {
         }
     }
 
-    /// Identifies an image file. `version` is what a change of the file would alter.
+    /// Identifies an image file. `version` is any value that changes when the file does, and
+    /// `truth` is the image's ground-truth label.
     pub fn of_file(path: &[u8], version: &impl Serialize, truth: Option<&str>) -> Identity {
         Identity {
             revision: hash(&(version, truth)),
@@ -109,7 +111,8 @@ impl Identity {
         }
     }
 
-    /// Identifies a whole shard. Its members have the same key and revision.
+    /// Identifies a whole shard, whose version is `stamp`. Its members have the same key and
+    /// revision.
     pub fn of_shard(path: &[u8], stamp: impl Serialize) -> Identity {
         Identity { revision: hash(&stamp), ..Identity::new(IdentityKind::Shard, path) }
     }
@@ -153,8 +156,9 @@ impl Identity {
     /// Returns the *serial*: the number that identifies the input's row in the table. A newer row
     /// with the same serial replaces that row.
     ///
-    /// The members of one revision of a shard count up from a hash, so a single range describes all
-    /// of them. That range lies above all results of [`Identity::new_serial`].
+    /// The serial of an image in a shard is a hash of the shard and its revision, plus the image's
+    /// position. So a single range describes all images of the shard. That range lies above all
+    /// results of [`Identity::new_serial`].
     pub fn serial(&self) -> u64 {
         if !self.kind.is_member() && self.kind != IdentityKind::Shard {
             return self.number;

@@ -30,7 +30,7 @@ pub struct PartName {
     /// The number of the Parquet part. The parts that the log has committed come first, and then
     /// the parts that the table writer makes itself.
     pub sequence: u32,
-    /// The hash of the first settings of the table to which the Parquet file belongs.
+    /// The hash of the settings of the table's first run.
     pub tag: SettingsTag,
 }
 

@@ -30,7 +30,8 @@ pub(crate) fn without_signature(address: &str) -> String {
         let names = Vec::from_iter(scheme.split(' '));
         let mut unsigned = parameters.clone();
         unsigned.retain(|parameter| !names.iter().any(|name| is_named(parameter, name)));
-        // A signature never comes alone, whereas `?sig=7` may be the number of an image.
+        // Azure's `sig` counts only together with another parameter of its scheme, because a lone
+        // `?sig=7` may be the number of an image.
         let is_signed = parameters.iter().any(|parameter| is_named(parameter, names[0]))
             && (names[0] != "sig" || unsigned.len() + 1 < parameters.len());
         if is_signed {

@@ -31,7 +31,8 @@ fn numbers_in_names_compare_by_value() {
     }
 }
 
-/// Replaces each number by the digit 0 and its value, and each other byte by itself.
+/// Returns a reference sort key for `name`: each run of digits becomes `(b'0', value)`, and each
+/// other byte becomes `(byte, 0)`.
 fn tokens(name: &str) -> Vec<(u8, u64)> {
     let runs = name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
     let token = |run: &[u8]| match str::from_utf8(run).unwrap().parse() {

@@ -29,7 +29,7 @@ pub enum FileRole {
     JobResult(JobId),
     /// A file that lists some of this job's inputs, or stores some of its rows: `JOB.csv/…`.
     JobPart(JobId),
-    /// A manifest or weights, `models/DIGEST.EXTENSION`. Only a client that is [adding a
+    /// A model's manifest or weights, `models/DIGEST.EXTENSION`. Only a client that is [adding a
     /// model](crate::publication) writes it, and it is deleted once nothing needs it.
     Model,
     /// A [temporary dataset](crate::datasets), or a file below its name, which is deleted with it.
@@ -124,8 +124,8 @@ impl FileName {
         FileName { text: format!("{job}.csv").into(), role: FileRole::JobResult(job) }
     }
 
-    /// Returns the name of a file that belongs to `job` and ends with `part`, or a prefix of such
-    /// names.
+    /// Returns the name `JOB.csv/PART` of a file that belongs to `job`. `part` may be incomplete,
+    /// to form a prefix of such names.
     pub(crate) fn for_job_part(job: JobId, part: &str) -> FileName {
         FileName { text: format!("{job}.csv/{part}").into(), role: FileRole::JobPart(job) }
     }

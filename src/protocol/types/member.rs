@@ -60,7 +60,7 @@ pub struct Member {
     pub node: NodeId,
     /// The id of the member's data directory.
     pub storage: StorageId,
-    /// The incarnation that this record describes.
+    /// The member's SWIM incarnation number. A record with a higher number is newer.
     pub incarnation: Incarnation,
     /// The member's address, for both TCP and UDP.
     pub addr: SocketAddr,
@@ -133,7 +133,8 @@ impl View {
     }
 
     /// Returns whether new files should avoid `member`, because its link is slow or its disk is
-    /// failing. A slow link may at most double the median latency of others' puts.
+    /// failing. The goal is that one slow link at most doubles the median latency of `put` on the
+    /// other nodes.
     ///
     /// This applies only while fewer than half of the storage nodes are degraded. Otherwise
     /// `member` is no worse than the rest.

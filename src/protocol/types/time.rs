@@ -81,8 +81,9 @@ impl SlidingWindowRate {
         self.buckets.front().map_or(0, |first| first.0)
     }
 
-    /// Returns the events per second in the 10 s before `now`, or after `since` if that is later.
-    /// A shorter window than 1 s counts as 1 s.
+    /// Returns the events per second in the window that ends at `now`. The window begins 10 s
+    /// earlier, or at `since` if that is later, and counts as at least 1 s long. Both times are in
+    /// milliseconds.
     pub fn rate(&self, since: u64, now: u64) -> f64 {
         let mut count: u64 = 0;
         for &(start, events) in &self.buckets {

@@ -16,8 +16,8 @@ _ADDRESS = re.compile(r"\s*[\w+.-]+://")
 _SCHEME = re.compile(r"\w+:/+|//+")
 # A mark that may begin a URL's parameters, or the `://` of a URL that is percent-encoded.
 _PARAMETER_MARK = re.compile(r"[?#;&]|%3a%2f%2f", re.IGNORECASE)
-# A parameter mark and the text after it, where they belong to a path and are not secret,
-# as in `R&D/a.jpg` and in the key `shard.parquet#12`.
+# Matches text that begins like URL parameters, but is the harmless end of a path, as in `R&D/a.jpg`
+# and in the key `shard.parquet#12`.
 _END_OF_PATH = re.compile(r"#[\d.]+|[?#;&][^=]*\.(?:jpe?g|png|webp|gif|bmp|tiff?)", re.IGNORECASE)
 
 

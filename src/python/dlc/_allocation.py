@@ -25,7 +25,7 @@ def settings() -> dict[str, str]:
 def _from_ray() -> tuple[float, list[str]] | None:
     """Returns the cores and the GPU ids of the current Ray task, or `None` outside a task.
 
-    Ray itself hides no GPU from a task that has asked for no GPUs.
+    Ray leaves all GPUs visible to a task that has asked for none, so the caller must hide them.
     """
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized():

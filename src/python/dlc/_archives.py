@@ -1,4 +1,4 @@
-"""Reads members of an untrusted tar archive, within the limits of the command line."""
+"""Reads members of an untrusted tar archive, with the same size limits as the `dlc` command."""
 
 from __future__ import annotations
 

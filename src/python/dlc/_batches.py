@@ -1,4 +1,4 @@
-"""Converts lists, data frames and datasets to Arrow, without failing on any cell of images.
+"""Converts lists, data frames and datasets to Arrow. An unusable image does not raise an error.
 
 A *cell* is one value of a column of images: a path, encoded bytes or pixels. An *odd* cell does not
 fit the Arrow type of its column, and is stored beside the table. `keep` names the columns that the
@@ -69,6 +69,7 @@ def to_batch(
     if hasattr(inputs, "collect"):
         raise InvalidInputError("the table is lazy: pass the result of its `collect()`")
     try:
+        # Duck typing: `with_format` marks a Hugging Face dataset, and `schema` an Arrow-like table.
         if hasattr(inputs, "with_format"):
             return Batch(_from_hub_dataset(inputs, limit), {})
         if has_named_columns(inputs):
@@ -164,7 +165,7 @@ def _find_candidates(columns: dict[str, Any]) -> list[str]:
         candidates += [name for name in columns if name.lower() in IMAGE_NAMES]
     if candidates:
         return candidates
-    # Beside other candidates, arrays of 16 bits are more likely depth maps or masks.
+    # 16-bit arrays are only a last resort, because they are more likely depth maps or masks.
     lists = {name: values for name, values in columns.items() if isinstance(values, list)}
     return [name for name in lists if any(_has_pixels(value, 16) for value in lists[name])]
 
@@ -197,7 +198,8 @@ def _to_image_column(name: str, values: list[Any]) -> tuple[pa.Array, dict[int, 
     odd_cells = {row: cell for row, cell in enumerate(cells) if cell is not fitting[row]}
     hub_struct = pa.struct({"bytes": pa.binary(), "path": pa.string()})
     if odd_cells and counts[commonest] == 0 and name.lower() in IMAGE_NAMES:
-        # Without a type, a column of paths would be read in the place of this column.
+        # All values are null. Give the column an image type anyway, or another column with paths
+        # would be chosen as the input.
         return pa.array(fitting, hub_struct), odd_cells
     try:
         return pa.array(fitting), odd_cells

@@ -7,6 +7,7 @@ from typing import Any, Iterator
 from ._maps import COLORS
 from ._pixels import import_pillow
 
+# The step between the hues of successive classes, in degrees. It spreads any number of hues evenly.
 _GOLDEN_ANGLE = 137.508
 # From 0 to 255.
 _MASK_OPACITY = 128
@@ -77,7 +78,8 @@ def _scaled_mask(counts: str, row: dict[str, Any], size: tuple[int, int]) -> Any
     opacities = pillow.Image.new("L", size)
     draw = pillow.ImageDraw.Draw(opacities)
     height = row["height"]
-    # For each drawn column, the number of the first pixel in the mask's column under its center.
+    # The mask's pixels are numbered in column-major order. For each output column, this is the
+    # index of the first pixel of the nearest mask column.
     column_starts = [int((x + 0.5) * row["width"] / size[0]) * height for x in range(size[0])]
     first = 0
     for start, end in _foreground_runs(counts):

@@ -46,7 +46,7 @@ def from_arrow(column: pa.Array | pa.ChunkedArray) -> Iterator[Cell]:
     daft = sys.modules.get("daft")
     if daft and getattr(column.type, "extension_name", None) == _DAFT_TYPE:
         series = daft.Series.from_arrow(column)
-        # Daft would unpickle such objects, and a table may come from anybody.
+        # Daft would unpickle a column of Python objects, which is unsafe for an untrusted table.
         if not series.datatype().is_python():
             return from_daft(series)
     return (_attempt(_convert_scalar, scalar) for scalar in column)
@@ -156,7 +156,8 @@ def _convert_struct(struct: Mapping[str, Any]) -> Cell:
 
 
 def _convert_pillow_image(image: Any) -> Cell:
-    # Pillow reads lazily, and an image that has no pixels yet cannot have been changed.
+    # Pillow decodes lazily, and an image that is not decoded yet still equals its file. `tile`
+    # lists the undecoded data, `draft()` sets `decoderconfig`, and `tell()` is the frame number.
     is_unread = getattr(image, "tile", None) and not image.decoderconfig and image.tell() == 0
     if is_unread and image.filename and os.path.isfile(image.filename):
         return {"bytes": None, "path": os.path.abspath(os.fsdecode(image.filename))}

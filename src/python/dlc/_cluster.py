@@ -217,6 +217,6 @@ def read_batches(file: Path, rows: int) -> Iterator[pa.RecordBatch]:
     import pyarrow.parquet as pq
 
     with pq.ParquetFile(file, pre_buffer=False) as reader:
-        # A reader of all row groups keeps each of them in memory.
+        # Read one row group at a time: an iterator over all groups would keep them all in memory.
         for group in range(reader.num_row_groups):
             yield from reader.iter_batches(rows, row_groups=[group], use_threads=False)

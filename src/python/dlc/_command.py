@@ -61,7 +61,8 @@ def run(
         output.seek(0)
         text = output.read()
     result: dict[str, Any] = json.loads(text or "{}")
-    # If this process ignores SIGCHLD, every `returncode` is 0.
+    # Prefer the status that the command has reported: if this process ignores SIGCHLD, every
+    # `returncode` is 0.
     status = failure.get("status", process.returncode)
     if text and status in (0, _ERROR_ROWS):
         return result
@@ -142,7 +143,7 @@ class _Display:
                 unit=unit,
                 unit_scale=unit == "B",
                 leave=False,
-                # The steps of an export have only a clock.
+                # Without a total, as in the steps of an export, show the elapsed time and no bar.
                 bar_format="[{elapsed}] {desc}" if reading["total"] is None else None,
             )
         self._bar.set_description(reading["action"], refresh=False)

@@ -32,7 +32,8 @@ def append_columns(rows: Any, columns: pa.Table) -> Any:
 
     names = free_names(columns.column_names, rows.schema.names)
     for name, field, values in zip(names, columns.schema, columns.columns):
-        # A table needs no copy, and one array holds only 2 GB of binary data.
+        # A record batch needs one contiguous array. A table takes the chunks as they are, which
+        # avoids a copy and the 2 GB limit of a binary array.
         values = values if isinstance(rows, pa.Table) else values.combine_chunks()
         rows = rows.append_column(field.with_name(name), values)
     return rows
@@ -49,7 +50,8 @@ def index_of(inputs: Any) -> pa.Table | None:
     is_range = isinstance(index, pandas.RangeIndex) and index.name is None
     if is_range and (index.start, index.step) == (0, 1):
         return None
-    # Unnamed levels get columns such as `__index_level_0__`, whose names the rows cannot have.
+    # Drop the level names, so that Arrow generates names such as `__index_level_0__`, which cannot
+    # collide with result columns. The metadata below restores the real names.
     unnamed = pandas.DataFrame(index=index).rename_axis([None] * index.nlevels)
     try:
         table = pa.Table.from_pandas(unnamed, preserve_index=True)

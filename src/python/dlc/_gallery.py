@@ -53,14 +53,16 @@ def show(table: Any, images: Any = None, *, column: str | None = None, limit: in
         table: The rows of `infer` or of a `Predictor`, also as a data frame. They may be filtered
             and sorted if they have `file`, or a column of ids that `images` has too. A kept
             `input_label` is shown beside a label that differs.
-        images: The local inputs that have given the rows. Absolute paths in `file` need none.
+        images: The local inputs from which the rows were computed. Not needed if the column `file`
+            has absolute paths.
         column: The column of `images` that holds the images, if that is ambiguous.
 
     Raises:
         InvalidInputError: The table has no rows of dlc, or does not belong to the images.
     """
     rows = to_batch(table).table
-    # Once Ray is imported, reading a value of this type would unpickle it.
+    # Drop the columns of pickled objects. Once Ray is imported, reading them would unpickle
+    # untrusted data.
     rows = rows.select(
         [at for at, field in enumerate(rows.schema) if "pickled" not in str(field.type)]
     )
@@ -134,7 +136,8 @@ def _thumbnail(row: dict[str, Any], position: int, find: ImageFinder) -> Any:
     image = open_image(find(row, position), pixels_max=pixels_max, draft_side=side)
     image = import_pillow().ImageOps.exif_transpose(image)
     if image.mode.startswith("I"):
-        # The model has seen the high bytes, whereas Pillow would clip the values to white.
+        # Scale 16-bit samples to their high byte, as dlc does for the model. Pillow would clip all
+        # values above 255 to white.
         image = image.convert("I").point(lambda value: value / 256)
     scale = side / max(image.size)
     return image.convert("RGB").resize([max(1, round(length * scale)) for length in image.size])
@@ -179,6 +182,7 @@ def _describe_labels(row: dict[str, Any]) -> list[str]:
 def _describe_others(row: dict[str, Any]) -> list[str]:
     lines = []
     for name, value in row.items():
+        # pandas stores an unnamed index in a column such as `__index_level_0__`.
         is_index = name.startswith("__")
         if not (name in _DRAWN or is_index or isinstance(value, (bytes, dict))):
             text = f"{len(value):,} values" if isinstance(value, list) else redact_words(str(value))

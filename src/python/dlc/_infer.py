@@ -126,6 +126,7 @@ def _rows_file(
     try:
         ended = Cluster()._infer(model, dataset, [f"--out={file}"], scratch, progress)
         rows = summarize(ended, dataset.errors).rows
+        # The columns that `keep` copies are matched with the result rows by position.
         if dataset.kept is not None and rows != dataset.kept.num_rows:
             raise DlcError(f"the job has {rows} rows for {dataset.kept.num_rows} inputs")
         yield file

@@ -46,6 +46,7 @@ _HEADER_BYTES = 32
 class Dataset(NamedTuple):
     """The inputs, in a form that the command line takes."""
 
+    # The DATASET argument: a name, a path, an address, a glob, or `-` for standard input.
     argument: str
     # The options that are left for the command line.
     options: Options
@@ -53,7 +54,7 @@ class Dataset(NamedTuple):
     list_file: Path | None = None
     # Whether `argument` is a temporary directory.
     is_temporary: bool = False
-    # The columns to keep that the command line does not get, in the order of the inputs.
+    # The columns of `keep` that bypass the command line, with one row per input, in order.
     kept: pa.Table | None = None
     # The index of a frame, in the same order.
     frame_index: pa.Table | None = None
@@ -115,7 +116,8 @@ def prepare(inputs: Any, options: Options, scratch: Path, *, returns_rows: bool)
     column = _likely_column(batch, options)
     batch.check_kept(keep, column)
     if column in keep and batch.odd_cells.get(column):
-        # Only the column of the inputs may lose cells, so the command line must choose no other.
+        # Some cells of this kept column have become nulls in the conversion to Arrow. That is
+        # allowed only in the column of the inputs, so the command line must choose this column.
         options = {**options, "column": column}
     if not returns_rows:
         return _write_batch(batch, options, scratch)
@@ -155,6 +157,7 @@ def _write_batch(batch: Batch, options: Options, scratch: Path) -> Dataset:
 
 
 def _why_not_listed(cell: Cell) -> str:
+    """Returns the error message for a cell that has become a null in the list of paths."""
     if isinstance(cell, Unusable):
         return cell.reason
     if isinstance(cell, str):
@@ -170,7 +173,7 @@ def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
     columns = {}
     for name, values in zip(table.column_names, table.columns):
         if is_text(values.type) and "view" in str(values.type):
-            # Polars exports views, which older releases of pyarrow cannot write.
+            # Polars exports the type `string_view`, which older releases of pyarrow cannot write.
             values = values.cast(pa.large_string())
         if is_text(values.type) and name not in keep:
             columns[name] = _expand_home(_without_invalid_text(values.cast(pa.large_string())))

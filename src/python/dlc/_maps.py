@@ -28,6 +28,7 @@ def draw_map(image: Any, row: dict[str, Any]) -> Any:
         # Dividing by 257 maps 16-bit values to 8 bits.
         levels = values.convert("F").resize(image.size).point(lambda value: value / 257)
         return pillow.ImageOps.colorize(levels.convert("L"), **_DEPTH_COLORS)
+    # The map is an alpha matte, so show the foreground on a checkerboard.
     return pillow.Image.composite(image, _checkerboard(image.size), values.resize(image.size))
 
 

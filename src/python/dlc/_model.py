@@ -79,8 +79,9 @@ class Model:
             module: Takes a batch of the tensors of `preprocess`. It may return a tensor, a tuple, a
                 dictionary or a `ModelOutput`, or be a detector of torchvision. It is not changed.
                 A method such as `clip.encode_image` works too.
-            preprocess: Any deterministic function from a Pillow image to a tensor or an array. It
-                is measured by calling it about a hundred times, and does not run in a job.
+            preprocess: Any deterministic function from a Pillow image to a tensor or an array. dlc
+                calls it about a hundred times to learn how it resizes and normalizes images. The
+                function itself does not run in a job.
             labels: The names of the classes. A classifier without them has ImageNet's for 1,000
                 classes, and otherwise their indices.
             task: The default is `detection` for a detector whose labels are known, `classification`
@@ -203,7 +204,7 @@ def _check_outputs(directory: Path) -> None:
     refusal = subprocess.check_output(command, stdin=subprocess.DEVNULL, encoding="utf-8")
     if not refusal:
         return
-    # The program names its own options, which are arguments here.
+    # The message names command-line options. Replace them with the matching Python arguments.
     refusal = refusal.replace("--output NAME", "`output=NAME`").replace(
         "--task raw", '`task="raw"`'
     )

@@ -16,7 +16,7 @@ from . import _programs
 from ._command import child_environment
 from ._errors import UnsupportedModelError
 
-# A length or a size, in a frame and in a tensor of src/inference/runner/tensors.rs.
+# Encodes a frame's length, and a tensor's rank and dimensions (src/inference/runner/tensors.rs).
 _SIZE = struct.Struct("<Q")
 # The types of a tensor's elements, by the byte that precedes them.
 _ELEMENT_TYPES = ("<f4", "<i8")

@@ -40,7 +40,8 @@ class RowOptions(TypedDict, total=False):
     each_box: str | os.PathLike[str]
     # Up to eight further models, each of which adds a struct column with the name of its key.
     also: Mapping[str, str | os.PathLike[str]]
-    # Add the struct column `metadata`: each image's size, format, SHA-256, time and position.
+    # Add the struct column `metadata`: each image's size, format, SHA-256, capture time and GPS
+    # position.
     metadata: bool
 
 
@@ -58,6 +59,7 @@ class Options(RowOptions, total=False):
     # Try the job on only the first `limit` inputs. Cannot be combined with `out`.
     limit: int
     batch_size: int
+    # On a cluster: the job's rate relative to the other jobs.
     weight: int
     # Without a cluster: "auto", "cpu", "cuda", "cuda:N" or "webgpu".
     device: str
@@ -117,7 +119,7 @@ def _also_arguments(models: Any) -> list[str]:
         raise TypeError('`also` takes a model for each column, such as `also={"nsfw": model}`')
     arguments = []
     for column, model in models.items():
-        # The command would take the rest of such a name for a part of the model.
+        # The command splits `--also=COLUMN=MODEL` at the first "=" of its value.
         if not isinstance(column, str) or "=" in column:
             raise InvalidInputError(f"`also` cannot name a column {column!r}: use a plain word")
         arguments.append(f"--also={column}={model_argument(model)}")

@@ -1,7 +1,7 @@
 """Finds the image of a row among the inputs of its job.
 
-Anybody may have written the rows. So a row leads only to regular files on this machine, and only
-to files among the inputs, as far as the caller has named them.
+The rows are untrusted, so only regular files on this machine are opened for them. If the caller has
+named the job's inputs, the files must also be among those.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def _match_rows(rows: pa.Table, inputs: pa.Table) -> Sequence[int]:
 
 
 def _existing_directory(dataset: Any) -> Path:
-    """Returns the deepest existing directory in the dataset's path, where the rows' names begin."""
+    """Returns the deepest existing directory in the dataset's path. `file` is relative to it."""
     if "://" in str(dataset):
         raise InvalidInputError("a gallery reads only local images: use `dlc infer --report`")
     path = Path(dataset).expanduser().absolute()
@@ -121,7 +121,7 @@ def _open_cell(cell: Cell, column: str) -> Path | bytes:
 
 
 class _Files:
-    """The files and shards whose names begin at `root`. No name may lead out of `boundary`."""
+    """Finds images by names that are relative to `root`. No name may lead out of `boundary`."""
 
     def __init__(self, root: Path, boundary: Path, column: str | None) -> None:
         self._root = root
@@ -157,7 +157,7 @@ class _Files:
 
 
 def _read_cell(shard: Path, row: int, element: int | None, column: str | None) -> bytes:
-    """Returns an image in a Parquet file. With an `element`, the column has lists."""
+    """Returns an image in a Parquet file. `element` is its index if the cell holds a list."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 

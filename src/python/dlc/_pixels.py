@@ -11,7 +11,8 @@ from typing import Any
 
 from ._errors import InvalidInputError
 
-# The limits of the command line with `--tile`: see bin/docs/reference/inputs.md.
+# The largest image that `dlc infer` accepts, even with `--tile`: its area and its longer side in
+# pixels. See bin/docs/reference/inputs.md.
 PIXELS_MAX = 400 << 20
 _SIDE_MAX = 65_535
 
@@ -51,7 +52,7 @@ def is_array(value: Any) -> bool:
 
 
 def sample_bits(array: Any) -> int | None:
-    """Returns 8 or 16 if `array` has the type of pixels, in either byte order."""
+    """Returns 8 for uint8, 16 for uint16 in either byte order, and `None` for any other type."""
     name = str(getattr(array.dtype, "name", array.dtype))
     return {"uint8": 8, "uint16": 16}.get(name.rpartition(".")[2])
 
@@ -73,7 +74,8 @@ def is_one_image(array: Any) -> bool:
     if array.ndim != 3:
         return bool(array.ndim == 2)
     first, _, last = array.shape
-    # This is torch's own layout of a color image. Two channels are more often two gray images.
+    # torch puts the channels first. A first axis of 2 is more likely two gray images than one gray
+    # image with alpha.
     if _is_tensor(array) and first in (3, 4):
         return True
     if _is_tensor(array) and last in (3, 4):
@@ -169,7 +171,7 @@ def encode_pillow_image(image: Any) -> bytes:
     with suppress(SyntaxError):
         image = pillow.ImageOps.exif_transpose(image)
     if image.mode in _OTHER_16_BIT_MODES:
-        # All supported machines are little-endian, like this mode.
+        # "I;16" and "I;16L" are little-endian, as is the native "I;16N" on all supported machines.
         image = pillow.Image.frombytes("I;16", image.size, image.tobytes())
     file = io.BytesIO()
     if image.mode in _TIFF_MODES:

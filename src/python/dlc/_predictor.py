@@ -81,7 +81,8 @@ class Predictor:
             self._package = pa.py_buffer(file.read_bytes())
         self._digest: str = packed["digest"]
         self.schema: pa.Schema = pa.ipc.open_stream(base64.b64decode(packed["schema"])).schema
-        # Copies have no finalizer, because an engine drops a copy after each task.
+        # Unpickled copies skip `__init__` and do not unload the model, because an engine drops a
+        # copy after each task.
         weakref.finalize(self, _subprocess.release, self._digest)
 
     def __repr__(self) -> str:
@@ -102,7 +103,7 @@ class Predictor:
 
         if isinstance(batch, (str, os.PathLike)):
             raise InvalidInputError("a predictor takes a batch: put the path into a list")
-        # Without `keep`, no column may be left out.
+        # By default all columns are kept, so `to_batch` must convert all of them.
         names = map(str, batch) if has_named_columns(batch) else []
         keep = list(names) if self._keep is None else self._keep
         inputs = to_batch(batch, column=self._column, keep=keep)
@@ -168,7 +169,8 @@ class Predictor:
         decorate = daft.func.batch(return_dtype=kind, batch_size=_DAFT_BATCH_ROWS)
         struct = decorate(predict)(daft.col(images) if isinstance(images, str) else images)
         columns = struct.unnest()
-        # Daft would give that one name to each of the columns, and then keep only the last.
+        # Make `alias` name the whole struct. Otherwise Daft would give the same name to each
+        # unnested column, and keep only the last.
         columns.alias = struct.alias
         return columns
 
@@ -224,6 +226,7 @@ def _approximate_field(field: Any) -> pa.Field:
     kind = field.dataType.typeName()
     if kind == "struct":
         return pa.field(field.name, pa.struct(map(_approximate_field, field.dataType)))
+    # "bool" is a placeholder for every other type.
     return pa.field(field.name, kind if kind in ("binary", "string") else "bool")
 
 

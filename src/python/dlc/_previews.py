@@ -10,7 +10,7 @@ from typing import Any, Iterator, Sequence
 from ._errors import InvalidInputError
 from ._pixels import PIXELS_MAX, import_pillow
 
-# The limit of the command line without `--tile`.
+# The most pixels that `dlc infer` accepts in one image without `--tile`.
 UNTILED_PIXELS_MAX = 64 << 20
 # Pillow's names for the formats that dlc reads. Some of its others start programs, such as
 # Ghostscript. HEIF needs a plugin. TGA is last, because it has no signature.
@@ -24,7 +24,10 @@ def open_image(
     pixels_max: int = UNTILED_PIXELS_MAX,
     draft_side: int | None = None,
 ) -> Any:
-    """Returns the decoded image. A JPEG may be reduced to no less than `draft_side` pixels.
+    """Returns the decoded image.
+
+    With `draft_side`, a JPEG may be decoded at a reduced scale that leaves both of its sides at
+    least that many pixels long.
 
     Raises:
         InvalidInputError: The file has none of the `formats`, or more than `pixels_max` pixels.

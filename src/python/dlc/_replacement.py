@@ -18,9 +18,9 @@ _EXCHANGE_UNAVAILABLE = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPE
 def replace_directory(source: Path, target: Path) -> None:
     """Makes `target` a copy of `source`.
 
-    The old content enters the temporary directory only when the new content is in its place. If
-    the file system cannot exchange two directories, and the process is killed between two renames,
-    the old content is in `TARGET.replaced`. The next call then moves it back first.
+    The old content is deleted only once the new content is in place. A file system that cannot swap
+    two directories atomically needs two renames. If the process is killed between them, the old
+    content is in `TARGET.replaced`, and the next call moves it back first.
     """
     earlier = target.with_name(f"{target.name}.replaced")
     _restore(earlier, target)
@@ -87,6 +87,9 @@ def _restore(earlier: Path, target: Path) -> None:
 
 
 def _discard(path: Path, destination: Path) -> None:
-    """Moves `path` into the temporary directory, so that it never remains half deleted."""
+    """Moves `path`, if it exists, to `destination` in a temporary directory that is deleted later.
+
+    Deleting it in place could leave it half deleted.
+    """
     if os.path.lexists(path):
         path.rename(destination)

@@ -39,6 +39,7 @@ def to_glob(inputs: Any) -> str | None:
     if len(parents) < (3 if paths[0].startswith(_BUCKET) else 1):
         raise InvalidInputError("a job reads one bucket or one file system: call it once for each")
     root = "/".join(parents) + "/"
+    # Build `ROOT/{a,b}ENDING`, and escape the glob characters in the paths.
     end = None if ending == "/" else -len(ending)
     choices = ",".join(re.sub(r"([][*?{},\\])", r"\\\1", path[len(root) : end]) for path in paths)
     return re.sub(r"([][*?{}\\])", r"\\\1", root) + "{" + choices + "}" + ending
@@ -47,7 +48,8 @@ def to_glob(inputs: Any) -> str | None:
 def _names_datasets(entries: Sequence[Any]) -> bool:
     """Returns whether `entries` lists shards, directories or globs rather than images.
 
-    A list of images may begin with a stray directory or text file, which gets an error row.
+    A list of images may begin with a stray directory or text file, which gets an error row. So
+    the shards, directories and globs must also outnumber the possible images.
     """
     if not entries or not _is_dataset(entries[0]):
         return False

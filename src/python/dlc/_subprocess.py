@@ -1,10 +1,10 @@
 """The subprocesses of predictors. src/cli/predictor/serve.rs describes their protocol.
 
-Engines unpickle a function for each task, so a subprocess belongs to this module, and is found by
-the digest of its package. It ends with this process, however that ends.
+Ray, Daft and Spark unpickle a new copy of a predictor for each task. To let the copies share one
+subprocess, this module owns the subprocesses, and finds each by the digest of its package. They end
+with this process, however that ends.
 
-The engines are Ray, Daft and Spark. A *package* is a model with its options in a single file, which
-`dlc models pack` writes.
+A *package* is a model with its options in a single file, which `dlc models pack` writes.
 """
 
 from __future__ import annotations
@@ -147,6 +147,7 @@ os.register_at_fork(after_in_child=_servers.clear)
 
 
 def frame(data: bytes) -> list[bytes]:
+    """Returns the two pieces of a protocol frame: the length prefix, and `data`."""
     return [len(data).to_bytes(_LENGTH_BYTES, "little"), data]
 
 

@@ -56,6 +56,7 @@ def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
     if summary.errors:
         text = f"{summary.errors:,} of {computed:,} rows have an `error` instead of a result"
         _warn(ErrorRowsWarning, text, _group(cell_errors) or omissions["errors"])
+    # `protected` counts the rows that the safeguard against mass removal has kept.
     if ended.get("protected"):
         text = (
             f"the table would lose more than a tenth of its results, so {ended['protected']:,} "
@@ -65,6 +66,7 @@ def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
     elif summary.stale:
         text = f"stale rows, whose inputs could not be read: {summary.stale:,}"
         _warn(StaleRowsWarning, text, omissions["stale"])
+    # `replaced` equals `removed` if the job appends, and is otherwise 0.
     if ended.get("replaced"):
         text = f"earlier results of changed files that have moved to _removed/: {summary.removed:,}"
         _warn(RemovedRowsWarning, text, [])

@@ -9,7 +9,8 @@ from ._errors import InvalidInputError
 if TYPE_CHECKING:
     import pyarrow as pa
 
-# Beside text, which could be paths, a binary column is chosen only if it has one of these names.
+# If a table also has text columns, which could hold paths, a binary column is taken for the images
+# only if it has one of these names.
 IMAGE_NAMES = {"image", "img", "bytes", "image_bytes", "content", "jpg", "jpeg", "png", "webp"}
 PATH_NAMES = {"path", "file", "file_name", "filename", "image_path"}
 
@@ -36,7 +37,7 @@ def has_images(kind: pa.DataType) -> bool:
 
 
 def find_images(schema: pa.Schema, chosen: str | None) -> str | None:
-    """Returns the column of encoded images, if there is one."""
+    """Returns the column of encoded images, if any. `chosen` is the user's `column` option."""
     if chosen:
         return chosen if has_images(schema.field(chosen).type) else None
     images = [field for field in schema if has_images(field.type)]
@@ -53,7 +54,8 @@ def find_images(schema: pa.Schema, chosen: str | None) -> str | None:
 def find_column(schema: pa.Schema, chosen: str | None) -> str:
     """Returns the column of images, or else the column of paths.
 
-    Names decide before types do, because a batch with only nulls must get the same answer.
+    Without a `chosen` or binary column, a well-known name takes precedence over a text type. A
+    batch with only nulls may have lost the column's type, and must still get the same answer.
     """
     images = [field.name for field in schema if has_images(field.type)]
     named = [name for name in schema.names if name.lower() in IMAGE_NAMES]
@@ -68,7 +70,7 @@ def find_column(schema: pa.Schema, chosen: str | None) -> str:
 
 
 def find_images_in_memory(schema: pa.Schema, chosen: str | None) -> str | None:
-    """Returns the column of images, or `None` if the inputs are paths or addresses in a text."""
+    """Returns the column of images, or `None` if the inputs are a text column of paths or URLs."""
     if chosen:
         return None if is_text(schema.field(chosen).type) else chosen
     images = find_images(schema, None)

@@ -24,7 +24,10 @@ REMEDY = "install that, or unset DLC_PYTHON"
 
 
 def find_library(directory):
-    """Returns the module that loads the checkpoint. Fails unless this Python has its packages."""
+    """Returns the name of the checkpoint's library: "timm", "transformers" or "open_clip".
+
+    Fails unless this Python has the packages that the checkpoint needs.
+    """
     if (directory / "config.json").exists():
         config = json.loads((directory / "config.json").read_text("utf-8"))
         library = "timm" if "architecture" in config else "transformers"
@@ -42,7 +45,8 @@ def find_library(directory):
         packages.append("peft")
         remedy += f". It has an adapter, so you can also {adapters.MERGE}"
     check_packages(["torchvision", *packages], remedy)
-    # This only helps dlc to choose a Python. Any file can be a pickle, so `load_weights` decides.
+    # This early check lets dlc skip a Python whose PyTorch cannot load pickles safely. A file with
+    # any name can be a pickle, so `restrict_pickles` repeats the check on every load.
     if any(directory.rglob("*.bin")):
         check_torch_for_pickles(REMEDY)
     return library

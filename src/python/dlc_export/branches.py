@@ -22,6 +22,7 @@ class DependencyTracker(TorchFunctionMode):
 
     def __init__(self, pixels):
         super().__init__()
+        # Used as a weak set of tensors: the values are always None.
         self.dependent = WeakIdKeyDictionary({pixels: None})
 
     def __torch_function__(self, function, types, arguments=(), keywords=None):

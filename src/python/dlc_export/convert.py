@@ -65,7 +65,8 @@ def to_inputs(arrays, masks):
 def write(graph, pipeline, out, report, exporters=None):
     """Writes model.onnx, its description and the original's test results into `out`.
 
-    Calls `report` with the name of each step.
+    Calls `report` with the name of each step. `exporters` are tried in order, with a batch size
+    of 1. By default, both of PyTorch's exporters are tried, and a dynamic batch size if possible.
     """
     if graph.size() > MODEL_BYTES_MAX:
         raise Refusal(
@@ -149,7 +150,7 @@ def symbolic_sizes(graph, pipeline):
 
 def example(reference, batch_size):
     """Returns the inputs for a trace, and the dynamic axes of each by its name."""
-    # The tracer takes a size of 1 for a constant.
+    # A dynamic batch is traced with two images, because the tracer treats a size of 1 as constant.
     samples = reference.samples[:1] * (batch_size or 2)
     masks = stack([sample.mask for sample in samples])
     inputs = to_inputs(np.stack([sample.array for sample in samples]), masks)

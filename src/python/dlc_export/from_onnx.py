@@ -39,6 +39,7 @@ class Session:
         self.lacks_batch_axis = False
 
     def fixed_batch_size(self):
+        """Returns the batch size that the model requires, or None if it takes any."""
         return 1 if self.lacks_batch_axis else (self.sizes or [None])[0]
 
     def fit_axes(self, arrays):
@@ -65,7 +66,8 @@ class Session:
                 masks = np.broadcast_to(np.uint8(1), (count, *shape))
             feed[self.mask] = fill_batch(masks, size)
         if self.image_size:
-            # As in src/model/onnx/adapt.rs, a size of 1 x 1 makes the boxes fractions.
+            # With a size of 1 x 1, the model returns its boxes as fractions of the image, as in
+            # src/model/onnx/adapt.rs.
             shape = [length or size for length in self.image_size.shape]
             ones = fill_batch(np.ones((1, 2), np.uint8), math.prod(shape[:-1]))
             feed[self.image_size] = ones.reshape(shape)

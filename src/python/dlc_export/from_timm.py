@@ -21,6 +21,8 @@ def load(directory):
             "DLC_PYTHON to a Python with a version that does"
         )
     model = timm.create_model(f"local-dir:{directory}", pretrained=True, exportable=True).eval()
+    # With a PEFT adapter, `original` runs it as PEFT does, and `model` has it merged for the
+    # export.
     original, model = adapters.apply(model, directory)
     data_config = timm.data.resolve_model_data_config(model)
     transform = timm.data.create_transform(**data_config)

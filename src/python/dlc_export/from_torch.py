@@ -34,7 +34,7 @@ def write(module, pipeline, out):
         graph = Graph(model, caller(model, method), is_users_code=True)
         exporters = None
     task = pipeline.task
-    # A model of transformers declares this itself.
+    # A model of transformers says in its configuration whether it is a multi-label classifier.
     problem = getattr(getattr(model, "config", None), "problem_type", None)
     if problem == "multi_label_classification" and pipeline.labels and not pipeline.task:
         task = "multi-label"
@@ -87,7 +87,7 @@ def find_resizer(model):
 
 
 def torchvision_detector(model, resizer, pipeline):
-    """Moves the resize from the graph into the preprocessing.
+    """Returns a detector's `Graph` and `Pipeline`, with its resize moved into the preprocessing.
 
     The graph would compute the new size in single precision, and so sometimes miss it by a pixel.
     Nodes would also have to pass it every pixel of a large image.
@@ -100,6 +100,7 @@ def torchvision_detector(model, resizer, pipeline):
         return torch.from_numpy(call(pipeline.preprocess, image)[0])
 
     def detect(model, pixel_values):
+        # Disable the resize for this call. Deleting the attribute restores the class's method.
         resizer.resize = lambda image, target: (image, target)
         try:
             [found] = model([pixel_values[0]])

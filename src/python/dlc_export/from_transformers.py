@@ -72,7 +72,7 @@ def select_inputs(process, name, takes_mask):
             f"{name} does not make one tensor of pixels per image: choose a variant of the model "
             "with a fixed resolution"
         )
-    # A mask without padding is the model's default.
+    # Without padding the mask is all ones, which the model also assumes if it gets no mask.
     pads = any("pixel_mask" in batch and not batch["pixel_mask"].all() for batch in inputs)
     return process if takes_mask and pads else lambda image: process(image)["pixel_values"]
 
@@ -97,7 +97,7 @@ def load_model(directory):
         dtype=torch.float32,
         ignore_mismatched_sizes=True,
         trust_remote_code=False,
-        # It also overrides a config.json that names an attention kernel, which is remote code.
+        # This overrides any attention kernel that config.json names, which would be remote code.
         attn_implementation="eager",
         output_loading_info=True,
     )
@@ -116,7 +116,8 @@ def load_model(directory):
 def follow_adapter(config, adapter_config, adapted):
     """Updates the model's class and its number of labels in `config` to match the adapter.
 
-    An adapter may bring a head that its base model lacks, or has in another size.
+    A PEFT adapter may bring a head that its base model lacks, or has in another size. `adapted`
+    holds the adapter's tensors by name.
     """
     if name := (adapter_config.get("auto_mapping") or {}).get("base_model_class"):
         config.architectures = [name]
@@ -210,7 +211,8 @@ def segmentation_settings(model, processor, process):
     def predict_map(image):
         return postprocess(model(**process(image)), target_sizes=[image.size[::-1]])[0]
 
-    # The library's argmax of a single class is always 0, although such a model has two classes.
+    # A model with one output channel separates foreground from background. The library's argmax
+    # over that channel is always 0, so it cannot serve as a reference.
     return {
         "task": "segmentation",
         "labels": labels,
@@ -274,7 +276,7 @@ def embed(model, pixel_values, has_pooler=True):
 
 @torch.no_grad()
 def embed_labels(directory, labels):
-    """Returns one unit vector per label, with the `scale` and `bias` from cosines to logits."""
+    """Returns one unit vector per label, and the `scale` and `bias` that map cosines to logits."""
     # Without a vocabulary, transformers builds a tokenizer to which every word is unknown.
     if not any((directory / name).exists() for name in VOCABULARIES):
         raise Refusal("the model has no tokenizer: save its whole processor with `save_pretrained`")

@@ -44,7 +44,9 @@ def find_environment(search_path):
     if sys.flags.ignore_environment:
         names = [name for name in names if not name.startswith("PYTHON")]
     environment = {name: os.environ[name] for name in names}
-    # Some entries come from variables that the exporter does not get.
+    # Pass on the whole search path, because some of its entries come from environment variables
+    # that the exporter does not get. PYTHONPATH cannot express an entry that contains its
+    # separator.
     entries = [entry for entry in search_path if os.pathsep not in entry]
     environment["PYTHONPATH"] = os.pathsep.join(entries)
     # The exporter has another home directory.

@@ -26,6 +26,8 @@ OLDEST_TORCH_FOR_PICKLES = (2, 12, 1)
 def check_packages(libraries, remedy, oldest_versions=OLDEST_VERSIONS):
     """Raises `Refusal` if torch, onnxscript or one of `libraries` is missing or too old.
 
+    `remedy` is the advice that ends the error message.
+
     Only the packages' metadata is read, because importing them takes many seconds.
     """
     missing = []

@@ -22,11 +22,12 @@ class Pipeline:
     # A value of `--task`. It is None if the user has named none.
     task: str | None
     labels: list = field(default_factory=list)
-    # The name of the output that the task needs, if several could be that.
+    # The name of the output that the task should use, if the model has several candidates.
     output: str | None = None
-    # The `model_type` of an embedder of transformers, which shows whether it has a class token.
+    # The `model_type` of an embedding model from transformers, which shows whether it has a class
+    # token.
     model_type: str | None = None
-    # How the scores become confidences, if the library says so.
+    # "softmax" or "sigmoid", which turns scores into confidences. If None, it is inferred later.
     activation: str | None = None
     # Takes a Pillow image, and returns each label with its `confidence` as the model's library
     # computes it. A detector adds `corners`. None if there is no such postprocessor.
@@ -37,15 +38,16 @@ class Pipeline:
     detector: dict = field(default_factory=dict)
     # How zero-shot labels are scored, if the model has a text tower.
     text_activation: str | None = None
-    # Takes the directory with the model's description, and refuses outputs that do not suit the
-    # task. It is None in the sandbox, where the program checks the finished export.
+    # Takes the directory with `description.json`, and raises if the outputs do not suit the task.
+    # It is None if the `dlc` command runs the export, because that command checks the result
+    # itself.
     check_outputs: Callable | None = None
 
 
 def classifier_settings(labels, problem_type, compute_logits):
     """Returns the fields of a `Pipeline` whose outputs are `logits` and perhaps `image_embeds`.
 
-    `compute_logits` takes a Pillow image. By default, a single output is a regression.
+    `compute_logits` takes a Pillow image. Without a `problem_type`, one label means a regression.
     """
     settings = {"labels": labels, "output": "logits"}
     if problem_type == "regression" or (problem_type is None and len(labels) == 1):

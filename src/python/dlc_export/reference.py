@@ -50,6 +50,7 @@ class Sample(NamedTuple):
 
 
 def stack(masks):
+    """Stacks pixel masks to [batch, height, width]. Returns None if the images have no masks."""
     return None if masks[0] is None else np.stack([mask.reshape(mask.shape[-2:]) for mask in masks])
 
 
@@ -59,7 +60,7 @@ def thin_out(values):
 
 
 def agree(batch, alone):
-    """Returns whether an output of a `batch` consists of the `Output`s of its images `alone`."""
+    """Returns whether the output array `batch` matches `alone`, each image's separate `Output`."""
     if batch.ndim == 0 or not all(output.shape for output in alone):
         return False
     parts = np.split(batch, np.cumsum([output.shape[0] for output in alone[:-1]]))
@@ -138,7 +139,7 @@ class Reference:
         )
 
     def form(self):
-        """Returns the layout of the model's input, if that is a stack of preprocessed arrays."""
+        """Returns the model's input layout, assuming it takes a batch of preprocessed arrays."""
         values = self.preprocessing.values
         return {
             "is_channels_last": values.is_channels_last,

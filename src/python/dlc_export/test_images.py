@@ -1,7 +1,7 @@
-"""Draws the images of the verification.
+"""Draws the synthetic images on which an exported model is compared with the original.
 
 Like photographs, they have detail at every scale and sharp edges, so that a wrong crop or filter
-changes the tensor. The measurement of the preprocessing has seen none of them.
+changes the tensor. They differ from the images from which the preprocessing was inferred.
 """
 
 import numpy as np
@@ -13,7 +13,7 @@ OCTAVES = (2, 4, 8, 16, 32, 64, 128)
 
 
 def write(directory, preprocessing):
-    """Writes the images that `preprocessing` takes. Returns their paths."""
+    """Writes the test images, except those that `preprocessing` rejects. Returns their paths."""
     random = np.random.default_rng(0)
     # The first two have one size, so that they can share a batch with any preprocessing.
     images = {
@@ -29,6 +29,7 @@ def write(directory, preprocessing):
     }
     if not preprocessing.has_fixed_size:
         # An export keeps only one branch of code that depends on the shape of its input.
+        # Extreme aspect ratios reveal a missing branch.
         images["tall.png"] = draw((101, 787), random)
         images["wide.png"] = draw((787, 101), random)
     paths = {
@@ -63,7 +64,7 @@ def draw(size, random):
 
 
 def texture(size, random):
-    """Sums octaves of noise: [height, width, 3], around 0."""
+    """Returns multi-scale noise of shape [height, width, 3], with values centered on 0."""
     width, height = size
     total = np.zeros((height, width, 3), np.int16)
     for cell in OCTAVES:

@@ -11,6 +11,7 @@ fn servers(slots: impl IntoIterator<Item = usize>) -> BTreeSet<ServerId> {
     slots.into_iter().map(server).collect()
 }
 
+/// Starts a rebuild on the server in `slot`, with an arbitrary first command.
 fn rebuild(cluster: &mut Cluster, slot: usize) {
     cluster.call(slot, |raft, now| raft.rebuild(now, [7].as_slice().into()));
 }
@@ -73,6 +74,8 @@ fn returning_voters_copy_the_rebuilt_log() {
             cluster.call(leader, |raft, _| raft.compact(index, state));
             cluster.run(ms(100));
         }
+        // Drop up to two of the replies by which a server tells the leader that its log is now
+        // empty.
         cluster.empty_rejections_to_drop = seed % 3;
         cluster.cut_links.clear();
         cluster.set_live(&servers(0..3));

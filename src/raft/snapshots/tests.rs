@@ -5,6 +5,7 @@ use crate::tests::harness::{Cluster, ms, server};
 use crate::tests::{append, entry, message, one_of_three, outputs, sent_and_written};
 use crate::{Config, Payload};
 
+/// Returns the message with `data` at `offset` of a snapshot whose total size is `bytes`.
 fn chunk(bytes: u64, offset: u64, data: &[u8]) -> MessageBody {
     MessageBody::Snapshot {
         index: Index(5),
@@ -92,7 +93,8 @@ fn only_lost_chunks_are_retransmitted() {
     assert_eq!(full.count(), state.div_ceil(40), "{trace}");
 }
 
-/// Otherwise a server without a quorum would rewrite the same snapshot indefinitely.
+/// If unapplied entries counted, a server without a quorum would rewrite the same snapshot
+/// indefinitely, because compaction cannot remove them.
 #[test]
 fn entries_that_are_not_applied_do_not_count_towards_the_next_snapshot() {
     let mut raft = one_of_three(1);
@@ -110,7 +112,8 @@ fn entries_that_are_not_applied_do_not_count_towards_the_next_snapshot() {
     raft.compact(raft.applied(), [1].as_slice().into());
     assert_eq!(raft.applied_bytes(), 0);
     assert_eq!(raft.snapshot_bytes(), 1);
-    // The old log covers the snapshot, so a full disk may skip it.
+    // The log on disk has all entries of the snapshot. `truncate_from` is therefore set, which
+    // allows the driver to skip writing the snapshot if the disk is full.
     let (_, written) = sent_and_written(&mut raft);
     assert!(written[0].snapshot.is_some());
     assert_eq!(written[0].truncate_from, Some(Index(5)));

@@ -44,6 +44,7 @@ fn leader_keeps_serving_reads_if_all_disks_stall() {
 #[test]
 fn durability_does_not_wait_for_stalled_disks() {
     for (count, stalled) in [(3, 1), (4, 1), (5, 1), (5, 2), (7, 3)] {
+        // The number of voters is the largest odd number up to `count`.
         let mut cluster = Cluster::with_voters(count, count - 1 + count % 2, 1);
         cluster.run(ms(500));
         let leader = cluster.leader().unwrap();
@@ -54,6 +55,7 @@ fn durability_does_not_wait_for_stalled_disks() {
         let is_enough = count - stalled >= replicas_needed(count);
         let durable = cluster.hosts[leader].durable;
         assert_eq!(durable >= index.0, is_enough, "{stalled} of {count} disks are stalled");
+        // After this time the disks count as stalled, so the leader no longer waits for them.
         cluster.run(ms(2500));
         let durable = cluster.hosts[leader].durable;
         assert!(durable >= index.0, "{stalled} of {count} disks are stalled");

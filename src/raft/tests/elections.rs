@@ -41,6 +41,7 @@ fn voter_with_a_live_leader_grants_no_votes() {
     outputs(&mut raft);
     let pre_vote = MessageBody::PreVote(candidacy(Index(9), Term(1)));
     let vote = MessageBody::Vote(candidacy(Index(9), Term(1)));
+    // A voter counts its leader as live for 600 ms after the last message from it.
     let early = Time(0) + ms(599);
     raft.handle_message(early, server(2), message(1, pre_vote.clone()));
     raft.handle_message(early, server(2), message(2, vote));
@@ -144,6 +145,7 @@ pub(super) fn wipe_a_voter(seed: u64) {
     cluster.crash(leader);
     cluster.crash(others[0]);
     cluster.cut_links.clear();
+    // Slot `n + 7` is the node of slot `n` with a wiped disk.
     cluster.start(others[0] + 7);
     cluster.set_live(&[server(others[1]), server(others[0] + 7)].into());
     cluster.run(ms(5000));

@@ -54,7 +54,8 @@ pub(crate) struct Disk {
 
 impl Disk {
     fn write(&mut self, mut write: LogWrite) {
-        // Half of the snapshots hit a full disk, and are skipped if the old log covers them.
+        // Simulate a full disk for half of the snapshots that may be skipped. `truncate_from` marks
+        // those: it is set only if the old log has all entries that the snapshot covers.
         if write.truncate_from.is_some() && write.ticket.is_multiple_of(2) {
             write.snapshot = None;
         }
@@ -107,6 +108,8 @@ impl Disk {
 pub(crate) struct Host {
     pub(crate) raft: Option<Raft>,
     pub(crate) disk: Disk,
+    /// How often the server has started. Events carry this count, so that those from before a crash
+    /// are ignored.
     pub(crate) starts: u64,
     pub(crate) live: BTreeSet<ServerId>,
     /// Index of the last entry that was applied or covered by a restored snapshot.
@@ -119,7 +122,9 @@ pub(crate) struct Host {
 
 enum Event {
     Deliver(ServerId, usize, Message),
+    /// A pause has ended: the server's slot, its start count, and the length of the pause.
     Stalled(usize, u64, Duration),
+    /// The oldest pending write completes, on the server with this slot and start count.
     DiskDone(usize, u64),
 }
 
@@ -132,7 +137,9 @@ pub(crate) struct Conditions {
     pub(crate) delayed: u64,
     /// Percentage of messages that arrive twice.
     pub(crate) duplicated: u64,
+    /// The minimum and maximum latency of a message.
     pub(crate) delay: (Duration, Duration),
+    /// The minimum and maximum latency of a disk write.
     pub(crate) disk: (Duration, Duration),
 }
 
@@ -155,7 +162,7 @@ pub(crate) struct Counts {
     pub(crate) reads_failed: u64,
     /// Snapshots restored from a leader.
     pub(crate) restored: u64,
-    /// Logs that were discarded after a rebuild.
+    /// Logs that were discarded after a rebuild, the forced recovery from a lost quorum.
     pub(crate) discarded: u64,
 }
 
@@ -178,11 +185,12 @@ pub(crate) struct Cluster {
     /// After a rebuild, both sides of a partition commit their own entries. Raft's safety
     /// properties do not hold then, so most checks are disabled.
     pub(crate) has_divergent_logs: bool,
+    /// The slot and the start count of each term's leader.
     leaders: BTreeMap<Term, (usize, u64)>,
     /// The pending reads, each with the number of entries that were committed when it began.
     reads: BTreeMap<(usize, u64, ReadId), usize>,
     pub(crate) counts: Counts,
-    /// Number of upcoming empty-log rejections to drop.
+    /// How many more `AppendRejected` messages from servers with an empty log the network drops.
     pub(crate) empty_rejections_to_drop: u64,
     pub(crate) next_command: u64,
     steps: u64,

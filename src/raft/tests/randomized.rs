@@ -60,6 +60,7 @@ fn inject_fault(cluster: &mut Cluster) {
             cluster.set_live(&live);
         }
         11 => {
+            // Both branches pause the server, but only `stall` tells it about the pause afterwards.
             let span = ms(cluster.rng.below(2000));
             if cluster.rng.chance(50) {
                 cluster.stall(slot, span)
@@ -99,12 +100,14 @@ fn change_random_voter(cluster: &mut Cluster) {
 fn run_random_faults(seed: u64, rounds: usize) -> Cluster {
     let count = 3 + (seed % 4) as usize;
     let mut config = Config::default();
+    // A third of the seeds use tiny limits, to exercise flow control.
     if seed.is_multiple_of(3) {
         config.entries_bytes_max = 100;
         config.in_flight_max = 1 + (seed % 5) as usize;
         config.writes_max = 1 + (seed % 7) as usize;
         config.promotion_lag_max = 4;
     }
+    // Odd seeds compact their logs, and send snapshots in many small chunks.
     if seed % 2 == 1 {
         config.retained_bytes = [0, 200][seed as usize / 2 % 2];
         config.chunk_bytes = 1 + (seed % 100) as usize;
@@ -118,6 +121,7 @@ fn run_random_faults(seed: u64, rounds: usize) -> Cluster {
         } else {
             inject_fault(&mut cluster);
         }
+        // The duration of the round in milliseconds. Each step below runs for a quarter of it.
         let length = cluster.rng.below(if round % 3 == 0 { 1500 } else { 200 });
         for _ in 0..4 {
             for slot in 0..count {

@@ -18,6 +18,7 @@ fn a_pending_write_does_not_count_for_entries_that_replaced_its_own() {
     };
     assert_eq!(write.truncate_from, Some(Index(2)));
     assert_eq!(write.entries.len(), 2);
+    // Write 1 holds the old entries, so the new ones must not be applied until write 2 is done.
     raft.handle_persisted(Time(2), 1);
     assert!(
         !outputs(&mut raft)
@@ -158,6 +159,7 @@ fn an_observer_gets_many_entries_in_few_messages() {
         cluster.run(ms(10));
         log_ends.insert(cluster.raft(observer).log.last_index());
     }
+    // The observer's log has grown in only a few steps, so the 100 entries came in batches.
     assert!((5..=6).contains(&log_ends.len()), "{log_ends:?}");
     cluster.run(ms(300));
     assert_eq!(cluster.raft(observer).commit(), cluster.raft(leader).commit());

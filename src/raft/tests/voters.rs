@@ -24,10 +24,12 @@ fn leader_steps_down_once_its_removal_is_committed() {
 
 #[test]
 fn a_removed_voter_can_be_elected_until_its_removal_is_committed() {
+    // The number of runs in which the configuration change survives the leader's crash.
     let mut survived = 0;
     for seed in 0..20 {
         let mut cluster = Cluster::with_voters(2, 2, seed);
         let old = cluster.leader().unwrap();
+        // With slow disks, the leader crashes after sending the change, but before syncing it.
         cluster.conditions.disk = (ms(300), ms(301));
         assert!(cluster.change_voters(old, [server(old)].into()));
         cluster.run(ms(50));
@@ -51,6 +53,7 @@ fn configuration_changes_that_allow_disjoint_majorities_are_refused() {
         let voters = voters.iter().copied().map(server).collect();
         cluster.change_voters(slot, voters)
     };
+    // The voters are 0, 1 and 2. A valid change adds or removes exactly one voter.
     for wrong in [&[][..], &[0, 1, 2], &[0], &[0, 1, 2, 3, 4], &[0, 1, 3]] {
         assert!(!change(leader, wrong), "{wrong:?}");
     }

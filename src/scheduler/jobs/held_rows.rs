@@ -15,7 +15,8 @@ pub struct HeldRows {
     pub(crate) errors: InputSet,
     /// An estimate of the size of the rows.
     pub(crate) bytes: u64,
-    /// The [uptime](super::Jobs::uptime) of the first row, or of the worker's last Parquet file.
+    /// The [uptime](super::Jobs::uptime) since which the rows have waited: when the log recorded
+    /// the first of them, or the worker's latest Parquet file if that came later.
     pub(crate) since: Duration,
 }
 
@@ -37,7 +38,7 @@ impl HeldRows {
         let count_before = self.count();
         let errors = self.errors.subtract(inputs);
         let inputs = self.inputs.subtract(inputs);
-        // The log does not have the size of each row.
+        // The log does not have the size of each row, so assume that all rows are equally large.
         let bytes = self.bytes * inputs.count() as u64 / count_before.max(1);
         self.bytes -= bytes;
         HeldRows { inputs, errors, bytes, since: self.since }

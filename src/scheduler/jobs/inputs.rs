@@ -34,7 +34,8 @@ pub struct StoredInputs {
     pub files: Vec<Blob>,
     /// The ground-truth label of each file. Empty if no file is labelled.
     pub truths: Vec<Option<Arc<str>>>,
-    /// See [`Inputs::labelled_files`].
+    /// The number of inputs that would have a true label if all files in the dataset's table of
+    /// labels existed.
     pub labelled_files: u64,
     /// The part of the files' names that their rows omit.
     pub prefix: String,
@@ -46,7 +47,7 @@ pub struct StoredInputs {
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that the upload of the dataset has skipped.
     pub skipped: Skipped,
-    /// See [`Opened::replaced`](dlc_protocol::parts::Opened::replaced).
+    /// The rows of earlier runs that this job's rows replace, in input order.
     #[serde(deserialize_with = "since_v3")]
     pub replaced: Vec<ReplacedRows>,
 }
@@ -120,7 +121,8 @@ impl Inputs {
         if let Inputs::Listed(listing) = self { Some(listing) } else { None }
     }
 
-    /// See [`ResultSummary::labelled_files`](dlc_protocol::results::ResultSummary::labelled_files).
+    /// Returns the number of inputs that would have a true label if all files in the dataset's
+    /// table of labels existed. It may be 0 if there is no such table.
     pub fn labelled_files(&self) -> u64 {
         match self {
             Inputs::Stored(list) => list.labelled_files,

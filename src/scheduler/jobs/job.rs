@@ -46,7 +46,7 @@ pub struct Job {
     pub completed: Option<WallTime>,
     /// How the rows in committed Parquet files compare with the ground truth.
     pub(crate) accuracy: Accuracy,
-    /// See [`JobInfo::warnings`](dlc_protocol::client::JobInfo::warnings).
+    /// The inputs so far whose rows have caused a warning, counted by cause.
     pub(crate) warnings: Tally,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub(crate) paused: bool,
@@ -74,8 +74,10 @@ pub struct Job {
     pub(crate) controls: VecDeque<ControlInput>,
     /// The rows that are in the log but not in a Parquet file yet, by input index.
     pub(crate) rows: BTreeMap<u32, Outcome>,
+    /// The dictionary of common prefixes with which the job's rows are compressed in the Raft log.
     pub(crate) prefixes: Prefixes,
-    /// The nodes that have finished a task recently, each with the uptime of its last one.
+    /// The nodes that have finished a task recently, each with the cluster's uptime at the end of
+    /// its last task.
     allocated: BTreeMap<NodeId, Duration>,
     /// Number of inputs that have a row, error rows included.
     pub row_count: u64,
@@ -149,8 +151,8 @@ impl Job {
     /// Returns whether each row goes into the log, which gives it to the standbys at once. The rows
     /// of any other job are [held](dlc_protocol::held) in their workers' memory.
     pub fn logs_rows(&self) -> bool {
-        // A logged row has no name, and only the reader of a shard knows the names of its members.
-        // Release 0.2 has stored those names in SDFS.
+        // A logged row has only the index of its input, and only the node that reads a shard knows
+        // the names of the images in it. Jobs of release 0.2 are exempt: their names are in SDFS.
         let format = self.inputs.listing().map(|listing| listing.source.selection.format());
         let lacks_names =
             matches!(format, Some(Format::Tar | Format::Parquet)) && !self.spec.is_from_v2;
@@ -349,7 +351,7 @@ impl Job {
         }
         self.completed = Some(at);
         self.error_causes = self.omissions().errors;
-        // The job stays in the history, and thus in every snapshot.
+        // Free what only a running job needs, because an ended job stays in every Raft snapshot.
         self.parts.clear();
         self.controls.clear();
         self.inputs.clear();

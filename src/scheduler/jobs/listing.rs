@@ -27,7 +27,7 @@ pub struct Listing {
     /// The root directory, the selection of files below it, and the sample files (witnesses) by
     /// which nodes recognize the directory.
     pub source: Source,
-    /// See [`Inputs::labelled_files`](super::Inputs::labelled_files).
+    /// The number of files that the dataset's table of true labels names.
     pub(crate) labelled_files: u64,
     /// The listed ranges of inputs whose rows are not all in the output table yet, by their first
     /// inputs.
@@ -167,6 +167,7 @@ impl Listing {
             self.source.selection = survey.selection.clone().into();
             self.labelled_files = survey.labelled_files;
         }
+        // Widen the types of the kept columns, so that they also fit the values of this split.
         if !findings.kept.is_empty()
             && let Ok(kept) = kept::widen(&self.source.selection.kept, &findings.kept)
         {

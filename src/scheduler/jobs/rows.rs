@@ -24,8 +24,8 @@ use dlc_protocol::types::{BlobId, NodeId};
 use super::{CONTROLS_MAX, HeldRows, Job};
 
 impl Job {
-    /// Records the rows and statistics of `task`, and the inputs that it offers for later tests of
-    /// the source. Returns how many rows are new.
+    /// Records the rows and statistics of `task`, and its controls: readable inputs that are read
+    /// again later to tell an outage from a bad file. Returns how many rows are new.
     pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         // Tasks still finish after a cancellation. Their rows would change a result that is already
         // being sealed.
@@ -217,7 +217,8 @@ impl Job {
             self.sealed.remove(range.clone());
             self.done.remove(range);
         }
-        // The leader has forgotten these inputs. This makes it look for them.
+        // The leader no longer tracks inputs that were done. A new count makes it look for inputs
+        // without a row again.
         self.drop_count += 1;
     }
 }

@@ -26,7 +26,8 @@ struct JobsSnapshot<'a> {
 #[derive(Serialize, Deserialize)]
 struct JobSnapshot<'a> {
     job: Cow<'a, Job>,
-    /// Index of the job's input list, if it is an unfinished job over SDFS files.
+    /// Index of the job's input list in `JobsSnapshot::lists`, if it is an unfinished job over SDFS
+    /// files.
     list: Option<u32>,
 }
 
@@ -77,6 +78,7 @@ impl<'de> Deserialize<'de> for Jobs {
         };
         for JobSnapshot { job, list } in snapshot.jobs {
             let mut job = job.into_owned();
+            // This only affects jobs that were submitted under release 0.2.
             job.end_last_page();
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);

@@ -18,8 +18,8 @@ use super::inputs::Inputs;
 use super::job::Job;
 
 impl Job {
-    /// Returns the range of inputs that was recorded together with `input`, whose row must not be
-    /// in the table yet.
+    /// Returns the indexes of the split (batch of consecutive inputs) that contains `input`. Its
+    /// row must not be in the output table yet, because finished splits are forgotten.
     pub(crate) fn split_of(&self, input: u32) -> Range<u32> {
         if let Some(listing) = self.inputs.listing() {
             return listing.split_of(input).inputs.clone();
@@ -43,7 +43,7 @@ impl Job {
 
     /// Returns the first split (range of inputs) from input `from` on that has an input without a
     /// row. A split with a row that is only in the Raft log counts too, because that row gets its
-    /// name from the split.
+    /// file name from the split.
     fn next_open_split(&self, from: u32) -> Option<Range<u32>> {
         let logged = self.first_logged_row(from).unwrap_or(u32::MAX);
         let needed = self.next_without_row(from).min(logged);
@@ -72,6 +72,7 @@ impl Job {
         self.total = total;
         // Each split may widen the types of the columns that are copied from the dataset.
         self.spec.output.kept.clone_from(&listing.source.selection.kept);
+        // The job has reached its `--limit`, so the listing ends here.
         if listing.source.selection.room_after(total) == 0 {
             listing.cursors.clear();
         }

@@ -14,7 +14,8 @@ use dlc_protocol::types::{BlobId, Digest};
 use super::Job;
 use crate::jobs::{Inputs, Split};
 
-/// Counts the rows of `task` that a coordinator has buffered. They count only for the statistics.
+/// Counts the rows of `task` that a coordinator of release 0.2 kept in its memory instead of the
+/// log. They count only for the statistics.
 pub(super) fn buffered_rows(task: &FinishedTask) -> u64 {
     task.rows.iter().filter(|(_, row)| *row == LoggedRow::Buffered).count() as u64
 }

@@ -36,14 +36,14 @@ pub struct Writing {
     pub first_epoch: Option<u32>,
     /// Whether the table is closed, so that the job writes nothing more.
     pub is_closed: bool,
-    /// See [`PartsProgress::table`].
+    /// The totals of the final table. `None` until it is closed, or if the writer could not finish.
     pub(crate) table: Option<PartsSummary>,
-    /// See [`PartsProgress::unchanged`].
+    /// The number of inputs so far that are not computed, because the table has their rows already.
     pub unchanged: u64,
     /// The cluster's uptime when the writer last moved Parquet files into the table, or last had
     /// none to move.
     caught_up: Duration,
-    /// See [`Opened::root_index`].
+    /// The index of the job's dataset directory among the directories that the table has rows from.
     #[serde(deserialize_with = "since_v3")]
     pub(crate) root_index: u64,
     /// The number of the job's Parquet files that were ever committed.
@@ -165,8 +165,8 @@ impl Job {
                     self.error_causes = run.errors.clone();
                 }
                 self.drop_unwritten_rows();
-                // A run that could read nothing has kept the table, but must not look like a
-                // success.
+                // The job fails if its dataset is empty or entirely unreadable, even though the
+                // table may still have the results of earlier jobs.
                 if !self.cancelled {
                     self.failure = table.as_ref().and_then(PartsSummary::failure);
                     self.cancelled = self.failure.is_some();
@@ -191,7 +191,7 @@ impl Inputs {
                 if let Some(columns) = opened.earlier_columns.clone() {
                     // Unchanged shards are not read again, so only the parts know their types.
                     selection.kept = columns.kept;
-                    // The format of a directory is not detected yet.
+                    // A plain directory counts as `Images` until the listing detects its format.
                     let may_be_parquet =
                         matches!(selection.format(), Format::Parquet | Format::Images);
                     if may_be_parquet && selection.uploaded.is_none() {
@@ -205,6 +205,8 @@ impl Inputs {
                 let before = list.files.len();
                 let remaining =
                     (0..before).filter(|index| !is_set(&opened.unchanged_files, *index));
+                // These are the files of which only the true label has changed, each with its new
+                // and its old index.
                 let retained = (0..)
                     .zip(remaining)
                     .filter(|(_, index)| is_set(&opened.retained_files, *index));

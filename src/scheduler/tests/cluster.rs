@@ -9,6 +9,7 @@ use test_fixtures::node;
 
 use super::harness::{JobPlan, Scenario, Simulation, label_of};
 
+/// Describes a job that is submitted at `at_ms`, and takes `micros` microseconds per input.
 fn job_spec(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u64) -> JobPlan {
     JobPlan {
         model,
@@ -260,6 +261,8 @@ fn rates_follow_changed_weights_and_a_paused_job_does_not_catch_up() {
         let count = |job| sim.jobs.job(JobId(job)).unwrap().row_count as f64;
         counts.push([count(0), count(1)]);
     }
+    // `counts[i]` was taken at `i + 1` seconds, so this is a job's number of new rows between
+    // `second` and `second + 1`.
     let gained = |second: usize, job: usize| counts[second][job] - counts[second - 1][job];
     let assert_near =
         |value: f64, expected: f64| assert!((value - expected).abs() < 0.1, "{counts:?}");

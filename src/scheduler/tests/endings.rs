@@ -1,4 +1,5 @@
-//! Tests of guarantee P19: who is blamed for a failed read, lost files, and the reasons for a wait.
+//! Tests that every job ends, or says why not (P19 in `guarantees.md`). They cover failed reads,
+//! lost files, and the reasons that a waiting job reports.
 
 use dlc_protocol::client::Refusal;
 use dlc_protocol::held::PartFailure;
@@ -19,7 +20,8 @@ const JOB: JobId = JobId(0);
 const NODES: &str = "abcd";
 const INPUTS: u32 = 400;
 
-/// Returns the leader of a job over a share, whose only page is committed and not loaded.
+/// Returns the leader of a job over a shared directory with the files `names`. The only page of its
+/// listing is committed, but the leader has not loaded it yet.
 fn listed(names: &[&str]) -> Leader {
     let mut leader = leader(Inputs::below("/data"), OutputSpec::default(), NODES, 4);
     leader.report_access('a', Access::Listable(Digest::of(b"")));
@@ -153,6 +155,8 @@ fn random_failures_and_a_short_partial_outage_cost_no_row() {
     assert_eq!(leader.error_rows(), [0_u32; 0]);
 }
 
+/// A control is an input that the job has read before. Nodes read it again to tell an unreadable
+/// input from an outage.
 #[test]
 fn a_job_goes_on_if_all_its_controls_are_deleted() {
     let mut leader = running();

@@ -52,19 +52,25 @@ pub(crate) struct Scenario {
     pub(crate) leader_changes: u64,
 }
 
+/// A scheduled event. Each `u64` is the incarnation (start count) of the node before it, and the
+/// event is dropped if that node has crashed since.
 enum Event {
     Submit(usize),
     Control(JobId, JobControl),
+    /// A message arrives: the worker, its incarnation, the sending leader and the message.
     ToWorker(NodeId, u64, NodeId, Box<SchedulerMessage>),
+    /// A report arrives: the leader, the sending worker and the report.
     ToLeader(NodeId, NodeId, Box<WorkerReport>),
     Computed(NodeId, u64, Box<TaskResult>),
     Loaded(NodeId, u64, &'static str),
     Apply(Vec<FinishedTask>),
     Crash(NodeId),
     Start(NodeId),
+    /// All leaders learn which nodes are alive.
     View,
     ChangeLeader,
     StopLeader(NodeId),
+    /// The first node learns that the last node is the leader of this term.
     Elected(NodeId, u64, Term, NodeId),
 }
 
@@ -304,7 +310,8 @@ impl Simulation {
         self.jobs.submit(spec, model(plan.model), inputs(plan.inputs).into(), at);
     }
 
-    /// Jobs are submitted in the order of their specs, so a job's id is its index.
+    /// Returns the plan of `job`. Jobs are submitted in the order of their plans, so a job's id is
+    /// its index.
     fn spec(&self, job: JobId) -> &JobPlan {
         &self.scenario.jobs[job.0 as usize]
     }
@@ -387,7 +394,8 @@ impl Simulation {
                         self.send(&name, to, SchedulerMessage::Lease(update))
                     }
                     SchedulerOutput::Propose(tasks) => self.propose(&name, tasks),
-                    // The simulator of whole clusters stores files. Here rows stay in the log.
+                    // This harness stores no files, unlike the whole-cluster simulator, so it
+                    // ignores the other outputs.
                     _ => {}
                 }
             }
@@ -425,6 +433,7 @@ impl Simulation {
     fn compute(&mut self, name: &NodeId, task: Task) {
         let now = self.now;
         let machine = self.machines.get_mut(name).expect("the machine accepted the task");
+        // Guarantee P8: a node runs one task at a time.
         assert!(!std::mem::replace(&mut machine.busy, true), "P8: {name} at {now}");
         if let Some(since) = machine.idle_since {
             self.longest_idle = self.longest_idle.max(now.since(since));

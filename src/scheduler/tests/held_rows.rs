@@ -1,4 +1,5 @@
-//! Tests of the rows that workers hold: when they are written, and what happens if that fails.
+//! Tests of the rows that workers hold in memory: when they are written, and what happens if that
+//! fails. A *part* is a Parquet file of rows, and an *order* tells a worker to write one.
 
 use std::time::Duration;
 
@@ -79,7 +80,8 @@ impl Cluster {
         }
     }
 
-    /// Carries out the next order, which must be for this node. Returns the inputs of its rows.
+    /// Carries out the next order, which must be for this node. Returns the input indices of the
+    /// written rows.
     fn write_part(&mut self, name: char) -> Vec<u32> {
         let request = self.take_request();
         assert_eq!(request.node, node_id(name));
@@ -131,7 +133,8 @@ fn the_interval_between_parts_grows_from_30_seconds_to_ten_minutes() {
             sizes.push(cluster.write_part('a').len());
         }
     }
-    // There is one row per second, and the last rows do not wait.
+    // There is one row per second, so a part's size is its interval in seconds. The last part is
+    // written as soon as all rows exist.
     let (_, timed) = sizes.split_last().unwrap();
     assert!(timed.is_sorted() && timed[0] == 30 && timed.ends_with(&[600, 600]), "{sizes:?}");
     assert_eq!(sizes.iter().sum::<usize>(), 3_000);

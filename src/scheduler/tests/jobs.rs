@@ -19,7 +19,7 @@ fn stats(jobs: &Jobs, now: u64) -> JobStats {
     jobs.job(JobId(0)).unwrap().stats(Duration::from_millis(now), Default::default())
 }
 
-/// Returns the logged rows of the first job.
+/// Returns the rows of the first job that the Raft log has recorded and no Parquet part has yet.
 fn outcomes(jobs: &Jobs) -> Vec<Outcome> {
     jobs.job(JobId(0)).unwrap().rows.values().cloned().collect()
 }
@@ -58,6 +58,7 @@ fn the_beginning_of_a_row_is_logged_only_until_the_job_knows_it() {
             ..finished(0, Duration::ZERO, Vec::new())
         });
     }
+    // The second time, an index into the job's dictionary of prefixes replaces the long label.
     assert!(sizes[1] > 100 && sizes[2] == 12, "{sizes:?}");
     assert_eq!(outcomes(&jobs)[2], long);
 }
@@ -149,6 +150,7 @@ fn a_job_is_queued_then_in_progress_then_completed() {
     assert!(!jobs.complete(JobId(0), WallTime(3)));
     let ended = jobs.job(JobId(0)).unwrap();
     assert_eq!((ended.row_count, ended.total), (1, 1));
+    // An ended job keeps its counts, but forgets its inputs and which of them have rows.
     assert!(ended.inputs == Vec::new().into() && !ended.has_row(0), "bounded history");
     let late = finished(0, Duration::ZERO, vec![(0, prediction("1"))]);
     assert_eq!(finish(&mut jobs, &late, 3), 0, "a late result");
@@ -163,7 +165,8 @@ fn a_job_is_paused_resumed_and_cancelled() {
     let mut jobs = one_job(9, 1);
     let job = JobId(0);
     assert_eq!(jobs.control(JobId(9), Pause), Err(Refusal::UnknownJob(JobId(9))));
-    // The last column says whether the row of a task that was running counts.
+    // Each step has a command, its reply, and the number of rows that the job accepts from a task
+    // that finishes after the command.
     let steps = [
         (Pause, Ok(JobStatus::Paused), 1),
         (Pause, Ok(JobStatus::Paused), 1),
@@ -200,6 +203,7 @@ fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
     assert_eq!(restored, jobs);
     assert!(Arc::ptr_eq(&list(&restored, ids[0]), &list(&restored, ids[2])));
     let pinned = |jobs: &Jobs, id| jobs.pinned_blobs(id).count();
+    // `pinned_blobs` yields only the pins that a job does not share with another unfinished job.
     assert_eq!(ids.map(|id| pinned(&restored, id)), [0, 2, 0]);
     restored.control(ids[0], JobControl::Cancel).unwrap();
     assert!(restored.complete(ids[0], WallTime(0)));

@@ -19,8 +19,8 @@ use crate::jobs::Jobs;
 use crate::worker::Worker;
 use crate::{Scheduler, SchedulerOutput};
 
-/// In a larger cluster, only this many nodes have replicas, and the test checks the invariants
-/// itself.
+/// At most this many nodes hold replicas. With more nodes, `drain` does not check the scheduler's
+/// invariants, and the test must do so itself.
 const SMALL_CLUSTER: usize = 8;
 
 /// A scheduler with one job. The test acts as its workers.
@@ -31,7 +31,7 @@ pub(super) struct Leader {
     pub(super) now: Time,
     /// The assignment that each node works on.
     pub(super) tasks: BTreeMap<NodeId, Task>,
-    /// The token of the last assignment of each node.
+    /// The fencing token of the last assignment of each node.
     pub(super) tokens: BTreeMap<NodeId, u64>,
     pub(super) workers: BTreeMap<NodeId, Worker>,
     /// Number of assignments sent, including retransmissions.
@@ -39,7 +39,7 @@ pub(super) struct Leader {
     pub(super) proposals: Vec<Vec<FinishedTask>>,
     /// The outputs that concern the files of jobs.
     pub(super) file_outputs: Vec<SchedulerOutput>,
-    /// Values that the workers report.
+    /// The number of images that each worker reports it can compute at once.
     pub(super) parallelism: u16,
     pub(super) waited: Duration,
     /// Every node has replicas of the inputs from this index on.
@@ -59,7 +59,8 @@ impl Leader {
         leader
     }
 
-    /// Creates a leader to which all nodes have reported. Each letter of `nodes` names a node.
+    /// Creates a leader to which all nodes have reported. Its job has `count` inputs and the batch
+    /// size `batch`. Each letter of `nodes` names a node.
     pub(super) fn new(count: u32, batch: u32, nodes: &str) -> Leader {
         let mut leader = Leader::elected(one_job(count, batch), nodes);
         for name in nodes.chars() {
@@ -106,6 +107,7 @@ impl Leader {
         let worker = self.worker(name);
         match result {
             Some(result) => worker.handle_result(result),
+            // The upper 32 bits of a fencing token grow when the worker restarts.
             None if token.is_some_and(|token| token >> 32 < status.token >> 32) => {
                 *worker = ready_worker(1)
             }
@@ -125,7 +127,8 @@ impl Leader {
         self.sent += 1;
         self.tokens.insert(to.clone(), assignment.token);
         let worker = self.workers.get_mut(&to).expect("the node has reported");
-        // The test has chosen the tokens in the node's reports.
+        // The assignment echoes a token that the test made up. Replace it with the worker's real
+        // token, or the worker would refuse it.
         worker.report_now();
         assignment.token = poll_report(worker, self.now).expect("a report is due").1.status.token;
         if let Some(task) = worker.accept(self.now, &node("leader"), assignment) {
@@ -190,6 +193,8 @@ impl Leader {
         self.scheduler.stats(job, self.now, self.now.since(Time(0)))
     }
 
+    /// Delivers the scheduler's assignments and leases to the workers, and records its other
+    /// outputs.
     pub(super) fn drain(&mut self) {
         let nodes: Vec<NodeId> = self.scheduler.nodes.keys().cloned().collect();
         let held_from = self.held_from;

@@ -48,7 +48,8 @@ pub(super) struct Shards {
 }
 
 impl Shards {
-    /// Describes shards that are too large to be read in runs.
+    /// Describes shards of 1 GiB, which are too large for the leader to batch several into one
+    /// read.
     pub(super) fn large(count: u32, ranges: u32, images: u32) -> Shards {
         Shards { count, ranges, images, bytes: 1 << 30 }
     }
@@ -188,7 +189,7 @@ impl Lockstep {
         self.jobs.job(JOB).expect("the job exists")
     }
 
-    /// Replaces the leader. All that its predecessor has not proposed is lost.
+    /// Replaces the leader. Whatever the old leader has not proposed to the log is lost.
     pub(super) fn elect(&mut self) {
         self.term.0 += 1;
         self.scheduler = Scheduler::new(self.term, self.now);
@@ -288,6 +289,9 @@ impl Lockstep {
         let now = self.now;
         let worker = self.workers.get_mut(name).expect("the node runs");
         while let Some((job, source)) = worker.sources.next_check(now, &self.jobs) {
+            // `witnesses` are sample files by which nodes verify that they see the same directory.
+            // Until the listing has chosen them, a node can only report that it could list the
+            // directory. Here, every check succeeds.
             let access =
                 source.witnesses.map_or(Access::Listable(Digest([0; 32])), |_| Access::Ready);
             if worker.sources.handle_checked(now, job, access) {

@@ -1,5 +1,6 @@
-//! Golden scripts, which show each message of a job. They are in the directory `scripts`, and
-//! `WRITE_SCRIPTS=1 cargo test -p dlc-scheduler scripts` writes them anew.
+//! Golden-file tests. A *script* is the annotated transcript of all messages of a job. The expected
+//! scripts are in the directory `scripts`, and `WRITE_SCRIPTS=1 cargo test -p dlc-scheduler
+//! scripts` writes them anew.
 
 use super::lockstep::{Lockstep, Shards, table_job};
 
@@ -28,18 +29,19 @@ fn a_small_job() {
     );
     cluster.run_until(|cluster| cluster.now.millis() == 20);
     cluster.transcript.comment(
-        "The log numbers the images, and each node gets the lease of what it has read. It computes
-         one task at a time, and reads its next range meanwhile. The rows stay on the node.",
+        "The log records each range as a split: consecutive input numbers, and where to read them.
+         Each node gets the lease of what it has read. It computes one task at a time, and reads its
+         next range meanwhile. The rows stay on the node.",
     );
     cluster.run_until(|cluster| cluster.job().row_count == 12);
     cluster.transcript.comment(
         "With the last rows, each node writes a part. Once the parts are in the table, the log
-         forgets the splits.",
+         forgets the splits, because no range will have to be read again.",
     );
     finish_as_scripted(cluster, "small_job");
 }
 
-/// Returns a job in which each of two nodes has computed two of its six images.
+/// Returns a cluster with one job, in which each of two nodes has computed two of its six images.
 fn half_done() -> Lockstep {
     let mut cluster = Lockstep::new(table_job(Some(2)), Shards::large(2, 1, 6), 2);
     cluster.run_until(|cluster| cluster.job().row_count == 4);
@@ -53,8 +55,9 @@ fn a_lost_worker() {
         "n0 has leased [0..6] from 0.tar, and n1 has leased [6..12] from 1.tar. Each holds two rows,
          and runs its second task. Now n1 dies.
 
-         Its rows leave the count, and its lease ends. No file lists its images, so n0 reads their
-         range again. One of them may have killed n1, so n0 decodes in subprocesses.",
+         Its rows are lost, and its lease ends. The log records only which range of 1.tar has its
+         images, not their names, so n0 reads that range again. One of the images may have killed
+         n1, so n0 decodes in subprocesses.",
     );
     cluster.kill("n1");
     finish_as_scripted(cluster, "lost_worker");
@@ -69,8 +72,9 @@ fn a_takeover() {
         "n0 has leased [0..6] from 0.tar, and n1 has leased [6..12] from 1.tar. Each holds four rows,
          and runs its last task. Now the leader dies, and a standby takes over.
 
-         The log has the splits, and says who holds each row. The reports have the leases and the
-         tasks. So the new leader adopts all of them, and nothing is read or computed again.",
+         The log says which range of a shard has which inputs (the splits), and who holds each row.
+         The nodes' reports have the leases and the tasks. So the new leader adopts all of them, and
+         nothing is read or computed again.",
     );
     cluster.elect();
     finish_as_scripted(cluster, "takeover");

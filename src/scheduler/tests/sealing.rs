@@ -1,4 +1,5 @@
-//! Tests of parts, of open pages, and of listing a shared directory.
+//! Tests of *sealing* (storing a job's rows in Parquet files, called *parts*), of the limit on the
+//! pages of inputs that the leader works on at once, and of listing a shared directory.
 
 use std::ops::Range;
 
@@ -41,6 +42,7 @@ pub(super) fn logged_part(inputs: Range<u32>) -> LoggedPart {
     }
 }
 
+/// Returns a leader with one job. Each character of `nodes` is the name of a worker.
 pub(super) fn leader(inputs: Inputs, output: OutputSpec, nodes: &str, batch: u16) -> Leader {
     let mut jobs = Jobs::default();
     let spec = JobSpec { output, batch_size: Some(batch.into()), ..super::spec("lenet") };
@@ -170,6 +172,7 @@ fn a_job_stops_while_its_parts_cannot_be_stored() {
     while !leader.finish_task('a', prediction("7")).is_empty() {
         tasks += 1;
     }
+    // The leader opens at most eight pages at once (`OPEN_INPUTS`).
     assert_eq!(tasks * 1_000, 8 * page);
     leader.wait(1_000);
     for task in leader.proposals.concat() {

@@ -10,6 +10,7 @@ use test_fixtures::node;
 use super::lockstep::{Lockstep, Shards, table_job};
 
 impl Lockstep {
+    /// Returns how many ranges of shards each node has read.
     fn reads(&self) -> Vec<usize> {
         self.costs.reads.values().copied().collect()
     }
@@ -22,7 +23,8 @@ impl Lockstep {
         self.query_times.values_mut().for_each(|own| *own = time);
     }
 
-    /// Returns the rows that have the name of a whole shard.
+    /// Returns the file names of the rows that name a shard instead of an image. These are the
+    /// error rows of unreadable shards.
     fn rows_of_shards(&self) -> Vec<&str> {
         self.stored.values().map(String::as_str).filter(|file| file.ends_with(".tar")).collect()
     }
@@ -68,6 +70,7 @@ fn two_hundred_workers_finish_a_million_splits_and_the_state_does_not_grow() {
     let mut cluster = Lockstep::new(table_job(None), Shards::large(10_000, 100, 1), 200);
     // Parts are due after ten minutes at most, so each worker writes many of them.
     cluster.tick = Duration::from_secs(5);
+    // The largest encoded size of the replicated state during each tenth of the job.
     let mut largest_states = [0; 10];
     cluster.run_until(|cluster| {
         let tenth = cluster.job().row_count as usize / 100_001;
@@ -96,7 +99,8 @@ fn one_large_shard_spreads_over_the_nodes_and_is_read_once() {
 
 #[test]
 fn a_node_has_as_many_reads_in_flight_as_its_rate_needs() {
-    // A range lasts for 640 ms.
+    // The model needs 640 ms for the 64 images of a range. `ahead` is the expected number of ranges
+    // that the node reads in advance.
     for (read_millis, ahead) in [(100, 2..=4), (2_500, 5..=9)] {
         let mut cluster = Lockstep::new(table_job(None), Shards::large(20, 5, 64), 1);
         cluster.read_time = Duration::from_millis(read_millis);

@@ -1,4 +1,4 @@
-//! Tests of the limits in bytes: of a row and of a task.
+//! Tests of the number of inputs in a task, and of the byte limits of rows and task results.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
@@ -13,6 +13,7 @@ use crate::jobs::BATCH_MAX;
 
 const MIB: usize = 1 << 20;
 
+/// Returns what is left of `outcomes` once a task's result has been cut to its byte limit.
 fn limited(outcomes: Vec<Outcome>) -> Vec<Outcome> {
     let id = AssignmentId { term: Term(1), counter: 1 };
     let mut result = TaskResult::new(id, (0..).zip(outcomes).collect(), Default::default());
@@ -57,6 +58,8 @@ fn tasks_without_a_batch_size_grow_only_while_their_job_runs_alone() {
         leader.succeed('a').len()
     };
     let sizes = Vec::from_iter((0..9).map(|_| finish(&mut leader)));
+    // The first task had 2 inputs. Each later task has as many as the node has finished so far, but
+    // at least 16 (8 per thread), and at most 1,024.
     assert_eq!(sizes, [16, 18, 36, 72, 144, 288, 576, 1_024, 1_024]);
     submit(&mut leader);
     assert!((0..5).all(|_| finish(&mut leader) <= 16));

@@ -19,7 +19,7 @@ use dlc_protocol::types::{JobId, Time};
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The time between two polls of the downloader, while the downloads make no progress.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The downloader has at most this many URLs of a job.
+/// The downloader holds at most this many URLs of a job, counting both pending and ended downloads.
 const STARTED_MAX: usize = 4_096;
 /// At most this many started URLs wait for one host.
 const PENDING_PER_HOST_MAX: usize = 96;
@@ -47,7 +47,7 @@ pub(super) struct Downloads {
     ordered: Option<Vec<u32>>,
     /// When to poll the downloader next. It is `None` while there is nothing to ask about.
     order_at: Option<Time>,
-    /// See [`DownloadReport::delay`].
+    /// A message for the user about what the downloads wait for. See [`DownloadReport::delay`].
     pub(super) delay: Option<String>,
 }
 
@@ -71,7 +71,8 @@ impl Downloads {
     }
 
     /// Returns the URLs at the end of the queue, which other nodes may steal. The URLs that may
-    /// start while the report is under way are left out, because both nodes would request them.
+    /// start while this node's report travels to the leader are left out, because both nodes would
+    /// request them.
     pub(super) fn spare(&self) -> InputSet {
         let distant = self.queued.count().saturating_sub(PENDING_PER_HOST_MAX);
         self.queued.highest((distant / 2).min(SPARE_MAX))
@@ -141,7 +142,7 @@ impl Downloads {
     ) -> Vec<(u32, DownloadState)> {
         let Some(ordered) = self.ordered.take() else { return Vec::new() };
         self.delay = report.delay;
-        // The downloader has dropped the last image, so there is nothing left to poll.
+        // An empty order has made the downloader drop the job's last images, so polling can stop.
         if ordered.is_empty() && self.urls.is_empty() {
             self.order_at = None;
         }

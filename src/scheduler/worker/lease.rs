@@ -1,7 +1,8 @@
 //! The inputs of one job that this node owns. See [`dlc_protocol::leases`].
 //!
 //! These inputs are the node's *lease*. The leader changes it with *updates*, and takes each of the
-//! node's tasks from it, so the node can download and decode ahead.
+//! node's tasks from it, so the node can download and decode ahead. The *driver* is the code that
+//! performs the I/O for this state machine.
 
 use crate::worker::downloads::Downloads;
 use crate::worker::shard_reader::ShardReader;
@@ -57,7 +58,7 @@ pub(super) struct OwnLease {
     owned: InputSet,
     /// The inputs that a task can compute now. A URL is ready once its download has ended.
     ready: InputSet,
-    /// The inputs that some task has had. They are not decoded ahead.
+    /// The inputs that a task on this node has already begun. They are not decoded ahead.
     tried: InputSet,
     /// The untried inputs that the driver was told to decode ahead.
     prefetched: InputSet,
@@ -77,10 +78,10 @@ impl OwnLease {
         !self.unfinished.is_empty()
     }
 
-    /// Applies the leader's `update`. The inputs of the shard reads that it names come from
-    /// `reader`.
+    /// Applies the leader's `update`. If the update leases ranges of shards that this node has
+    /// read, their contents are taken from `reader`.
     pub(super) fn update(&mut self, update: LeaseUpdate, mut reader: Option<&mut ShardReader>) {
-        // A repeated update shows that the last report was lost.
+        // Answer even a repeated update, because it shows that the last report was lost.
         self.report_all();
         if Some(update.version) <= self.version {
             return;
@@ -90,7 +91,8 @@ impl OwnLease {
         self.insert(&update.inputs, update.described.into_iter().map(|input| (input, None)));
         for leased in update.reads {
             let (LeasedRead::Range { read, .. } | LeasedRead::Page(read)) = leased;
-            // The node may have restarted since. Its report then lacks the inputs.
+            // The read is gone if the node has restarted since. The next report then shows the
+            // leader which inputs are missing.
             let Some(Listed { page, images }) =
                 reader.as_mut().and_then(|reader| reader.take(read))
             else {
@@ -122,7 +124,8 @@ impl OwnLease {
         let mut urls = Vec::new();
         for (input, image) in new.filter(|(input, _)| leased.contains(&input.head.index)) {
             let index = input.head.index;
-            // A retry on the same node keeps its image or its download, but may have other holders.
+            // A retry on the same node keeps its image or its download, but the nodes that hold its
+            // SDFS replicas may have changed.
             if let Some(known) = self.inputs.get_mut(&index) {
                 known.input = input;
                 continue;
@@ -200,7 +203,8 @@ impl OwnLease {
         self.unreported = self.unreported.max(Unreported::ReadyInputs);
     }
 
-    /// Returns the inputs that the driver must decode, so that it has the next `depth` inputs.
+    /// Returns the inputs to decode ahead of their tasks: those of the next `depth` ready, untried
+    /// inputs that no earlier call has returned.
     pub(super) fn prefetch(&mut self, depth: usize) -> Vec<TaskInput> {
         let new = self.ready.without(&self.tried).lowest(depth).without(&self.prefetched);
         self.prefetched.add(&new);

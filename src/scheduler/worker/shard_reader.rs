@@ -33,6 +33,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 struct FinishedRead {
     shard: CursorId,
     listed: Listed,
+    /// The count and digest of the inputs. `None` if the reply must list each input instead.
     summary: Option<RangeSummary>,
     bytes: usize,
     /// When the reply was sent to the leader. `None` while the reply waits to be sent.
@@ -110,7 +111,8 @@ impl ShardReader {
         let mut bytes = listed.images.iter().map(|(_, image)| image.0.len()).sum();
         bytes += dlc_protocol::frame_size(&listed.page.files);
         let summary = summarize(&read, &listed.page);
-        // A page or a large range gains nothing from waiting, and the model may be waiting for it.
+        // Only the summaries of small shards wait to share a message with later reads. All other
+        // replies are sent at once, because the model may be waiting for their inputs.
         let is_last = self.queued.is_empty() && self.running.is_empty();
         if is_last || summary.is_none() || read.cursor.shard_bytes >= RUN_BYTES {
             self.reply_at = Some(now);

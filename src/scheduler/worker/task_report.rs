@@ -22,7 +22,8 @@ use dlc_protocol::scheduler::{
 };
 use dlc_protocol::task::TaskResult;
 
-/// A report describes failed inputs of about this many bytes. Further failures are tried again.
+/// The approximate size limit of the failed inputs in one task report, in bytes. Failures beyond it
+/// are left out, and their inputs are tried again.
 const FAILURE_BYTES_MAX: usize = FRAME_MAX / 4;
 
 /// What the node remembers about its running task.
@@ -31,7 +32,10 @@ pub(super) struct AcceptedTask {
     pub(super) assigned: RunningTask,
     /// The inputs of the task, by index. They may leave the lease while the task runs.
     inputs: BTreeMap<u32, LeasedInput>,
+    /// Whether the rows stay in this node's memory, instead of going to the leader for the Raft
+    /// log.
     holds_rows: bool,
+    /// How many readable inputs the report should name, for later tests of the source.
     controls_wanted: usize,
 }
 
@@ -53,7 +57,7 @@ impl AcceptedTask {
     /// in memory for a Parquet file.
     pub(super) fn report(&self, mut result: TaskResult, store: &mut RowStore) -> TaskReport {
         let reads = self.read_outcomes(&result);
-        // The control needs no row, and must not take the room of a row.
+        // Drop the control input's result, so that it does not count toward the size limit below.
         result.rows.retain(|(index, _)| self.inputs.contains_key(index));
         result.unfinished.retain(|index| self.inputs.contains_key(index));
         result.rows.sort_by_key(|(index, _)| *index);
@@ -99,6 +103,7 @@ impl AcceptedTask {
                 continue;
             }
             match outcome {
+                // `None` is an input that was read, but is only partly computed.
                 None | Some(Outcome::Row(_)) => {
                     reads.has_read = true;
                     reads.has_read_control |= leased.is_none();
@@ -170,7 +175,8 @@ fn held_row(input: &Input, outcome: Outcome) -> Option<Row> {
     let outcome = match outcome {
         Outcome::Postponed(_) | Outcome::Retained => return None,
         Outcome::Unavailable(reason) | Outcome::Unreadable(reason) => Outcome::Error(reason),
-        // A URL has no revision, and its server may send an image to a later run.
+        // Reruns skip an undecodable input until it changes, which they cannot detect for a URL. A
+        // plain error makes them try the URL again.
         Outcome::Undecodable(reason) if input.content.url().is_some() => Outcome::Error(reason),
         Outcome::Row(_) | Outcome::Error(_) | Outcome::Undecodable(_) => outcome,
     };

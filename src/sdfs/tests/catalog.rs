@@ -9,7 +9,8 @@ use test_fixtures::{blob, change, name, put, server};
 
 use crate::Catalog;
 
-/// `rebuild` adopts newer blobs into the catalog, and must not resurrect a deleted file.
+/// The `rebuild` command adds the blobs on disk that are newer than the catalog's newest blob. If
+/// the catalog forgot a deleted blob, that would resurrect its file.
 #[test]
 fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
     let mut catalog = Catalog::default();
@@ -76,6 +77,7 @@ fn pin_reaches_each_blob_once_in_any_order() {
     catalog.pin(&blobs);
     let pins =
         |catalog: &Catalog| -> Vec<u32> { catalog.records().map(|record| record.pins).collect() };
+    // In the order of the blob ids: blob 7 does not exist, and blob 8 was not pinned.
     assert_eq!(pins(&catalog), [1, 1, 1, 1, 1, 1, 1, 0, 1, 1]);
     catalog.apply(&CatalogCommand::Delete(vec![name("x4")]));
     catalog.unpin(&blobs);
@@ -102,6 +104,7 @@ fn dataset_lists_newest_versions_in_natural_order() {
     let expected =
         [("lenet2.png".to_string(), blob(2, 0)), ("lenet10.png".to_string(), blob(1, 0))];
     assert_eq!(found("lenet.png"), expected);
+    // The pattern means `3*.csv`. `3.csv` and `30.csv` are result files of jobs, which never match.
     assert_eq!(found("3.csv"), [("3x.csv".to_string(), blob(1, 6))]);
     assert_eq!(found(".png").len(), 3);
     assert_eq!(found("*").len(), 5);
@@ -140,8 +143,10 @@ struct ReferenceCatalog {
 
 #[derive(Clone, Debug)]
 enum Step {
+    /// An index into `NAMES`, a blob, and the server that holds it.
     Put(u8, u8, u8),
     Delete(u8),
+    /// A blob, a server that gains a replica of it, and a server that loses one.
     Change(u8, u8, u8),
     Pin(u8),
     Unpin(u8),
@@ -151,6 +156,7 @@ const NAMES: [&str; 4] = ["a", "b", "5.csv", "c.png"];
 
 impl ReferenceCatalog {
     /// Applies `step`. Returns the equivalent command, and the versions that it puts or deletes.
+    /// Returns `None` for `Pin` and `Unpin`, which are not commands.
     fn step(&mut self, step: &Step) -> Option<(CatalogCommand, Vec<Version>)> {
         match *step {
             Step::Put(file, id, holder) => {
@@ -160,6 +166,7 @@ impl ReferenceCatalog {
                 let next = self.next.entry(file.into()).or_default();
                 let version = match known {
                     Some(version) => version,
+                    // This is the result file of job 5, which never gets a second version.
                     None if file == "5.csv" && *next > 0 => 0,
                     None => {
                         let holders = [server(holder.into())].into();

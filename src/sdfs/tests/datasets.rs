@@ -9,7 +9,8 @@ use test_fixtures::{blob, name, put};
 
 use crate::{Catalog, Datasets};
 
-/// The tests name versions by the counters of their blobs. Even ones have a label.
+/// A catalog with its datasets. The tests identify a file version by the counter in its blob id.
+/// Versions with an even counter get a ground-truth label.
 #[derive(Default)]
 struct State {
     catalog: Catalog,
@@ -48,6 +49,7 @@ impl State {
         self.commit(&upload, files.len()).unwrap()
     }
 
+    /// Checks all invariants, and returns the blob counters of the files in `dataset`.
     fn dataset(&self, dataset: &str) -> Vec<u64> {
         self.catalog.check_invariants();
         self.datasets.check_invariants(&self.catalog);

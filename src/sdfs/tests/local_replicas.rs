@@ -1,4 +1,8 @@
 //! Tests of which replicas a node keeps, fetches, reports and deletes.
+//!
+//! A replica is *listed* if the catalog records it, and otherwise an *orphan*. The leader
+//! *releases* an orphan by allowing its deletion. The number in a release identifies the request
+//! that it answers.
 
 use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::BlobId;
@@ -66,7 +70,7 @@ fn pull_of_a_listed_replica_is_not_acknowledged() {
     node.apply(&put("a", id, &[ME, 2]));
     assert_eq!(node.replicas.handle_pull(vec![located(id)]), []);
     node.apply(&change(id, &[], &[ME]));
-    // The driver finds the replica on disk.
+    // Now that the replica is unlisted, a pull is accepted although the file is still on disk.
     node.fetch(id);
 }
 

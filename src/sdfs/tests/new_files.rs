@@ -14,7 +14,7 @@ use crate::{Candidates, Catalog, Ring, planner};
 
 const NOW: Time = Time(1_000);
 
-/// A planner with the files of one commit.
+/// A planner, and the uploaded files that it must replicate before they enter the catalog.
 struct Commit(Planner, planner::NewFiles);
 
 #[derive(Debug, PartialEq)]

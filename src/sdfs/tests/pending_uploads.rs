@@ -30,6 +30,8 @@ fn begin_all(
     uploads.begin(NOW, names, Vec::new(), begin_id, &candidates(view))
 }
 
+/// Begins the upload of one file in a cluster of the `live` nodes. The first of them is the
+/// client's node.
 fn begin(uploads: &mut PendingUploads, file_name: &str, live: &[u64]) -> Placement {
     let begin_id = new_begin_id(live[0]);
     let view = view(1, live, &[]);

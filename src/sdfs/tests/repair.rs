@@ -33,7 +33,7 @@ struct Plan {
 }
 
 impl Leader {
-    /// `holders[i]` lists the holders of blob 1-`i`. All blobs are versions of the file `a`.
+    /// `holders[i]` lists the holders of `blob(1, i)`. All blobs are versions of the file `a`.
     fn new(holders: &[&[u64]], live: &[u64]) -> Leader {
         let mut leader = Leader { view: view(1, live, &[]), ..Leader::default() };
         for (counter, holders) in (0..).zip(holders) {
@@ -144,7 +144,8 @@ fn late_pull_moves_no_other_replica() {
     assert!(leader.targets().is_empty());
 }
 
-/// The new replica would be removed as the surplus one, and pulled again, forever.
+/// Member 5 is avoided for its slow link. A replica that moved there would be removed as surplus,
+/// and pulled again, forever.
 #[test]
 fn no_replica_moves_to_an_avoided_member() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3]], &[]);

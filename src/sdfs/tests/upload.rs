@@ -12,7 +12,8 @@ use crate::{Upload, UploadOutput};
 const ID: RequestId = RequestId { client: 5, sequence: 10 };
 
 /// Uploads `files` files, and returns a transcript of the outputs. Requests get `replies` until
-/// these run out. `stores` says whether the targets store the files.
+/// these run out. `stores` says whether the targets store the files. In the transcript, `send2` is
+/// a transfer of two files, and `commit10` is a commit request with the sequence number 10.
 fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
     let mut upload = Upload::new(vec![(name("a"), 1); files], ID);
     let mut now = Time(0);

@@ -1,5 +1,6 @@
-//! The [`Storage`] of a job's output table, its *destination*, below a prefix in a bucket. A rename
-//! is a copy inside the store, which fails if its source is gone, and a deletion.
+//! The [`Storage`] of a job's output table, its *destination*, below a prefix in a bucket. S3 has
+//! no rename, so a file is copied on the server and then deleted. Like a rename, the copy fails if
+//! its source is gone.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -120,6 +121,7 @@ fn in_parallel<T: Sync, R: Send>(
 
 fn of_s3(error: S3Error) -> StorageError {
     match error {
+        // A conditional write has found the object (412), or has raced with another write (409).
         S3Error::Status { status: 409 | 412, .. } => StorageError::Exists,
         _ if error.code() == Some("NoSuchKey") => StorageError::Missing,
         _ if error.is_transient() || error.is_full() => StorageError::Failed(error.into()),

@@ -115,8 +115,11 @@ impl Prefix {
         } else if !path.split('/').any(is_dots) {
             EntryKind::File(stamp(bytes, &etag))
         } else if has_data_extension(Path::new(path)) {
+            // A key with a `.` or `..` component cannot be fetched. An extension such as `.json`
+            // shows that the object is not an image, so it can be skipped.
             EntryKind::Skipped(Skip::Unusable(FileError::DotsInKey))
         } else {
+            // Any other such object may be an image, so it gets an error row.
             EntryKind::Failed(FileError::DotsInKey)
         };
         Some(Entry { path: RelativePath(path.as_bytes().into()), kind })
@@ -176,7 +179,7 @@ impl Store for Prefix {
     }
 
     /// Finds the object's size and ETag with a LIST request: under a policy for one prefix, AWS
-    /// denies the download of a missing object.
+    /// answers a GET for a missing object with "access denied" instead of "not found".
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
         let path = plain(file)?;
         let page = self.page(path, &ListFrom::Start, 1);
@@ -206,7 +209,8 @@ impl Store for Prefix {
     }
 
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
-        // Whole objects are images, of which a node has many requests in flight anyway.
+        // A whole object is an image. It gets a single request, because a node downloads many
+        // images at once anyway.
         if part.range.is_some() { self.read_in_parallel(part) } else { self.download(part) }
     }
 

@@ -28,7 +28,8 @@ impl Prefix {
         let keys = files.iter().filter_map(|file| Some((self.key(plain(file).ok()?), file)));
         let mut unknown = BTreeMap::from_iter(keys);
         let mut stamps = self.list_stamps(&mut unknown);
-        // Some stores list in another order, so a listing cannot show that an object is missing.
+        // Send a HEAD request even for a key that the listing has passed. Some stores do not list
+        // in lexicographic order, so a listing cannot show that an object is missing.
         for batch in Vec::from_iter(unknown).chunks(HEADS_AT_ONCE) {
             let mut replies = in_parallel(batch, |(key, _)| self.client.head(self.bucket(), key));
             // The client has retried each request, and further batches would wait as long in vain.
@@ -59,11 +60,14 @@ impl Prefix {
         for requests in 0.. {
             let mut ahead = unknown.range(listed_to.clone()..).map(|(key, _)| key);
             let Some(mut before_next) = ahead.next().cloned() else { break };
+            // Stop if the requests so far have found too few wanted objects, or too few remain for
+            // another LIST request to be cheaper than HEAD requests.
             let has_paid = requests < TRIAL_LISTS + stamps.found.len() / OBJECTS_PER_LIST;
             if !has_paid || ahead.nth(OBJECTS_PER_LIST).is_none() {
                 break;
             }
-            // Without its last character, the next wanted key sorts shortly before itself.
+            // LIST starts after a given key. Dropping the last character of the next wanted key
+            // gives a key that sorts shortly before it.
             before_next.pop();
             let from = ListFrom::AfterKey(before_next.max(listed_to));
             // The node may be allowed to read the objects, but not to list them.

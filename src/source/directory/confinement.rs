@@ -23,8 +23,8 @@ pub(crate) struct SharedDirectories {
 }
 
 impl SharedDirectories {
-    /// Returns the innermost shared directory that `path` starts with, which may be a mount of its
-    /// own.
+    /// Returns the shared directory that `path` starts with. Of nested ones it returns the
+    /// innermost, because that may be a separate mount.
     fn containing(&self, path: &Path) -> Result<&Path, RootError> {
         let candidates = self.paths.iter().filter(|share| path.starts_with(share));
         let innermost = candidates.max_by_key(|share| share.as_os_str().len());
@@ -67,7 +67,8 @@ pub(super) struct Confinement {
 }
 
 impl Confinement {
-    /// Opens the directory `path`, and returns its handle with the confinement for what is below.
+    /// Opens the directory `path`, which must be within `shares`. Returns its handle, and the
+    /// `Confinement` with which to open the files below it.
     pub(super) fn enter(
         shares: &SharedDirectories,
         path: &Path,
@@ -97,8 +98,9 @@ impl Confinement {
             Err(Errno::XDEV) => {}
             result => return result,
         }
-        // A link may lead to another part of a share. Its real path is only a hint: the kernel
-        // enforces the confinement when that is opened.
+        // The path leaves `base`, but a symbolic link may lead to another shared location. Resolve
+        // it without confinement, and open the result again beneath its shared directory. The
+        // kernel confines that second open, so a link that changes in between cannot escape.
         let real = open::real_path(&open::anywhere(&base, path, open::HANDLE)?)?;
         if let Ok(rest) = real.strip_prefix(&self.share.real) {
             return open::beneath(&self.share.handle, rest, flags);

@@ -201,6 +201,7 @@ fn of_errno(cause: Errno) -> StorageError {
         Errno::EXIST => StorageError::Exists,
         Errno::NOENT => StorageError::Missing,
         Errno::NOSPC | Errno::DQUOT => WriteFault::Full.into(),
+        // `openat2` gives this error for a path that escapes its base directory.
         Errno::XDEV => WriteFault::NotWritable.into(),
         Errno::ACCESS
         | Errno::PERM

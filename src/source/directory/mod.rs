@@ -1,5 +1,5 @@
-//! The [`Store`] of a directory: either below a node's `--share`, or any directory that a command
-//! of the user reads itself.
+//! Implements [`Store`] for a directory. That is either a directory below a node's `--share`, or
+//! any local directory that a `dlc` command reads without a node.
 //!
 //! A file's *stamp* is its size and modification time. A read fails if the stamp has changed since
 //! the file was listed.

@@ -24,7 +24,7 @@ pub(super) const READ: OFlags = OFlags::RDONLY.union(OFlags::NONBLOCK).union(OFl
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Opens `path`, wherever it leads.
+/// Opens `path` relative to `base`, even if it leads outside of `base`.
 pub(super) fn anywhere(base: impl AsFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
     retry(|| rustix::fs::openat(&base, path, flags | OFlags::CLOEXEC, Mode::empty()))
 }
@@ -123,7 +123,8 @@ mod tests {
                 let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
                 let expected = match rustix::fs::openat2(&base, path, flags, Mode::empty(), resolve)
                 {
-                    // Then all other tests of this crate use the fallback.
+                    // This kernel has no `openat2` to compare with. The fallback is then covered by
+                    // all other tests of this crate.
                     Err(Errno::NOSYS) => return,
                     Err(Errno::LOOP) => Err(Errno::XDEV),
                     opened => opened.and_then(|file| real_path(&file)),

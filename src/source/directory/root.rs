@@ -61,8 +61,9 @@ impl Root {
         Ok(Root { path: path.into(), handle: handle.into(), id, confinement: within })
     }
 
-    /// Names a path below a local directory on stderr if an access to it hangs. Below a node's
-    /// `--share`, [`IoThreads`](crate::IoThreads) notice that instead.
+    /// Returns a guard to hold while accessing `path`, which reports the path on stderr if the
+    /// access hangs. Returns `None` below a node's `--share`, where [`IoThreads`](crate::IoThreads)
+    /// detect hangs instead.
     pub(super) fn watch(&self, path: &[u8]) -> Option<WatchGuard> {
         self.confinement.is_none().then(|| progress::watch(&self.path.join(as_path(path))))
     }
@@ -114,7 +115,7 @@ impl Root {
         }
     }
 
-    /// Returns whether links may lead to this real path.
+    /// Returns whether a symbolic link is allowed to lead to the canonical path `real`.
     pub(super) fn allows(&self, real: &Path) -> bool {
         self.confinement.as_ref().is_none_or(|confinement| confinement.allows(real))
     }

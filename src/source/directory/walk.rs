@@ -149,7 +149,8 @@ impl Walk {
             let Some(child) = self.frames[depth].children.pop() else {
                 self.frames.pop();
                 if depth == 0 {
-                    // The directories of a root that has vanished are empty.
+                    // If the root has vanished, its open directories look empty. That must not pass
+                    // for a complete listing.
                     self.root.check_present()?;
                 }
                 continue;
@@ -192,6 +193,8 @@ impl Walk {
             Err(SourceError::File(error)) => EntryKind::Failed(error),
             Err(SourceError::Root(error)) => return Err(error),
         };
+        // An entry that does not match the glob is still reported if it may be a directory that was
+        // not entered, because matching files could be below it.
         let may_hide_matches = match kind {
             EntryKind::Skipped(Skip::Unusable(FileError::Missing)) if !is_match => {
                 return Ok(Some(Skip::BrokenLink.into()));
@@ -252,8 +255,9 @@ impl Walk {
         self.enter(parent, name, open::LIST, Some(target))
     }
 
-    /// Examines a link that points directly to a regular file in an allowed directory. Resolving
-    /// each directory only once makes that three times as fast. A read checks the link again.
+    /// Returns the metadata of a link's target, if that is a regular file in an allowed directory.
+    /// `None` means that the caller must resolve the link in full. This fast path resolves each
+    /// directory only once, which makes it three times as fast. A read checks the link again.
     fn stat_linked_file(&self, parent: &Frame, name: &Path) -> Option<Stat> {
         let target = rustix::fs::readlinkat(&parent.directory, name, Vec::new()).ok()?;
         let stat = rustix::fs::statat(&parent.directory, &target, AtFlags::SYMLINK_NOFOLLOW).ok();
@@ -335,7 +339,7 @@ fn list(directory: &OwnedFd) -> Result<Vec<Child>, Errno> {
     Ok(children)
 }
 
-/// Drops `.` and `..`, and sorts the other children for [`Frame`].
+/// Drops `.` and `..`, and sorts the other children in reverse natural order, for popping.
 fn in_order(mut children: Vec<Child>) -> Vec<Child> {
     children.retain(|child| !matches!(&*child.name, b"." | b".."));
     let mut comparisons = 0_u16;

@@ -147,8 +147,8 @@ impl Client {
         })
     }
 
-    /// Downloads an object, or a `range` that is not empty, with `read`. An error of `read` counts
-    /// as a connection error.
+    /// Requests an object, or a non-empty `range` of it, and passes the body to `read`. An error of
+    /// `read` counts as a connection error, so `read` may be called again.
     pub(crate) fn get<T>(
         &self,
         bucket: &str,
@@ -188,6 +188,7 @@ impl Client {
         self.put(bucket, to, ("x-amz-copy-source", &source), &[])
     }
 
+    /// Sends a PUT request with one additional signed header, `name: value`.
     fn put(
         &self,
         bucket: &str,
@@ -202,7 +203,7 @@ impl Client {
             let request = request.config().proxy(target.proxy.clone()).build().header(name, value);
             let mut body = target.check_status(Action::Write, request.send(content))?.into_body();
             let text = body.with_config().limit(ERROR_BYTES_MAX).read_to_string();
-            // A copy sends its status before it knows whether it succeeds.
+            // S3 may answer a copy with status 200, and then report an error in the body.
             match error_code(&text.map_err(|error| target.unreachable(error))?) {
                 Some(code) => Err(target.refusal(Action::Write, 500, code, None)),
                 None => Ok(()),

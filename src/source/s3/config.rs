@@ -20,7 +20,7 @@ const DEFAULT_REGION: &str = "us-east-1";
 const DEFAULT_SESSION_NAME: &str = "dlc";
 const INSTANCE_METADATA: &str = "http://169.254.169.254";
 const ECS_AGENT: Ipv4Addr = Ipv4Addr::new(169, 254, 170, 2);
-/// The agents of ECS and of EKS Pod Identity.
+/// The addresses of the credential endpoints of ECS and of EKS Pod Identity.
 const CONTAINER_AGENTS: [IpAddr; 3] = [
     IpAddr::V4(ECS_AGENT),
     IpAddr::V4(Ipv4Addr::new(169, 254, 170, 23)),
@@ -49,7 +49,7 @@ pub(super) struct Config {
 }
 
 impl Config {
-    /// Reads the configuration. A variable takes precedence over the profile.
+    /// Reads the configuration. An environment variable takes precedence over the AWS profile.
     pub(super) fn load(variables: Variables) -> Result<Config, ConfigError> {
         let variable = |name: &str| variables(name).filter(|value| !value.is_empty());
         let settings = Settings {
@@ -71,6 +71,7 @@ impl Config {
 
     /// Locates a bucket. AWS prefers its name in the host, and other stores want it in the path.
     pub(super) fn bucket(&self, name: &str) -> Result<Bucket, ConfigError> {
+        // Only a valid DNS label can be part of the host name.
         let is_label =
             name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
         let style = match self.endpoint {
@@ -259,7 +260,7 @@ pub enum ConfigError {
     /// `credential_process` cannot be split into words.
     #[error("credential_process in the AWS profile is not a command: check its quotes")]
     InvalidCommand,
-    /// The URL that this variable or its setting gives is invalid.
+    /// The URL in this environment variable, or in the equivalent profile setting, is invalid.
     #[error("{0}, or the setting that stands for it, does not give a valid HTTP or HTTPS URL")]
     InvalidUrl(&'static str),
     /// The token and the credentials would cross the network unencrypted.

@@ -11,7 +11,7 @@ pub enum S3Error {
     /// The configuration has become unusable.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The node has no valid credentials of its role.
+    /// The node has no valid temporary credentials for its IAM role.
     #[error("no AWS credentials, because {provider} {cause}")]
     Role {
         /// The name of the credential provider.
@@ -66,7 +66,7 @@ pub enum S3Error {
         /// What the user should do about the error.
         advice: String,
     },
-    /// The server at this endpoint reports success, but not as S3 does.
+    /// The server at this endpoint reports success, but its response is not a valid S3 response.
     #[error("the server at {0} does not answer like an S3 store: check AWS_ENDPOINT_URL")]
     NotS3(String),
 }
@@ -92,6 +92,7 @@ impl S3Error {
         matches!(self, S3Error::Status { status, code, .. } if is_full(*status, code))
     }
 
+    /// Returns the S3 error code, such as `NoSuchKey`, if the store has sent an error status.
     pub(crate) fn code(&self) -> Option<&str> {
         if let S3Error::Status { code, .. } = self { Some(code) } else { None }
     }

@@ -1,7 +1,7 @@
 //! A client of the S3 protocol, with the configuration and the credentials of the AWS tools.
 //!
-//! A presigned URL is as good as a credential. So errors hold no URL, and no text of the store but
-//! its error code.
+//! A presigned URL grants access just as a credential does. Errors therefore contain no URL, and no
+//! text from the server's response except its error code.
 
 mod client;
 mod config;

@@ -67,6 +67,7 @@ impl SeenKeys {
             if self.previous.contains(&hash) || !self.current.insert(hash) {
                 continue;
             }
+            // The key is not recent, but has ended an earlier page, so the store has gone far back.
             if self.page_ends.contains(&hash) {
                 return Err(PaginationError::Loop);
             }
@@ -88,7 +89,7 @@ struct Idle {
 }
 
 enum Phase {
-    /// All earlier keys were seen by this listing.
+    /// The listing began at the first key, so repeated keys can be recognized by their hashes.
     Normal,
     /// The listing continues after a given key. The keys before that key are unknown, so only
     /// ascending keys are certain to be new.
@@ -122,8 +123,8 @@ impl Pagination {
         }
     }
 
-    /// Gets a page of up to a given number of keys from `request`, and returns its new objects,
-    /// which may be none. Returns `None` at the end.
+    /// Fetches the next page with `request(position, maximum number of keys)`, and returns its new
+    /// objects, which may be none. Returns `None` at the end of the listing.
     pub(crate) fn next_page(
         &mut self,
         request: impl FnOnce(&ListFrom, usize) -> Result<ObjectPage, S3Error>,
@@ -234,7 +235,8 @@ mod tests {
         if matches!(from, ListFrom::Token(_)) { position(from) } else { 0 }
     }
 
-    /// Lists a store that is given the request and its index.
+    /// Lists a fake `store`, which is called with the position and the sequence number of each
+    /// request. Returns the keys as numbers, and the error if there is one.
     fn list(
         after: Option<usize>,
         store: impl Fn(&ListFrom, usize) -> ObjectPage,

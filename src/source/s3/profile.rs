@@ -20,7 +20,8 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    /// Reads the profile that `AWS_PROFILE` names. Only the default profile need not exist.
+    /// Reads the profile that `AWS_PROFILE` names. A missing profile is an error, unless it is the
+    /// default profile. `variable` looks up an environment variable.
     pub(super) fn read(variable: Variables) -> Result<Profile, ConfigError> {
         let selected = variable("AWS_PROFILE");
         let name = selected.as_deref().unwrap_or(DEFAULT_PROFILE);
@@ -77,7 +78,7 @@ fn setting(section: &Section, name: &str) -> Option<String> {
 fn read_sections(path: &Path) -> Result<HashMap<String, Section>, ConfigError> {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
-        // A service may be unable to enter its home.
+        // This also covers a service account that may not enter its home directory.
         Err(_) if !path.exists() => return Ok(HashMap::new()),
         Err(error) => return Err(ConfigError::Unreadable(path.into(), error.kind())),
     };

@@ -1,4 +1,4 @@
-//! Caches the credentials of a role, and renews them before they expire.
+//! Caches the temporary credentials of an AWS IAM role, and renews them before they expire.
 //!
 //! After each attempt, the next one is due when half of the remaining lifetime has passed. One
 //! thread makes it, while the others go on with the current credentials.
@@ -85,6 +85,7 @@ impl Attempt {
         self.session.is_none() && matches!(self.error, Some(RoleError::NoInstanceRole(_)))
     }
 
+    /// Returns how long the credentials remain valid after `now`, or zero if there are none.
     fn lifetime(&self, now: SystemTime) -> Duration {
         let Some(session) = &self.session else { return Duration::ZERO };
         session.expires_at.map_or(Duration::MAX, |end| end.duration_since(now).unwrap_or_default())
@@ -94,6 +95,7 @@ impl Attempt {
         self.is_anonymous() || !self.lifetime(at).is_zero()
     }
 
+    /// Returns whether it is time for the next attempt to get credentials.
     fn is_due(&self, now: SystemTime) -> bool {
         let pause =
             if self.is_anonymous() { ANONYMOUS_TTL } else { self.lifetime(self.ended_at) / 2 };

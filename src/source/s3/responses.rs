@@ -16,10 +16,11 @@ const CREDENTIAL_CODES: [&str; 7] = [
     "SignatureDoesNotMatch",
 ];
 
-/// The maximum number of tags in an XML document, whose attributes and namespaces are limited too.
-/// The parser needs 20 times the size of an empty element, and compares all pairs of attributes and
-/// of namespaces. A page of 1,000 objects has about 20,000 tags.
+/// The maximum number of tags in an XML document. The parser needs 20 times as much memory for an
+/// empty element as it takes in the text. A page of 1,000 objects has about 20,000 tags.
 const TAGS_MAX: usize = 500_000;
+/// The maximum number of attributes in an XML document. The parser's time is quadratic in the
+/// number of attributes, and in that of namespaces.
 const ATTRIBUTES_MAX: usize = 10_000;
 const NAMESPACES_MAX: usize = 100;
 
@@ -89,13 +90,15 @@ pub(crate) fn find_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str>
     Some(element.text().unwrap_or_default())
 }
 
-/// Extracts the code from an AWS error. Its other fields may repeat the access key or the
-/// signature.
+/// Extracts the code, such as `NoSuchKey`, from an AWS error response. The other fields are
+/// ignored, because they may contain the access key or the signature.
 pub(crate) fn error_code(body: &str) -> Option<String> {
     let document = parse_xml(body)?;
     find_text(document.root(), "Code").filter(|code| is_identifier(code)).map(String::from)
 }
 
+/// Returns whether `text` looks like an error code or a region, and so is safe to show in a
+/// message.
 pub(crate) fn is_identifier(text: &str) -> bool {
     text.len() <= 48 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-.:".contains(c))
 }

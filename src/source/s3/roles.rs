@@ -1,8 +1,9 @@
 //! Obtains temporary credentials from STS, a container agent, the instance metadata service or a
 //! program.
 //!
-//! The official SDK needs an async runtime, and `aws-creds` has no `credential_process`. The
-//! responses hold secrets, so errors repeat nothing of them but a status and an error code.
+//! No library is used, because the official SDK needs an async runtime, and `aws-creds` has no
+//! `credential_process`. The responses hold secrets, so errors repeat nothing of them but a status
+//! and an error code.
 
 use std::fmt;
 use std::io::{self, Read as _};
@@ -18,8 +19,8 @@ use ureq::{Agent, Body, Proxy, RequestBuilder};
 use super::responses::{error_code, find_text, parse_xml};
 use crate::http::{TIMEOUT, describe, origin, proxy_name};
 
-/// The timeout for the instance metadata service, as in boto3. Outside EC2, an unsigned request may
-/// have to wait this long.
+/// The timeout for the instance metadata service, as in boto3. Outside EC2, a node without
+/// credentials may wait this long before it sends an S3 request unsigned.
 const INSTANCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for the container agent, as in boto3.
 const CONTAINER_TIMEOUT: Duration = Duration::from_secs(2);

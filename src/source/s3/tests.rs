@@ -47,6 +47,7 @@ fn serve(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> Server {
     server
 }
 
+/// Returns a `ListObjectsV2` response that lists `keys`, followed by the XML elements in `rest`.
 fn page(keys: &[&str], rest: &str) -> (u16, String) {
     let object = |key| format!("<Contents><Key>{key}</Key><Size>1</Size><ETag>e</ETag></Contents>");
     let objects: String = keys.iter().map(object).collect();
@@ -90,6 +91,8 @@ fn assert_signed_by_role(variables: &[(&str, &str)]) {
     );
 }
 
+/// Checks that the message contains `expected` and leaks nothing. These tests use the word `hidden`
+/// for each value that must not appear in an error.
 #[track_caller]
 fn assert_says(error: impl ToString, expected: &str) {
     let message = error.to_string();

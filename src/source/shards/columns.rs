@@ -13,13 +13,13 @@ use crate::names::has_image_extension;
 pub(super) const LABEL_COLUMN: &str = "label";
 /// The number of rows that are examined to detect the input column.
 pub(super) const SURVEY_ROWS: usize = 100;
-/// A format without a header must show each column of `--keep` within this many bytes of some
-/// shard.
+/// How many bytes of a tar or JSON Lines file are searched for the columns of `--keep`. These
+/// formats have no header that lists their columns.
 pub(super) const SEARCHED_BYTES: u64 = 8 << 20;
 /// The minimum size of a value that counts as an image. Shorter values are flags or keys, even if
 /// an image could begin with them.
 const IMAGE_BYTES_MIN: usize = 8;
-/// The base64 text of an image's first bytes is this long.
+/// The number of leading base64 characters that are decoded to look for an image signature.
 const ENCODED_HEADER_BYTES: usize = 88;
 
 /// The words in a column's name that suggest the main image, unlike `mask`, `depth` or `small`.
@@ -42,7 +42,8 @@ pub(super) enum Likeness {
 }
 
 impl Likeness {
-    /// Classifies a column by the majority of the `values` that are not empty.
+    /// Classifies a column by the median likeness of its non-empty `values`. If most values agree,
+    /// that is their likeness.
     pub(super) fn of<'a>(values: impl Iterator<Item = &'a [u8]>) -> Likeness {
         let values = values.filter(|value| !value.is_empty());
         let mut judged = Vec::from_iter(values.map(Likeness::of_value));
@@ -90,8 +91,9 @@ pub(super) fn decode_image(text: &[u8]) -> Option<Vec<u8>> {
 /// Returns the index of the input column among `columns`, which all hold text or bytes. Fails if
 /// the choice is ambiguous.
 ///
-/// Images win over addresses only under a name like img2dataset's `jpg`, whose `url` says where
-/// they came from. Under another name they may be the masks of the files that the addresses name.
+/// A column of images is preferred to columns of addresses only if its name suggests the main
+/// image, like `jpg` beside `url` in the output of img2dataset. A column with another name may hold
+/// the masks of the images that the addresses refer to.
 pub(super) fn choose(columns: &[(String, Likeness)]) -> Result<usize, ContentError> {
     let at_least =
         |least| Vec::from_iter((0..columns.len()).filter(|index| columns[*index].1 >= least));

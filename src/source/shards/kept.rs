@@ -1,7 +1,8 @@
 //! Gives the sections of all shards the same kept columns (the columns that `--keep` copies to the
 //! output), whatever their format.
 //!
-//! A column that a shard lacks comes from its [directories](super::partitions), or else is null.
+//! A column that a shard lacks gets its value from a [directory](super::partitions) named
+//! `COLUMN=VALUE` in the shard's path (Hive partitioning), or else is null.
 //!
 //! A *section* is a range of the file that a node reads at once. A `Sample` is one input with its
 //! ground-truth label and its values for `--keep`. The *selection* is the job's choice of files and
@@ -55,13 +56,15 @@ pub(super) fn read_section(
     let known = &source.selection.kept;
     let partition = |column: &KeptColumn| Partition::find(source.store(), file, &column.name);
     let mut asked = Selection::clone(&source.selection);
-    // An archive has no header that would show which members it lacks.
+    // A tar archive has no header that would show which columns it lacks, so it is not asked for
+    // the columns that its path provides.
     if asked.format() == Format::Tar {
         asked.kept.retain(|column| partition(column).is_none());
     }
     let (mut section, lacking) = with_own_columns(asked.clone(), read)?;
     asked.kept.retain(|column| lacking.iter().all(|(name, _)| *name != column.name));
     let Section { samples, kept_types, .. } = &mut section;
+    // A format that has only text leaves `kept_types` empty.
     let untyped = if samples.is_empty() { KeptType::Null } else { KeptType::Text };
     kept_types.resize(asked.kept.len(), Some(untyped));
     samples.iter_mut().for_each(|sample| sample.kept.resize(asked.kept.len(), Value::Null));
@@ -105,7 +108,8 @@ fn reject_large_values(
     }
 }
 
-/// Returns the column that the values at `position` make up, which have the type `kind`.
+/// Describes the column `known` as it occurs in `samples`, with its type `kind` and the size of its
+/// values. `position` is its index among the columns of `--keep`.
 fn describe(
     known: &KeptColumn,
     mut kind: KeptType,

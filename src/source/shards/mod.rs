@@ -133,7 +133,8 @@ fn read_section(
     }
 }
 
-/// Returns whether `next` follows `first` closely in the same shard.
+/// Returns whether `next` follows `first` in the same shard, closely enough to read both together.
+/// In a compressed archive any later member qualifies, because it is read sequentially.
 pub(crate) fn are_neighbors(first: &Locator, next: &Locator) -> bool {
     let is_near =
         |end: u64, start: u64, gap| start.checked_sub(end).is_some_and(|distance| distance <= gap);
@@ -154,7 +155,8 @@ pub(crate) fn are_neighbors(first: &Locator, next: &Locator) -> bool {
 
 type Images = Vec<Result<Vec<u8>, SourceError>>;
 
-/// Reads members that are [neighbors](are_neighbors), with one request.
+/// Reads members of an uncompressed tar archive that are [neighbors](are_neighbors), with one
+/// request.
 pub(crate) fn read_members(store: &dyn Store, members: &[Locator]) -> Images {
     let parts = Vec::from_iter(members.iter().filter_map(|member| match member {
         Locator::Bytes(part) => Some(part),
@@ -175,7 +177,8 @@ pub(crate) fn read_members(store: &dyn Store, members: &[Locator]) -> Images {
 
 /// Reads members of the compressed archive `file` that are [neighbors](are_neighbors), in one pass.
 pub(crate) fn read_compressed(source: &Source, file: &FilePart, members: &[Locator]) -> Images {
-    // The members may still be in memory, but a read must show that the store has the file.
+    // The decompressed members may still be in memory. Read one byte from the store anyway, so that
+    // success always means that the store still serves the file.
     if let Err(error) = source.store.read(&file.part(0, 1)) {
         return vec![Err(error); members.len()];
     }

@@ -23,7 +23,8 @@ pub struct ShardPage {
     pub page: ListedPage,
     /// The encoded images of some or all of the listed inputs.
     pub images: Vec<(Locator, Vec<u8>)>,
-    /// Why the shard could not be read.
+    /// Why the shard could not be read, if it could not. Damaged content gets error rows in `page`
+    /// instead.
     pub error: Option<SourceError>,
 }
 
@@ -38,7 +39,8 @@ impl ShardPage {
         let path = source.store().path().join(&shard).to_string_lossy().into_owned();
         let mut images = Vec::new();
         let has_identities = source.selection.run.is_some();
-        // Damage marks the shard as an unread path, so that a repeated run keeps its earlier rows.
+        // The error rows of a damaged shard get this identity. It says that the shard could not be
+        // examined, so that a repeated run keeps the rows that earlier runs computed from it.
         let unread_identity =
             has_identities.then(|| Identity::new(IdentityKind::Unread, &file.path.0));
         let member = |range: ByteRange| {
@@ -74,7 +76,8 @@ impl ShardPage {
             let locator = Err(format!("cannot read {loss}: {cause}"));
             files.push(ListedFile { identity: unread_identity, ..ListedFile::new(shard, locator) });
         }
-        // An error row takes a position too, so that the shard never counts as complete.
+        // An error row takes a position too. That leaves a gap among the shard's results, so that a
+        // repeated run does not take the shard for complete.
         let records = start.records + files.len() as u64;
         let next = section
             .next

@@ -24,8 +24,8 @@ impl Partition {
         decode(value).map(Partition)
     }
 
-    /// Returns whether this value makes its whole column text. As in pyarrow, the other type is
-    /// `int32`.
+    /// Returns whether this value is neither null nor an `int32`. As in pyarrow, one such value
+    /// makes the whole partition column text.
     pub(super) fn is_text(&self) -> bool {
         self.0 != NULL && self.integer().is_none()
     }

@@ -14,8 +14,9 @@ use super::section::Position;
 use crate::content::ContentError;
 use crate::source::Source;
 
-/// The maximum size of a read from a bucket within the planned range of a shard. It exceeds
-/// [`REQUEST_BYTES`], because a bucket divides each read among several connections.
+/// The maximum number of bytes that one read from a bucket fetches in advance. It exceeds
+/// [`REQUEST_BYTES`], the limit for local files, because each such read is divided among several
+/// connections.
 const REMOTE_REQUEST_BYTES: u64 = 32 << 20;
 const REQUEST_BYTES: u64 = 16 << 20;
 /// A request to the store exceeds what is asked for by this much, to cover the next tar headers.
@@ -33,6 +34,7 @@ pub(super) struct SectionReader<'a> {
     decompressor: Option<Decompressor>,
     buffer: Vec<u8>,
     buffer_start: u64,
+    /// The number of bytes that `request` has fetched so far.
     total_bytes: u64,
 }
 
@@ -126,12 +128,15 @@ impl<'a> SectionReader<'a> {
         }
     }
 
+    /// Refills the buffer from `offset` on, with at least `wanted` bytes unless the file ends
+    /// first.
     fn request(&mut self, wanted: u64) -> Result<(), ShardError> {
         let Position { offset, budget, .. } = self.start;
         let bytes_max =
             if self.source.store.is_remote() { REMOTE_REQUEST_BYTES } else { REQUEST_BYTES };
         let within_budget = (offset + budget).saturating_sub(self.offset).min(bytes_max);
-        // Requests grow while a parser asks for small steps far beyond the budget.
+        // Beyond the budget, each request fetches at least an eighth of the excess so far. Requests
+        // thus grow geometrically, even if a parser asks for only a few bytes at a time.
         let excess = self.total_bytes.saturating_sub(budget).min(REQUEST_BYTES);
         let length = within_budget.max(wanted).max(excess / 8) + READ_AHEAD_BYTES;
         let part = self.file.part(self.offset, length);

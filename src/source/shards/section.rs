@@ -36,8 +36,8 @@ pub(super) const SAMPLE_INPUTS_MAX: usize = 64;
 pub(super) struct Position {
     /// The byte offset in the shard, or the row number in a Parquet file.
     pub(super) offset: u64,
-    /// How many bytes of the shard the read from this position should cover, so that it reads none
-    /// in vain.
+    /// How many bytes to read from this position. It is an estimate of what one section can hold,
+    /// so that few bytes are fetched and then discarded.
     pub(super) budget: u64,
     /// The number of inputs before this position.
     pub(super) records: u64,
@@ -54,6 +54,7 @@ impl Position {
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Sample {
     pub(super) content: Content,
+    /// The ground-truth label, if the shard has one for this input.
     pub(super) truth: Option<String>,
     /// The values of the columns of `--keep`, in the order of the selection.
     pub(super) kept: Vec<Value>,
@@ -69,6 +70,7 @@ impl Sample {
 /// An input's image or address, or the reason why it has neither.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Content {
+    /// An image file in a tar archive.
     Member {
         name: String,
         range: ByteRange,
@@ -76,6 +78,7 @@ pub(super) enum Content {
         /// images.
         image: Option<Vec<u8>>,
     },
+    /// An image that is embedded in a row of a table.
     Row {
         row: u64,
         /// The image's index in the row's list, if the row has a list.
@@ -87,8 +90,8 @@ pub(super) enum Content {
     Address(String),
     /// An unusable input, which gets an error row.
     Invalid { name: Name, cause: String },
-    /// A record of a list that cannot be parsed. It gets an error row too, but may be all that is
-    /// left of some entries, whose earlier results must stay.
+    /// A record of a list that cannot be parsed, and gets an error row. The damage may hide valid
+    /// entries, so the results that earlier jobs have written for the list must not be deleted.
     Malformed { row: u64, cause: String },
 }
 
@@ -116,7 +119,7 @@ pub(super) struct Section {
     /// text leaves this empty.
     pub(super) kept_types: Vec<Option<KeptType>>,
     pub(super) skipped: Skipped,
-    /// Why some of the shard after the samples is lost.
+    /// The error that makes a part of the shard after `samples` unreadable, if any.
     pub(super) damage: Option<String>,
     /// Where the next range to read begins, or `None` at the end of the shard.
     pub(super) next: Option<Position>,
@@ -134,7 +137,8 @@ impl Section {
         Section { damage: Some(cause.to_string()), ..Section::default() }
     }
 
-    /// Adds an input of the shard whose path has `path_bytes`.
+    /// Adds an input, or an error in its place if its values for `--keep` are too large.
+    /// `path_bytes` is the length of the shard's path.
     pub(super) fn push(&mut self, mut sample: Sample, path_bytes: usize) {
         let mut kept_bytes = Record::encode_values(&sample.kept).0.len();
         if kept_bytes > KEPT_BYTES_MAX || self.text_bytes + kept_bytes > 2 * PAGE_BYTES_MAX {
@@ -225,7 +229,8 @@ impl Content {
     }
 }
 
-/// Returns `text` as a true label, if it can be one.
+/// Returns the trimmed `text` as a ground-truth label, or `None` if it is empty, too long, or has
+/// several lines.
 pub(super) fn truth(text: &str) -> Option<String> {
     let label = text.trim();
     let is_valid = (1..=dlc_protocol::outcome::TEXT_MAX).contains(&label.len());

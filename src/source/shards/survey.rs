@@ -40,8 +40,8 @@ pub(crate) fn resolve_selection(
     }
     let is_self_describing = matches!(given.format(), Format::Tar | Format::Parquet);
     if given.is_repeated() && is_self_describing && given.uploaded.is_none() {
-        // The earlier run has resolved the selection, and the first shard may not need to be read
-        // at all.
+        // This job continues the table of an earlier run, which has checked the columns. Skip the
+        // check, because the job may not need to read the first shard at all.
         return Ok(given);
     }
     let mut failures = 0;
@@ -76,6 +76,8 @@ pub(crate) fn resolve_selection(
     header_error.map_or(Ok(given), Err)
 }
 
+/// Checks `selection` against the one shard `file`. Returns it with the input column filled in, and
+/// the columns of `--keep` that this shard lacks.
 fn resolve(
     source: &Source,
     file: &FilePart,
@@ -90,8 +92,9 @@ fn resolve(
     })
 }
 
-/// Looks for the `lacking` columns in the partition directories and in the other shards. Returns
-/// the columns that were not found.
+/// Looks for the `lacking` columns of `--keep` in the names of partition directories
+/// (`NAME=VALUE/`), and in a sample of the shards. Returns the columns that were not found. A
+/// partition column with a text value gets the text type in `selection`.
 fn search(
     source: &Source,
     selection: &mut Selection,
@@ -104,7 +107,8 @@ fn search(
     lacking.retain(|(name, _)| {
         let partitions =
             || shards.iter().filter_map(|file| Partition::find(source.store(), file, name));
-        // Decide on the type before any shard is listed: once `007` is a number, its text is lost.
+        // If any partition's value is text, make the column text before any shard is listed.
+        // Otherwise a value such as `007` could be read as a number, and lose its zeros.
         if partitions().any(|partition| partition.is_text()) {
             let untyped = selection.kept.iter_mut().filter(|kept| **kept == KeptColumn::new(name));
             untyped.for_each(|column| column.kind = KeptType::Text);

@@ -1,4 +1,4 @@
-//! The formats of shards, from their bytes to pages.
+//! Tests that list tar archives and text lists, and check the inputs that are found in them.
 
 mod compressed;
 mod lists;

@@ -88,6 +88,7 @@ fn a_table_with_a_log_is_refused_however_it_is_reached() {
 #[test]
 fn each_series_of_a_range_must_be_complete() {
     let tree = Tree::with_files(&["a0/0.tar", "a0/1.tar", "a1/.keep", "b0/1.tar"]);
+    // A gap is a part of the glob that matches no file. It gets an error row, which `!` marks.
     for (glob, gaps) in [
         ("a{0..2}/*.tar", &["a1!", "a2!"][..]),
         ("{a,b}{0..0}/{0..1}.tar", &["b0/0.tar!"]),
@@ -160,6 +161,7 @@ fn archive(numbers: std::ops::Range<usize>) -> Vec<u8> {
     crate::shards::tests::tar_of(numbers.map(|number| (format!("{number}.png"), PNG.into())))
 }
 
+/// Returns a text list of 50 image addresses that begin with `start`.
 fn list(start: &str) -> Vec<u8> {
     String::from_iter((0..50).map(|number| format!("{start}{number}.jpg\n"))).into()
 }
@@ -245,6 +247,7 @@ fn under_a_limit_a_gap_is_listed_in_its_place() {
 fn only_a_private_node_follows_links_out_of_its_root_and_never_to_a_text_list() {
     let tree = Tree::with_images(&["share/a.png", "blob"]);
     let root = tree.at("share");
+    // A private node is the temporary node that `dlc infer` starts without a cluster.
     let private = Shares::of_private_node(std::slice::from_ref(&root)).unwrap();
     for (name, is_allowed) in
         [("b.png", true), ("b.tar", true), ("b.parquet", true), ("b.txt", false)]

@@ -94,7 +94,8 @@ fn decode(response: Response<ureq::Body>) -> Box<dyn Read> {
     match encoding.as_deref() {
         Some(b"gzip" | b"x-gzip") => Box::new(MultiGzDecoder::new(reader)),
         Some(b"deflate") => {
-            // Some servers leave out the header of zlib, whose first four bits are 8 (RFC 1950).
+            // Some servers send raw deflate data without the zlib header. In that header, the low
+            // four bits of the first byte are 8 (RFC 1950).
             let mut reader = BufReader::new(reader);
             match reader.fill_buf() {
                 Ok([first, ..]) if first & 0xf != 8 => Box::new(DeflateDecoder::new(reader)),

@@ -131,8 +131,9 @@ impl WebClient {
             }
         };
         let request = agent.get(&uri).config().proxy(proxy.clone()).build();
-        // Try a tunnel first, because only a tunnel distinguishes the proxy's failures from the
-        // server's answers.
+        // With a proxy, try a `CONNECT` tunnel first, because only a tunnel distinguishes the
+        // proxy's failures from the server's answers. Many proxies allow tunnels only to port 443,
+        // so an `http://` URL falls back to plain forwarding.
         match (call(request, target, deadline), proxy) {
             (Err(ureq::Error::ConnectProxyFailed(_)), Some(proxy))
                 if target.url.scheme() == "http" =>

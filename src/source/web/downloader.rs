@@ -39,7 +39,8 @@ struct Pool {
 
 struct State {
     schedule: Schedule,
-    /// Work that has started, and that no thread has taken yet.
+    /// The look-ups and requests that the schedule counts as started, but that no thread has taken
+    /// yet.
     queued: VecDeque<Work>,
     /// The number of idle threads.
     free_threads: usize,

@@ -63,7 +63,8 @@ pub enum WebError {
          your own, set SSL_CERT_FILE on the node to a PEM file with the authority's certificate"
     )]
     UnknownAuthority,
-    /// The server's certificate has this fault, whoever has issued it.
+    /// The server's certificate is outside its validity period, or is for another host. Holds the
+    /// end of the message.
     #[error("the server's certificate {0}")]
     InvalidCertificate(&'static str),
     /// This node cannot check any certificate.
@@ -97,6 +98,7 @@ impl WebError {
     pub(super) fn is_transient(&self) -> bool {
         matches!(
             self,
+            // 520 to 524 are Cloudflare's statuses for a failing origin server.
             WebError::Status(408 | 500 | 502..=504 | 520..=524)
                 | WebError::ProxyStatus(500 | 502..=504)
                 | WebError::Throttled { .. }

@@ -1,7 +1,8 @@
 //! Asks a proxy for an `http://` URL without a tunnel (RFC 9112, section 3.2.2).
 //!
-//! Many proxies allow `CONNECT` only to port 443, and ureq knows no other way. So it requests the
-//! path `/URL` from the proxy, and the transport removes the slash.
+//! Many proxies allow `CONNECT` only to port 443, but ureq always tunnels with `CONNECT`. So this
+//! module has ureq send `GET /http://host/path` to the proxy as if it were the server, and a
+//! wrapper around the transport removes the leading slash.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

@@ -1,10 +1,10 @@
 //! Decides when the name of a host is looked up. It does no I/O and reads no clock.
 //!
-//! A name server drops queries if it gets too many, so only a few look-ups run at once. But a name
-//! that nobody answers for takes ten seconds, and a few such names must not hold up all others. So
-//! the oldest look-up gives up its slot at a steady rate. An overloaded server loses queries at
-//! that same rate. It differs from a silent name in that it answers late, so late answers lower the
-//! rate.
+//! A name server drops queries if it gets too many, so each look-up needs one of a few *slots*. But
+//! an unanswered look-up takes ten seconds to time out, and a few of those must not hold up all
+//! others. So at a steady rate, the oldest look-up gives up its slot and runs on without one. That
+//! would also keep feeding queries to an overloaded server. Such a server shows itself by answering
+//! late rather than never, so late answers lower the rate.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -27,7 +27,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How often a name is looked up before its host is given up.
 const ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Requests start for this long after an answer, so that they find it in the resolver's cache.
+/// How long after a DNS answer HTTP requests may start without a new look-up. This is shorter than
+/// the resolver's cache time, so that they still find the answer cached.
 const RESOLVED_TIME: Duration = CACHE_TIME.saturating_sub(Duration::from_secs(10));
 
 /// A queued or running DNS lookup.
@@ -69,6 +70,7 @@ impl Lookups {
     pub(super) fn is_resolved(&self, now: Instant, origin: &str, target: &Target) -> bool {
         match self.names.get(origin) {
             Some(Name::Resolved(at)) => now < *at + RESOLVED_TIME,
+            // A URL with an IP address needs no look-up.
             _ => target.url.domain().is_none(),
         }
     }

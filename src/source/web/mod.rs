@@ -1,11 +1,11 @@
 //! Downloads the URLs in a dataset that is a list of images.
 //!
-//! A list may come from anywhere, so each URL and each redirect must be shared: it is below a
-//! prefix that the node's owner has named with `--share`, or all public addresses are shared, as on
-//! the temporary node that `dlc infer` starts if no cluster runs.
+//! A list is untrusted, so each URL and each redirect must be allowed by the node's owner: it must
+//! be below a prefix given with `--share`, or be a public address on a node that allows all of
+//! those. The temporary node that `dlc infer` starts if no cluster runs is such a node.
 //!
-//! The [`Downloader`] has the threads. Its `schedule`, the `pacing` of each host and the `lookups`
-//! of their names decide what the threads do, and the `client` makes one request.
+//! The [`Downloader`] owns the threads. The module `schedule` chooses the next URL, `pacing` limits
+//! the requests to each host, `lookups` schedules the DNS queries, and `client` makes one request.
 
 mod body;
 mod client;

@@ -1,8 +1,9 @@
 //! Decides when one host gets its next request, and when it is *given up*, so that its URLs fail
 //! without a request.
 //!
-//! The number of concurrent requests follows AIMD. A host that asks for a pause, or fails for many
-//! URLs in a row, gets exponential back-off, with a single request after each pause.
+//! The number of concurrent requests follows AIMD (additive increase, multiplicative decrease). A
+//! host that asks for a pause, or fails for many URLs in a row, gets exponential back-off, with a
+//! single request after each pause.
 
 use std::time::{Duration, Instant};
 
@@ -40,7 +41,8 @@ struct FailureStreak {
     last_error: Option<WebError>,
     /// When the back-off began.
     since: Option<Instant>,
-    /// Whether the back-off has ended without an answer.
+    /// Whether the back-off has ended without an answer. Each URL then gets one request, without
+    /// retries.
     is_lasting: bool,
     given_up_at: Option<Instant>,
 }
@@ -49,6 +51,7 @@ struct FailureStreak {
 pub(super) struct Pacing {
     /// When each running request began.
     running: Vec<Instant>,
+    /// The current limit on concurrent requests. Each answer raises it by a fraction.
     window: f32,
     /// The start time of the newest request that the host has answered.
     newest_answered: Option<Instant>,
@@ -89,7 +92,8 @@ impl Pacing {
         self.streak.last_error.as_ref()
     }
 
-    /// Returns the error of all waiting URLs, while the host is given up.
+    /// Returns the error with which all waiting URLs fail without a request, if the host is
+    /// considered down and no request is running.
     pub(super) fn refusal(&self, now: Instant) -> Option<WebError> {
         // The answer to a running request may still show that only some URLs are bad.
         if !self.is_given_up(now) || !self.running.is_empty() {
@@ -102,6 +106,7 @@ impl Pacing {
         self.streak.given_up_at.is_some_and(|at| now < at + GIVEN_UP_TIME)
     }
 
+    /// Returns whether another request to the host may start now.
     pub(super) fn has_room(&self, now: Instant) -> bool {
         if now < self.paused_until || self.is_given_up(now) {
             return false;
@@ -181,7 +186,8 @@ impl Pacing {
         } else if matches!(error, WebError::Throttled { .. } | WebError::Unreachable(_)) {
             self.streak.given_up_at = Some(now);
         } else {
-            // Such errors may concern only some URLs, so each still gets one request.
+            // The back-off is over. Other transient errors may concern only some URLs, so the host
+            // is not given up, and each URL still gets one request.
             self.streak.is_lasting = true;
         }
     }

@@ -14,6 +14,8 @@ pub(super) fn is_public(address: IpAddr) -> bool {
 fn is_public_v4(address: Ipv4Addr) -> bool {
     !matches!(
         address.octets(),
+        // Besides the private, loopback, link-local, multicast and reserved ranges, these are
+        // carrier-grade NAT (100.64/10), IETF protocols (192.0.0/24) and benchmarks (198.18/15).
         [0 | 10 | 127 | 224.., ..]
             | [100, 64..=127, ..]
             | [169, 254, ..]
@@ -34,6 +36,7 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
         }
         // Teredo and 6to4 are tunnels to any IPv4 address.
         [0x2001, 0, ..] | [0x2002, ..] => false,
+        // Only 2000::/3 is allocated for global unicast.
         [first, ..] => (0x2000..0x4000).contains(&first),
     }
 }

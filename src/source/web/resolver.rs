@@ -23,13 +23,14 @@ const PROXY_CHECK_TIME_MAX: Duration = Duration::from_secs(2);
 /// The capacity of [`ResolvedSocketAddrs`].
 const ADDRESSES_MAX: usize = 16;
 
+/// A cached DNS answer. It has no addresses if the lookup of a proxied host has failed.
 #[derive(Debug)]
 struct Answer {
     addresses: Vec<IpAddr>,
     received: Instant,
 }
 
-/// Which addresses a host may have.
+/// The IP addresses to which a host name is allowed to resolve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     Any,
@@ -67,7 +68,8 @@ impl CheckedResolver {
         }
     }
 
-    /// Checks a host that a proxy will resolve. A name that is unknown here is left to the proxy.
+    /// Fails if `host`, which is reached through a proxy, resolves locally to an address outside
+    /// the allowed scope. A name that cannot be resolved locally passes, and is left to the proxy.
     pub(super) fn check_for_proxy(&self, host: &str) -> Result<(), WebError> {
         match self.lookup(host, PROXY_CHECK_TIME_MAX) {
             Err(WebError::NotPublic) => return Err(WebError::NotPublic),
@@ -103,6 +105,7 @@ impl CheckedResolver {
     fn remember(&self, host: &str, addresses: Vec<IpAddr>) {
         let received = Instant::now();
         let mut cache = self.cache.lock();
+        // Evict the expired answers only when the map would otherwise have to grow.
         if cache.len() == cache.capacity() {
             cache.retain(|_, answer| received < answer.received + CACHE_TIME);
         }

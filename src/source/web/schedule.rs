@@ -60,7 +60,7 @@ pub(super) struct Download {
     not_before: Instant,
 }
 
-/// A download that has a thread.
+/// One HTTP request of a download, which a thread is executing.
 pub(super) struct Request {
     pub(super) download: Download,
     started: Instant,
@@ -280,7 +280,8 @@ impl Schedule {
 
     /// Returns the position of the download that a host gets now, if any.
     fn choose(&self, now: Instant, pacing: &Pacing, queue: &[Download]) -> Option<usize> {
-        // The last quarter of the threads is kept for hosts that have none, whatever the others do.
+        // The last quarter of the window is reserved for hosts without a running request, so that a
+        // few slow hosts cannot occupy all threads.
         let is_crowded = self.running >= self.window - self.window / 4;
         if (is_crowded && pacing.running() > 0) || !pacing.has_room(now) {
             return None;
@@ -290,7 +291,8 @@ impl Schedule {
             download.not_before <= now && download.memory.bytes() < bytes_max
         });
         let failures = |(_, download): &(usize, &Download)| download.failures;
-        // Neighbors in a list often fail together, so a host in trouble is tried with distant URLs.
+        // Neighbors in a list often fail together, so after an error the search begins at the other
+        // end of the queue.
         let chosen = match pacing.last_error() {
             Some(_) => due.rev().min_by_key(failures),
             None => due.min_by_key(failures),
@@ -298,7 +300,7 @@ impl Schedule {
         chosen.map(|(position, _)| position)
     }
 
-    /// Ends `work` that no thread has done.
+    /// Fails a request or a look-up with `error`, without executing it.
     pub(super) fn fail(&mut self, now: Instant, work: Work, error: WebError) {
         match work {
             Work::Lookup(lookup) => self.finish_lookup(now, lookup, Err(error)),
@@ -376,7 +378,8 @@ impl Schedule {
             // This node has run too many requests at once, which is no fault of the URL.
             WebError::Overloaded => false,
             WebError::Throttled { pause, .. } if *pause > Some(RETRY_AFTER_MAX) => return false,
-            // The host has refused all requests for a moment, unless this one was alone.
+            // Throttling concerns the whole host, so it counts against this URL only if this was
+            // the single trial request after a pause.
             WebError::Throttled { .. } => request.is_probe,
             WebError::TooSlow if is_congested => true,
             _ if error.is_transient() && download.spent < RETRY_TIME_MAX => true,

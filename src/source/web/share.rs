@@ -1,4 +1,4 @@
-//! The part of the web that one `--share` opens.
+//! The URLs that one `--share` option allows a node to fetch.
 
 use percent_encoding::percent_decode_str;
 use url::{Origin, Url};

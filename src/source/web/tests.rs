@@ -24,8 +24,8 @@ fn serve() -> String {
     url
 }
 
-/// A path that ends with `?to=LOCATION` redirects. Most others return themselves, followed by any
-/// credentials.
+/// Answers one HTTP request. A path that ends with `?to=LOCATION` redirects. For most other paths,
+/// the body is the path itself, followed by any credentials.
 fn respond(mut stream: TcpStream) -> std::io::Result<()> {
     let lines = BufReader::new(&stream).lines().map_while(Result::ok);
     let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
@@ -138,7 +138,7 @@ fn a_pause_is_given_in_seconds_or_as_a_date_of_the_server() {
 #[test]
 fn a_proxy_needs_neither_a_local_name_server_nor_tunnels() {
     let web = web(&["http://*"], Some(&serve()));
-    // The label is too long for a query, so none leaves this machine.
+    // A DNS label has at most 63 bytes, so no DNS query for this name leaves this machine.
     let host = format!("{}.invalid", "a".repeat(64));
     assert_eq!(web.download(&format!("http://{host}/a")), Ok(b"/a".into()));
     let forwarded = format!("http://{host}:81/a?b");

@@ -18,7 +18,8 @@ pub(crate) fn build(data_type: &DataType, values: &[&Value]) -> Result<ArrayData
     let nulls = NullBuffer::from_iter(values.iter().map(|value| !matches!(value, Value::Null)));
     let array = ArrayData::builder(data_type.clone()).len(values.len()).nulls(Some(nulls));
     let array = match data_type {
-        // Parquet has no struct without fields, so such a struct is stored as a null.
+        // Parquet has no struct without fields, so such a struct is stored as a null. `convert`
+        // only checks that there is no other value. Arrow's null type has no validity bitmap.
         DataType::Null => {
             convert(data_type, values, |value| {
                 (*value == Value::Fields(Vec::new())).then_some(())
@@ -110,7 +111,7 @@ fn build_elements(data_type: &DataType, lists: &[&Value]) -> Result<ArrayData, A
     array.add_buffer(bytes.into()).align_buffers(true).build()
 }
 
-/// Appends a value of a type with a fixed width.
+/// Appends `value` in the fixed-width `data_type`. Returns `None` if that type cannot hold it.
 fn append_fixed(bytes: &mut Vec<u8>, data_type: &DataType, value: &Value) -> Option<()> {
     let width = match data_type {
         DataType::FixedSizeBinary(width) => *width as usize,

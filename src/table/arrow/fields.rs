@@ -26,6 +26,7 @@ impl Typing {
             Field::File => ArrowField::new(field.name(), DataType::Utf8, false),
             Field::Error => ArrowField::new(field.name(), DataType::Utf8, true),
             Field::Column(column) => {
+                // A top-k ranking is never null: a row without one has an empty list.
                 self.result_field(&column.name, &column.kind).with_nullable(column.ranks.is_none())
             }
             Field::Kept(_, column) => self.kept_field(&column.name, &column.kind),
@@ -107,6 +108,8 @@ impl Typing {
         ArrowField::new(name, data_type, true)
     }
 
+    /// Gives `field` the Arrow type of `representation`, such as a large or dictionary type. With
+    /// `Typing::Plain`, the field is unchanged.
     fn represent(self, mut field: ArrowField, representation: &Representation) -> ArrowField {
         let data_type = match (representation, field.data_type().clone()) {
             _ if self == Typing::Plain => return field,

@@ -24,14 +24,14 @@ const JSON_EXTENSION: &str = "arrow.json";
 /// An extension type that is dropped. Its parameters are a pickle, which must not reach the readers
 /// of our tables.
 const PICKLED_EXTENSION: &str = "arrow.py_extension_type";
-/// The maximum width of fixed-size binary values. Wider values become plain binary, because each
-/// null takes this much memory too.
+/// The maximum width in bytes of a fixed-size binary column. A wider column becomes variable-size
+/// binary, because in a fixed-size array even a null takes the full width.
 const FIXED_BYTES_MAX: i32 = 4096;
 
 /// The column types of a Parquet file, and the metadata with which to read it.
 pub struct FileSchema {
-    /// The metadata that makes a reader return arrays of the stored types. Text and bytes are views
-    /// into their pages.
+    /// The metadata to pass to the Parquet reader. Columns are then read with the types of the
+    /// Parquet schema, and text and bytes as `Utf8View` and `BinaryView`, which avoids copies.
     pub reading: ArrowReaderMetadata,
     /// The type of each column, or `None` if the type cannot be copied to an output table.
     pub types: Vec<Option<KeptType>>,
@@ -186,12 +186,13 @@ fn scalar_type(data_type: &DataType) -> Option<KeptType> {
             KeptType::FixedBinary(*bytes as u16)
         }
         DataType::BinaryView | DataType::FixedSizeBinary(_) => KeptType::Binary,
-        // The library would drop the months of an interval.
+        // This includes intervals, whose months the `parquet` crate would drop.
         _ => return None,
     })
 }
 
-/// Adds to a `plain` type what the file has `declared` about it.
+/// Adds to `plain`, a type from the Parquet schema, the details that only the Arrow field
+/// `declared` has, such as large offsets, dictionary encoding or an extension type.
 fn declared_type(plain: KeptType, declared: &Field) -> KeptType {
     use KeptType::{Binary, Decimal, List, Represented, Text};
     use Representation::{Dictionary, FixedLength, Large, View};

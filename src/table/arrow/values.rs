@@ -72,7 +72,8 @@ fn nested_value(array: &dyn Array, row: usize) -> Option<Value> {
     fields.collect::<Option<_>>().map(Value::Fields)
 }
 
-/// Returns the value of a column of model results, or `None` if `array` has another type.
+/// Returns the value of a column of model results, or `None` if `array` does not have the type
+/// `kind`.
 pub(crate) fn result_value(kind: &ColumnType, array: &dyn Array, row: usize) -> Option<Value> {
     match (kind, array.data_type()) {
         _ if array.is_null(row) => Some(Value::Null),
@@ -87,7 +88,8 @@ pub(crate) fn result_value(kind: &ColumnType, array: &dyn Array, row: usize) -> 
         (ColumnType::List(_) | ColumnType::Vector(_), DataType::List(_)) => {
             let elements = array.as_list::<i32>().value(row);
             let floats = elements.as_primitive_opt::<Float32Type>()?;
-            // A vector of nulls stands for a null.
+            // A null vector is stored with null elements, because pyarrow cannot read a null list
+            // of a fixed size.
             let is_null = floats.null_count() > 0;
             Some(if is_null { Value::Null } else { Value::Floats(Floats::new(floats.values())) })
         }

@@ -29,6 +29,7 @@ fn one_epoch_yields_a_loadable_and_accurate_model() {
     assert!(text.contains("My comment") && text.contains("digest"), "{text}");
     let correct =
         count_correct(dir.path(), "lenet", &labeled_digits().expect("MNIST is installed"));
+    // MNIST's test set has 10,000 digits.
     assert!((correct as f64 - accuracy * 1e4).abs() < 3.0, "{correct}");
 }
 
@@ -53,6 +54,7 @@ fn learning_rate_warms_up_then_decays_to_zero() {
 
 #[test]
 fn augmentation_moves_each_digit_slightly() {
+    // Each image has a 2 x 2 dot at its center, which must stay within the central 10 x 10 pixels.
     let dots = Tensor::zeros([64, 1, 28, 28], tch::kind::FLOAT_CPU);
     let _ = dots.narrow(2, 13, 2).narrow(3, 13, 2).fill_(1.0);
     let augmented = augment(&dots);

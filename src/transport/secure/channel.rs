@@ -494,6 +494,7 @@ pub(crate) mod tests {
             }
             Ok::<(), WireError>(())
         });
+        // Each record has a 2-byte length, a 3-byte word and a 16-byte tag.
         for (index, length) in [HANDSHAKE_BYTES, 2 + 3 + 16, 2 + 3 + 16].iter().enumerate() {
             let mut bytes = vec![0; *length];
             from_client.read_exact(&mut bytes)?;
@@ -540,6 +541,7 @@ pub(crate) mod tests {
         client.join().expect("no panic").expect_err("the handshake times out");
         let (mut replayed, accepted) = pair();
         replayed.write_all(&first).expect("open");
+        // A forged first record: its length of 1,024 in little-endian order, and then garbage.
         replayed.write_all(&[0, 4]).expect("open");
         replayed.write_all(&[7; 1024]).expect("open");
         let accepted = accept(accepted, &keyring(&[1]));

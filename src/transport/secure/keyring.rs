@@ -188,8 +188,8 @@ impl Keyring {
     }
 
     /// Returns the tokens of `dlc dashboard`, one per key, that are valid until `expiry`, in
-    /// seconds since 1970. A token has the form `EXPIRY_MAC`, and reveals nothing about other
-    /// tokens.
+    /// seconds since 1970. A token consists of `expiry`, an underscore, and a message
+    /// authentication code of `expiry`. It reveals nothing about other tokens.
     pub fn expiring_tokens(&self, expiry: u64) -> Vec<String> {
         let sign = |key: &Key| {
             let key = blake3::derive_key("dlc 2026-12 expiring token of the dashboard", &key.0);

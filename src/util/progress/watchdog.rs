@@ -29,6 +29,7 @@ const STALL_BACKOFF: u32 = 4;
 
 /// The bars on the terminal, oldest first.
 static DRAWN: Mutex<Vec<WeakProgressBar>> = Mutex::new(Vec::new());
+/// The bars that have no terminal, oldest first.
 static LOGGED: Mutex<Vec<LoggedBar>> = Mutex::new(Vec::new());
 /// The file accesses in progress, by the id in their [`WatchGuard`].
 static ACCESSES: Mutex<BTreeMap<u64, Access>> = Mutex::new(BTreeMap::new());
@@ -68,7 +69,7 @@ impl LoggedBar {
     fn due_line(&mut self, now: Instant) -> Option<String> {
         let bar = self.bar.upgrade().filter(|bar| now >= self.next_line && !bar.is_finished())?;
         self.next_line = now + LINE_PERIOD;
-        // The bar of a `StepClock` counts nothing.
+        // A bar without a length, as in a `StepClock`, shows only its message and the elapsed time.
         if bar.length().is_none() {
             return Some(with_clock(&bar.message(), bar.elapsed()));
         }

@@ -18,7 +18,7 @@ use super::{BlobStore, DiskError, io_error, list_directory, parse_blob_id};
 const THREADS: usize = 16;
 
 impl BlobStore {
-    /// Returns the sorted ids of all blob files, and quarantines the files with other names.
+    /// Returns the sorted ids of all blob files. Misnamed files are moved to `corrupt/`.
     pub(super) fn list(&self) -> Result<Vec<BlobId>, DiskError> {
         let shards = list_directory(&self.blobs_dir)?;
         let mut ids = Vec::new();

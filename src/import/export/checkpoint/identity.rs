@@ -52,7 +52,7 @@ impl Checkpoint {
                 _ => continue,
             };
             for (item, digest) in hash_items(name, path).map_err(ExportError::io(path))? {
-                // Two shards may have a tensor of the same name.
+                // Append the digest, because two shards may have a tensor of the same name.
                 contents.entry(aspect).or_default().entry(item).or_default().push_str(&digest);
             }
         }
@@ -73,7 +73,7 @@ fn hash_items(name: &str, path: &Path) -> io::Result<Vec<(String, String)>> {
     let reader = BufReader::new(File::open(path)?.take(JSON_BYTES_MAX));
     let digest = match serde_json::from_reader::<_, Value>(reader) {
         Ok(mut json) => {
-            // In a vocabulary, every key counts.
+            // Only configurations are normalized. In a tokenizer's vocabulary, every key matters.
             if name.ends_with("config.json") {
                 normalize_settings(&mut json);
             }

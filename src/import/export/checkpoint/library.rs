@@ -21,7 +21,7 @@ pub(crate) enum Library {
     /// adapter.
     Transformers,
     OpenClip,
-    /// An adapter without its base model.
+    /// A PEFT adapter, such as LoRA weights, without its base model.
     Peft,
 }
 
@@ -45,7 +45,9 @@ impl Library {
         Ok(None)
     }
 
-    /// Checks the `base` model of an `adapter`, which may have the processor that the base lacks.
+    /// Returns the library of the `base` model of a PEFT `adapter`, and fails unless that is an
+    /// exportable checkpoint of transformers or timm. The adapter's configuration files take
+    /// precedence, because the base may lack an image processor.
     pub(super) fn of_base(
         base: &ModelDirectory,
         adapter: &ModelDirectory,
@@ -98,6 +100,7 @@ pub(super) fn first_of(
     Ok(None)
 }
 
+/// Returns whether the checkpoint also has a text encoder, as CLIP and SigLIP do.
 pub(super) fn has_text_tower(directory: &ModelDirectory) -> Result<bool, ExportError> {
     let config = read_json(directory, CONFIG_FILES[0])?;
     let has_text_config = !config["text_config"].is_null() || !config["text_config_dict"].is_null();

@@ -51,6 +51,7 @@ pub(super) fn list(path: &Path) -> io::Result<Tensors> {
     let mut file = &File::open(path)?;
     let mut length = [0; 8];
     file.read_exact(&mut length)?;
+    // A Git LFS pointer file begins with this text.
     if length == *b"version " {
         return Err(io::Error::other("it is only a pointer, whose file `git lfs pull` downloads"));
     }

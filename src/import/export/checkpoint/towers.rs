@@ -33,8 +33,9 @@ pub(super) enum Tower {
     Local(PathBuf),
 }
 
-/// Returns the models that the checkpoint in `directory` names, as far as this machine has them.
-/// `find_local` returns the directory for a name, if the checkpoint may refer to local files.
+/// Returns the other models that the checkpoint in `directory` refers to, omitting those that are
+/// not on this machine. `find_local` maps an absolute path in the configuration to a directory, or
+/// returns `None` if the checkpoint may not refer to it.
 pub(super) fn find(
     directory: &ModelDirectory,
     find_local: impl Fn(&str) -> Option<PathBuf>,

@@ -40,8 +40,9 @@ impl fmt::Display for Library {
     }
 }
 
-/// Gives `description` the labels and the task that `config` has for a head with this many
-/// `scores`.
+/// Sets the labels and the task of `description` from the checkpoint's `config`. `scores` is the
+/// number of logits of the model's head. Returns `None` if the configuration is unusual, so that
+/// the Python exporter must handle the checkpoint.
 pub(super) fn adopt(
     description: &mut Description,
     library: Library,
@@ -98,7 +99,7 @@ fn read_transformers_labels(config: &Value, classes: u64) -> Option<Vec<String>>
 }
 
 fn read_timm_labels(config: &Value, classes: u64, imagenet: &[String]) -> Option<Vec<String>> {
-    // A setting at the top replaces the same setting of the pretrained model.
+    // A top-level key of the configuration overrides the same key in `pretrained_cfg`.
     let pretrained = &config["pretrained_cfg"];
     let declared = config.get("num_classes").unwrap_or(&pretrained["num_classes"]);
     let built = config["model_args"].get("num_classes").unwrap_or(declared);

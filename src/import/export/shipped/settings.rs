@@ -22,7 +22,7 @@ pub(super) type Rules = BTreeMap<String, Rule>;
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Rule {
-    /// The setting does not determine the graph.
+    /// The setting does not affect the graph, so any value is allowed.
     Free,
     /// The setting must be equivalent to the value with which the graph was exported.
     Fixed {
@@ -30,7 +30,7 @@ pub(super) enum Rule {
         is_optional: bool,
         /// The values that are equivalent to the exported value.
         values: Vec<Value>,
-        /// If the setting is a configuration of its own, the rules of its settings.
+        /// The rules for the nested settings, if this setting's value is a JSON object.
         settings: Option<Rules>,
     },
 }

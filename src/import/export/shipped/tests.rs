@@ -1,5 +1,6 @@
-//! Which checkpoints fit a shipped graph. `make model-test PARTS=shipped` compares their rows with
-//! the rows of the libraries.
+//! Tests which checkpoints can use a shipped graph: an ONNX graph without weights that comes with
+//! dlc. `make model-test PARTS=shipped` compares their results with those of the original Python
+//! libraries.
 
 use dlc_protocol::model::OutputKind;
 use serde_json::json;
@@ -26,6 +27,7 @@ impl Candidate {
         let graph = unpack().unwrap().into_iter().find(|graph| graph.repository == RESNET).unwrap();
         let mut tensors = Tensors::new();
         for (name, expected) in &graph.tensors {
+            // A size of `None` stands for the number of classes.
             let shape = expected.shape.iter().map(|size| size.unwrap_or(3)).collect();
             tensors.insert(name.clone(), tensor(&expected.dtype, shape));
         }

@@ -127,7 +127,8 @@ fn draw_keypoints(points: &[Keypoint], radius: f32) -> String {
     path
 }
 
-/// Draws evenly spaced columns of a mask, each as wide as the space between them.
+/// Returns an SVG path that approximates a run-length encoded mask with vertical strips. Each strip
+/// shows the pixel column at its center.
 fn draw_mask(counts: &str, width: u64, height: u64) -> String {
     let runs = run_length::decode(counts).unwrap_or_default();
     let strip = width.max(height).div_ceil(STRIPS_PER_SIDE);
@@ -135,6 +136,7 @@ fn draw_mask(counts: &str, width: u64, height: u64) -> String {
     let mut path = String::new();
     for left in (0..width).step_by(strip as usize) {
         let strip = strip.min(width - left);
+        // The runs are ranges of foreground pixels in column-major order.
         let column_start = (left + strip / 2) * height;
         let column_end = column_start + height;
         let first = runs.partition_point(|run| run.end <= column_start);

@@ -20,7 +20,7 @@ const NORMALIZED_EXTENT_MAX: f32 = 2.0;
 /// A box whose confidence exceeds the threshold, before non-maximum suppression.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate {
-    /// The query or the anchor that has proposed the box.
+    /// The index of the DETR query or YOLO anchor that has proposed the box.
     row: usize,
     pub(super) class: usize,
     pub(super) confidence: f32,
@@ -171,9 +171,9 @@ impl Outputs<'_> {
         matrix.map_err(|_| OutputError::Shape { name, shape, expected: "a smaller one".into() })
     }
 
-    /// Joins the three outputs of torchvision into one matrix, whose rows have four coordinates, a
-    /// confidence and a class. It ignores their shapes, in which a single box looks like a batch of
-    /// one.
+    /// Joins the three outputs of torchvision or D-FINE into one matrix, whose rows have four
+    /// coordinates, a confidence and a class. The outputs are read as flat lists, because their
+    /// shapes are ambiguous: a dimension for a single box looks like a batch dimension.
     fn join_lists(&mut self) -> Result<Array2<f32>, OutputError> {
         let mut values = |role| {
             let name = self.name(role)?.to_string();
@@ -207,6 +207,7 @@ impl Outputs<'_> {
         if layout == Layout::RfDetr && labels > 0 && logits.ncols() == labels + 1 {
             return Ok(logits.slice_move(s![.., ..labels]));
         }
+        // The last logit of DETR means "no object", and has no label.
         self.check_classes(logits.ncols().saturating_sub((layout == Layout::Detr).into()))?;
         Ok(logits)
     }
@@ -240,6 +241,8 @@ impl Outputs<'_> {
         Ok(())
     }
 
+    /// Builds the error for `boxes` of the wrong shape, and returns it as `Ok`. Fails only if the
+    /// manifest names no output for boxes.
     fn shape_error(
         &self,
         boxes: ArrayView2<f32>,

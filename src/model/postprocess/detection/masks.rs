@@ -44,8 +44,8 @@ struct Tap {
 }
 
 impl Tap {
-    /// Returns the tap at `position`, where cell 0 reaches from 0 to 1. Beyond the centers of the
-    /// outermost `cells`, those cells are repeated.
+    /// Returns the two cells and the weight for interpolating at `position`, where cell `i` spans
+    /// `i` to `i + 1`. The position is clamped to the centers of the first and last of `cells`.
     fn new(position: f64, cells: &Range<usize>) -> Tap {
         let last = cells.end - 1;
         let center = (position - 0.5).clamp(cells.start as f64, last as f64);
@@ -217,8 +217,8 @@ impl<'a> MaskDecoder<'a> {
     }
 }
 
-/// Returns the least number of cells of the grid per side of a prototype's cell, with which all
-/// `edges` of the image lie between two cells.
+/// Returns the factor (1, 2 or 4) by which to upsample the prototypes: the smallest one that puts
+/// all `edges` of the image on borders between cells, or else 4. `edges` are in prototype cells.
 fn choose_refinement(edges: &[f64]) -> usize {
     for refinement in [1, 2] {
         let mut refined = edges.iter().map(|edge| edge * refinement as f64);
@@ -229,8 +229,9 @@ fn choose_refinement(edges: &[f64]) -> usize {
     REFINEMENT_MAX
 }
 
-/// Adds the foreground of one column of a box, which begins at the pixel `start`. `logits` has a
-/// value for each row of the grid. Each of the `bands` has the pixels between two neighboring rows.
+/// Adds the foreground of one pixel column of a box to `encoder`. `start` is the column-major index
+/// of its top pixel in the image. `logits` has a value for each row of the upsampled grid. Each of
+/// the `bands` has the pixels that are interpolated between the same two rows.
 fn encode_column(logits: &[f32], bands: &[&[Tap]], mut start: u64, encoder: &mut Encoder) {
     for band in bands {
         let above = logits[band[0].low];

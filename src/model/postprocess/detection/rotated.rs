@@ -49,7 +49,8 @@ impl RotatedBox {
         RotatedBox { center: plan.to_image(self.center), size, ..self }.corners()
     }
 
-    /// Returns the normal distribution with the mean and the covariance of the box's area.
+    /// Returns the normal distribution with the mean and the covariance of a uniform distribution
+    /// over the box.
     pub(super) fn to_gaussian(self) -> Gaussian {
         let (sin, cos) = f64::from(self.angle).sin_cos();
         // This is the variance of a uniform distribution.

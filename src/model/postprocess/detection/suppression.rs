@@ -46,7 +46,7 @@ impl Suppression {
         self.is_across_classes || a.class == b.class
     }
 
-    /// Greedy NMS: only a box that is kept suppresses other boxes.
+    /// Greedy NMS for axis-aligned boxes: only a box that is kept suppresses other boxes.
     fn select_upright(
         &self,
         proposals: &Proposals,

@@ -18,8 +18,9 @@ use crate::postprocess::{OutputError, StopSignal};
 
 /// The minimum overlap at which two boxes of one class count as the same object.
 const MATCH_MIN: f32 = 0.5;
-/// The lowest confidence threshold at which matching boxes are merged. Below it, they suppress each
-/// other instead, because the many poor boxes would inflate the good boxes.
+/// The lowest confidence threshold of a job at which matching boxes are merged. With a lower
+/// threshold, the best box suppresses its matches instead, because merging the many poor boxes
+/// would inflate the good ones.
 const MERGING_THRESHOLD_MIN: f32 = 0.1;
 /// The approximate maximum number of cells of a [`BoxIndex`] along each side of the image.
 const INDEX_CELLS: u32 = 64;
@@ -29,7 +30,7 @@ const CELL_BYTES: usize = 256;
 /// computation. A detector returns at most a few hundred boxes per tile, and a box touches up to
 /// four cells.
 const STEPS_PER_BOX: usize = 4_096;
-/// The cost of computing the overlap of two boxes, in tests of whether two boxes touch.
+/// The cost of computing the overlap of two boxes, where testing whether they touch costs 1.
 const STEPS_PER_OVERLAP: usize = 16;
 
 /// The tiles of one image, and the boxes that have been found in them so far.

@@ -19,6 +19,7 @@ const CLASS_OPACITY: f32 = 0.65;
 const DEPTH_COLORS: [u32; 3] = [0x140b34, 0xcc4248, 0xfcfdbf];
 /// The colors of the checkerboard behind a matte.
 const CHECKER_COLORS: [u32; 2] = [0xffffff, 0xcccccc];
+/// The side of one square of the checkerboard, in pixels.
 const CHECKER_SIDE: u32 = 12;
 
 /// The step between the hues of successive classes, in degrees. It keeps each hue far from the

@@ -53,7 +53,8 @@ pub(super) fn arrange(
     if is_map { Some(planes) } else { None }
 }
 
-/// Where a pixel of the image lies along one axis of the planes.
+/// The two neighboring indexes, along one axis of the model's output, between which a pixel of the
+/// image is interpolated.
 #[derive(Clone, Copy)]
 struct Tap {
     before: usize,
@@ -103,7 +104,8 @@ pub(super) struct Grid {
 
 impl Grid {
     /// Prepares to resample `planes`, the result of [`arrange`], to an image of this width and
-    /// height. `across` and `down` are the parts of the planes that the image covers, from 0 to 1.
+    /// height. `across` and `down` are the horizontal and vertical ranges of the planes that the
+    /// image covers, from 0 to 1.
     pub(super) fn new(
         planes: Array3<f32>,
         [across, down]: [Range<f64>; 2],
@@ -160,14 +162,16 @@ impl Grid {
 
 /// Finds the best class of each pixel.
 ///
-/// An interpolated score lies between the scores at the four corners of its cell. So a class cannot
-/// win there if its best corner is below the worst corner of another class. This rules out nearly
-/// all classes, and the remaining classes are the cell's *contenders*.
+/// A *cell* is the square between four neighboring values of the model's output. An interpolated
+/// score lies between the scores at the four corners of its cell. So a class cannot win there if
+/// its best corner is below the worst corner of another class. This rules out nearly all classes,
+/// and the remaining classes are the cell's *contenders*.
 pub(super) struct Contenders<'a> {
     grid: &'a Grid,
-    /// The line of the planes below which `cells` lie.
+    /// The row of the model's output that holds the upper corners of `cells`. `None` until `cells`
+    /// is first filled.
     upper_line: Option<usize>,
-    /// For each column, the classes that may win, with their upper and their lower corners.
+    /// For each column, the classes that may win, with their scores at the cell's four corners.
     cells: Vec<Vec<Contender>>,
     /// The capacity of `cells` that has already been counted against the image's memory limit. Each
     /// line uses that memory again.
@@ -217,6 +221,8 @@ impl Contenders<'_> {
                 [upper[x], upper[right], lower[x], lower[right]]
             })
         };
+        // A lower bound on the winning score in each cell: the highest of the classes' worst
+        // corners.
         let mut bounds = vec![f32::MIN; end - start];
         for class in 0..grid.plane_count() {
             for (bound, [a, b, c, d]) in bounds.iter_mut().zip(corners_of(class)) {

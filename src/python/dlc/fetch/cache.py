@@ -33,9 +33,11 @@ class Component:
     digest: str
     # The disk space that installing it takes at its peak.
     megabytes: int
-    # Writes its files into an empty directory. It may leave downloads in the second directory.
+    # Called as `build(directory, downloads)`. Writes the component's files into the empty
+    # `directory`, and may keep downloaded files in `downloads`.
     build: Callable[[Path, Path], None]
-    # Returns its directory, given the root of the cache.
+    # Returns the component's directory, given the root of the cache. By default, the directory is
+    # named after `name` and `digest`.
     locate: Callable[[Path], Path] | None = None
     # An environment variable that names the user's own installation, and a file that it must have.
     override: tuple[str, str] | None = None
@@ -114,7 +116,7 @@ def _is_intact(component: Component, directory: Path) -> bool:
             return True
     if digest_of_tree(directory) != component.digest:
         return False
-    # A read-only cache only costs the time of hashing.
+    # If the cache is read-only, the files are simply hashed again next time.
     with suppress(OSError):
         verified.write_text(state)
     return True

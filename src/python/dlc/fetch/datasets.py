@@ -64,7 +64,7 @@ def _build_mnist(directory: Path, downloads: Path) -> None:
 
 
 def _build_flowers(directory: Path, downloads: Path) -> None:
-    # Release 0.1 kept the archive in the root of the cache.
+    # Download into the root of the cache, to reuse an archive that release 0.1 has left there.
     archive = _FLOWERS.download(downloads.parent)
     archive.rename(directory / archive.name)
 

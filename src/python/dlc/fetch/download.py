@@ -70,7 +70,8 @@ class Wheel:
         command += ["--disable-pip-version-check", "--no-cache-dir", "--only-binary=:all:"]
         command += ["--python-version=3.11", "--implementation=cp", "--abi=cp311", "--abi=none"]
         command += [f"--platform={self.platform}", f"--dest={work}", self.requirement]
-        # /tmp may be too small. An older pip cannot resume, and would reject that as an option.
+        # TMPDIR is set because /tmp may be too small. Resuming is enabled through a variable,
+        # because an older pip would reject the option `--resume-retries`.
         environment = {"PIP_RESUME_RETRIES": "5", **os.environ, "TMPDIR": str(work)}
         progress = _Progress(self.requirement, self.megabytes)
         log = work / "log"
@@ -142,7 +143,8 @@ class WebFile:
         return file
 
     def _resume(self, file: Path) -> None:
-        # One byte less, because a server refuses a range that begins at the end.
+        # Request the last byte again, because a server refuses a range that begins at the end of
+        # the file. Without a digest to verify the result, start from the beginning.
         offset = max(file.stat().st_size - 1, 0) if self.digest and file.exists() else 0
         headers = {"Range": f"bytes={offset}-"} if offset else {}
         request = urllib.request.Request(self.url, headers=headers)
@@ -154,6 +156,7 @@ class WebFile:
             while chunk := response.read(1 << 20):
                 done += output.write(chunk)
                 progress.update(done)
+            # `length` is the number of announced bytes that have not been read.
             if response.length:
                 raise HTTPException("the connection closed early")
 

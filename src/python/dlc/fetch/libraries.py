@@ -193,7 +193,8 @@ def _single_library(
 ) -> Component:
     """Returns a component that extracts one shared library from `wheel`.
 
-    Wheels add versions and hashes to file names, so `pattern` identifies the library.
+    Wheels add versions and hashes to file names, so `pattern` identifies the library. It is
+    installed as `lib/{file}`. The environment variable `variable` can name another installation.
     """
 
     def destination(member: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Measures a preprocessing function by calling it on synthetic images. It never reads its steps.
+"""Measures a preprocessing function by calling it on synthetic images. The function is opaque.
 
 | module | finds or defines |
 |---|---|
@@ -27,11 +27,11 @@ from .search import Search
 from .steps import has_fixed_size, plan, tensor_size, to_manifest
 from .values import Values, call, solid
 
-# The limit of a tensor, as in src/image/input_spec.rs.
+# The maximum area (height times width) of an input tensor, as in src/image/input_spec.rs.
 PIXELS_MAX = 2 << 20
-# If a function does not limit the longer side, images up to this aspect ratio get a row.
+# If a function does not limit the longer side, dlc accepts images up to this aspect ratio.
 UNLIMITED_ASPECT = 8
-# If a function does not resize at all, images with up to this many pixels get a row.
+# If a function does not resize at all, dlc accepts images up to the area of this height and width.
 UNLIMITED_SIZE = (1024, 2048)
 # A refusal prints the nearest settings only if the mean difference, in 8-bit levels, is within
 # these limits for the median probe and for the worst probe. Unrelated probes differ by about 20.
@@ -134,7 +134,7 @@ class Preprocessing:
     def overshoots(self, side):
         """Returns whether the function gives sharp edges values beyond black or white.
 
-        A cubic filter on floats leaves the range of 8 bits, in which nodes resize.
+        A cubic filter on floats can do that. Nodes resize 8-bit pixels, and so clip such values.
         """
         stripes = np.uint8(np.arange(2 * side + 7) // 9 % 2 * 255)
         levels = self.values.levels(
@@ -146,7 +146,7 @@ class Preprocessing:
         )
 
     def largest_size(self, sizes):
-        """Returns the size of the largest tensor, in landscape format if that varies."""
+        """Returns the largest tensor's (height, width), shorter side first if the size varies."""
         scaling = self.steps[-1].resize
         if not self.has_fixed_size and not scaling:
             return UNLIMITED_SIZE
@@ -157,6 +157,8 @@ class Preprocessing:
             tensors = np.sort([tensor_size(self.steps, size) for size in sizes])
             size = tuple(tensors.max(0).tolist())
             if not scaling.within:
+                # The resize does not bound the longer side. Cap it at dlc's limits, and round it
+                # down to the common divisor of all sides, which the model may require.
                 stride = math.gcd(*tensors.ravel().tolist())
                 longest = min(size[1], SIDE_MAX, PIXELS_MAX // size[0]) // stride * stride
                 size = (size[0], max(longest, size[0]))

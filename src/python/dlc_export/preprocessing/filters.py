@@ -39,8 +39,9 @@ ANTIALIASING = {
     "lanczos": (3, lanczos(3)),
     "hamming": (1, hamming),
 }
+# The radius and the kernel of OpenCV's filters, which keep their width, and so do not antialias.
 INTERPOLATING = {"linear": (1, triangle), "cubic": (2, cubic(-0.75)), "lanczos4": (4, lanczos(4))}
-# Of filters that are equally good, the earlier filter is chosen.
+# The filters that are tried to reproduce the user's resizing. In a tie, the earlier one is chosen.
 FILTERS = (*ANTIALIASING, *INTERPOLATING, *NEAREST, "area", "box")
 
 
@@ -55,7 +56,11 @@ def apply(placement, signal):
 
 
 def taps(placement):
-    """Returns indices and weights, each [content, taps]. Indices beyond an edge repeat the edge."""
+    """Returns the indices and weights of the source pixels that make up each pixel of the result.
+
+    Both arrays have one row per pixel that is not padding. The caller must clip the indices to the
+    source, and normalize the weights.
+    """
     content = placement.content()
     positions = max(placement.offset, 0) + np.arange(content.stop - content.start)[:, None]
     scale = placement.source / placement.resized
@@ -70,6 +75,7 @@ def taps(placement):
         radius, kernel = INTERPOLATING[placement.filter]
         indices = np.floor(centers - 0.5) + np.arange(1 - radius, radius + 1)
         return indices, kernel(abs(indices + 0.5 - centers))
+    # The default is for "box", which weights all pixels within its radius equally.
     radius, kernel = ANTIALIASING.get(placement.filter, (0.5, None))
     width = max(scale, 1)
     first = np.floor(centers - radius * width + 0.5)
@@ -81,6 +87,7 @@ def taps(placement):
 
 
 def nearest(placement, positions):
+    """Returns the source coordinates of the resized `positions`, before they are rounded down."""
     if placement.filter == "nearest":
         # Pillow adds up the steps, and with them their rounding errors.
         steps = np.full(int(positions[-1, 0]) + 1, placement.source / placement.resized)
@@ -94,6 +101,7 @@ def nearest(placement, positions):
 
 
 def area(placement, positions):
+    """Returns indices and weights for OpenCV's `INTER_AREA`, which interpolates if it enlarges."""
     inverse = placement.resized / placement.source
     if placement.enlarges:
         first = np.floor(positions * (1 / inverse))

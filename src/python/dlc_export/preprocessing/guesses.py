@@ -41,7 +41,8 @@ def measure_fill(values, side):
         is_padding = abs(white - black).max(2) < 0.1
         if is_padding.any():
             fill = np.median(black[is_padding], 0).astype(float)
-            # Half precision has errors of a twentieth of a level.
+            # Snap to whole levels, because half precision has errors of a twentieth of a level.
+            # Adding 0.0 turns -0.0 into 0.0.
             return np.where(abs(fill - fill.round()) < 0.07, fill.round(), fill.round(3)) + 0.0
     return np.zeros(values.channels)
 
@@ -49,7 +50,8 @@ def measure_fill(values, side):
 def measure_resized(values, size, axis):
     """Returns the length to which one axis of an image is resized, if it were not cropped.
 
-    The slope of a ramp shows that length, to about a pixel.
+    A black-to-white gradient of `size` (height, width) is preprocessed, and its slope in the tensor
+    shows that length, to about a pixel. Returns the original length if the measurement fails.
     """
     ramp = np.round((np.arange(size[axis]) + 0.5) * (255 / size[axis])).astype(np.uint8)
     pixels = np.broadcast_to(ramp[:, None] if axis == 0 else ramp, size)
@@ -61,6 +63,8 @@ def measure_resized(values, size, axis):
     black, white, levels = (values.levels(image) for image in images)
     if any(tensor is None or tensor.shape != black.shape for tensor in (black, white, levels)):
         return size[axis]
+    # Pixels of the image differ by 255 between white and black, and padding does not. Measure along
+    # the line that has the most such pixels.
     response = (white - black)[..., 0].swapaxes(0, axis)
     line = (abs(response - 255) < 2).sum(0).argmax()
     positions = np.flatnonzero(abs(response[:, line] - 255) < 2)
@@ -107,8 +111,10 @@ def guesses(values, side, tensor_sizes):
         return variable_guesses([*scalings, Scaling(closest=scalings[0].cover)], tensor_sizes)
     window = Window("pixels", tensor)
     after = None if stretch.to == tensor else window
+    # The fraction of each side of a square image that the tensor shows. Above 1 means padding.
     fractions = np.clip(np.divide(tensor, square), 0.01, 4)
     fit = Step(Scaling(cover=tensor, rounding="none"), replace(window, crop="none"))
+    # The candidates for a crop or padding that precedes the resize.
     before = [Window("pixels", whole(fractions * base, tensor))]
     # A fraction near 1 would only imitate one of the other guesses.
     if abs((fraction := round(float(fractions.mean()), 3)) - 1) > 0.015:

@@ -21,7 +21,8 @@ from .values import run, solid
 # of one half doubles the rounding errors.
 MEAN_DIFFERENCE_MAX = 1.5
 NAMES = {"RGBA": "transparent", "LA": "transparent gray", "P": "palette", "L": "gray"}
-# Image sizes, in multiples of the tensor's side. Each kind of padding shows at some size.
+# (height, width) of the test images, in multiples of the tensor's shorter side. Each kind of
+# padding shows at one of these sizes.
 PROBE_SIZES = [(1.7, 2.3), (2.9, 1.3), (0.6, 0.7)]
 # A 16-bit pixel that is nearly black by its high byte, but white by its low byte or if clipped.
 SIXTEEN_BIT_VALUE = 0x08FF
@@ -30,7 +31,7 @@ KEY_COLOR = (77, 77, 77)
 
 
 def in_mode(image, mode, alpha):
-    """Returns `image` with a uniform alpha. Except for RGBA, it must be gray."""
+    """Converts `image` to `mode` with a uniform `alpha`. It must be gray unless `mode` is RGBA."""
     if mode == "P":
         # The indices differ from the levels, so that a function cannot take one for the other.
         indexed = Image.fromarray(255 - np.asarray(image)[..., 0])
@@ -91,7 +92,7 @@ class Modes:
         if not observed:
             self.converted.append(mode)
             return
-        # The first of the most transparent images.
+        # Estimate the background color from the most transparent image.
         probe, alpha = min(observed, key=lambda case: case[1])
         content = self.regions(probe)[0]
         background = np.median(observed[probe, alpha][content], 0).round()
@@ -166,11 +167,13 @@ class Modes:
         return [mask for mask in masks if mask.any()]
 
     def render(self, probe, mode, alpha, treatment, background):
+        """Returns the pixel values that the function would produce if it applied `treatment`."""
         is_nearest = treatment == "resize-first" and mode == "P"
         image, weight = probe.render(with_nearest(self.steps) if is_nearest else self.steps)
         if treatment == "background":
             image = image * (alpha / 255) + weight * background * (1 - alpha / 255)
         elif treatment == "resize-first" and mode != "P" and alpha == 0:
+            # Pillow resizes with premultiplied alpha, which turns transparent pixels black.
             image = 0
         return np.clip(image + (1 - weight) * self.fill, 0, 255)
 
@@ -192,7 +195,10 @@ class Modes:
             )
 
     def check_color_profile(self, image):
-        """Raises `Refusal` if the function applies an ICC profile that swaps red and blue."""
+        """Raises `Refusal` if the function applies ICC profiles.
+
+        The test profile swaps red and blue.
+        """
         if not features.check("littlecms2"):
             return
         plain = self.values.levels(image)

@@ -1,6 +1,6 @@
 """Finds out why no settings reproduce a function, by experiments on synthetic images.
 
-The experiments only word a refusal, and never decide it. They compare the function's arrays with
+The experiments only explain a refusal, and never cause it. They compare the function's arrays with
 each other, because the measured scale is meaningless if each image is normalized by itself.
 
 The function is a model's preprocessing, and a *refusal* is the error that tells the user that dlc
@@ -20,7 +20,7 @@ SIDE = 256
 # A square, a wide and a tall image. The shorter side is no multiple of a usual stride.
 SIZES = [(SIDE, SIDE), (139, SIDE), (SIDE, 139)]
 RANDOMNESS_CALLS = 16
-# A smaller fraction of a change or of a range may come from rounding, or from a filter's tail.
+# The relative noise threshold. Smaller differences may come from rounding, or from a filter's tail.
 TOLERANCE = 0.015
 # No resampling filter spreads an edge over this many pixels of the tensor.
 FILTER_WIDTH = 7
@@ -163,7 +163,10 @@ def bands(dark, middle, bright):
 
 
 def name_normalization(function):
-    """Tells normalizations apart by the changes of an image that they undo."""
+    """Returns a phrase that describes the function's per-image normalization, or None if unknown.
+
+    Tests whether the output is invariant to scaling and to shifting the pixel values.
+    """
     pixels = bands(30, 55, 120)
     images = [pixels, 2 * pixels, pixels + 100, bands(30, 95, 120), pixels[:, ::-1]]
     original, *others = observe(function, images)
@@ -241,6 +244,7 @@ def find_local_contrast(values):
 
 
 def find_color_space(values):
+    """Returns an explanation if the function mixes the channels in an unsupported way, or None."""
     colors = [(200, 90, 40), (60, 180, 110), (100, 50, 210)]
     images = [solid(color, SIZES[0]) for color in ("black", "white", *colors)]
     black, white, *tensors = observe_planes(values, images)
@@ -258,9 +262,10 @@ def find_color_space(values):
 
 
 def trace_ramp(values, size, axis):
-    """Returns the tensor's central lines along and across a ramp, without constant padding.
+    """Runs the function on a gradient from black to white along `axis`, to see where pixels move.
 
-    Each value, from 0 to 1, is the position on this axis of the image that the pixel shows.
+    Returns the tensor's center lines along and across `axis`, without constant padding. Each value,
+    from 0 to 1, is the position along `axis` in the image from which that pixel comes.
     """
     ramp = np.indices(size)[axis] * (255 / (size[axis] - 1))
     tensors = observe_planes(values, [solid("black", size), solid("white", size), ramp])

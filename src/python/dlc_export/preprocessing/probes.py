@@ -17,10 +17,11 @@ from PIL import Image
 from . import filters
 from .steps import plan
 
-# Libraries round in different places, which stays within one of these pairs of a mean and a
-# largest difference, in 8-bit levels. The second is for Pillow's box filter, which rounds up twice.
+# Libraries round at different stages. A difference counts as rounding if it is within one of these
+# limits, each (mean, largest) in 8-bit levels. The second is for Pillow's box filter, which rounds
+# up twice.
 ROUNDING_LIMITS = [(0.45, 4), (0.52, 1.01)]
-# The difference of a tensor that has another size.
+# The penalty, in 8-bit levels, for candidate steps whose result has the wrong height or width.
 WRONG_SIZE = 100
 
 
@@ -38,10 +39,11 @@ class Difference(NamedTuple):
 
 
 def draw_signal(length, cell, channels, random):
-    """Returns [length, channels] from -44 to 44, with detail per pixel, per `cell` and overall.
+    """Returns noise of shape [length, channels], with values from -44 to 44.
 
-    The coarse part makes a nearly right candidate nearer than a wrong one. The range leaves room
-    for the overshoot of a filter, which would be clipped.
+    The noise varies at three scales: one pixel, `cell` pixels, and a quarter of `length`. The
+    coarse scales give a nearly right candidate a smaller error than a wrong one. The range leaves
+    room for the overshoot of a filter, which would otherwise be clipped.
     """
 
     def octave(cell, amplitude):
@@ -53,7 +55,10 @@ def draw_signal(length, cell, channels, random):
 
 
 def with_margins(signals, level):
-    """Fades an image into bars of `level`, beside it for black and above and below it for white."""
+    """Returns the two signals of an image that fades into solid margins of pixel value `level`.
+
+    Black margins (0) are on the left and right. Any others are at the top and bottom.
+    """
     axis = 0 if level else 1
     signal = signals[axis]
     # The bars differ in width, because a central crop would hide the trimming of equal bars.
@@ -63,7 +68,12 @@ def with_margins(signals, level):
 
 
 class Probe:
-    """A synthetic image of `size`, for a preprocessing that gives about `side` pixels per side."""
+    """A synthetic test image for a preprocessing function.
+
+    `values` is the `Values` object that wraps the function. `size` is the image's (height, width),
+    and `side` is the approximate side of the function's result, in pixels. `level` is the mean
+    pixel value, and `margin` is the pixel value of solid margins, if any.
+    """
 
     def __init__(self, values, size, side, *, is_gray=False, level=128, contrast=1, margin=None):
         random = np.random.default_rng(size)
@@ -76,7 +86,8 @@ class Probe:
         self.size = size
         self.values = values
         self.colors = [signal.astype(np.uint8) for signal in signals]
-        # The last channel becomes the weight of the image, as opposed to the padding.
+        # `mixing` converts RGB to the tensor's channels. An extra channel of ones tracks how much
+        # of each resampled pixel comes from the image, and not from padding.
         self.signals = [np.c_[signal @ values.mixing.T, np.ones(len(signal))] for signal in signals]
         self.resampled = {}
         self.differences = {}
@@ -127,6 +138,7 @@ class Probe:
         return np.where(down | across, errors / 16, errors).ravel()
 
     def size_difference(self, placements):
+        """Returns 0 if `placements` give the observed size, and otherwise a large `Difference`."""
         pairs = zip(placements, self.observed.shape)
         pixels = sum(abs(axis[-1].length - length) for axis, length in pairs)
         return pixels and Difference(WRONG_SIZE + pixels, WRONG_SIZE)

@@ -24,13 +24,13 @@ from .guesses import ASPECT_MAX, SIDE_MAX, guesses, measure_fill
 from .probes import Probe
 from .steps import plan
 
-# Of the probes that the best steps fail, this many join the search in one round.
+# Of the probes that the best steps fail, this many are added to the loss in one round.
 COUNTEREXAMPLES = 3
 # If no guess fits, this many of the nearest guesses get the slower search over coupled settings.
 FINALISTS = 5
-# The search descends from this many of the nearest roundings of a window's center.
+# Coordinate descent starts from this many of the best ways to round a window's center.
 CENTER_FINALISTS = 3
-# A smaller gain in 8-bit levels is the luck of rounding.
+# A change must lower the loss by more than this many 8-bit levels. Less is rounding noise.
 GAIN_MIN = 0.02
 # The sizes of the first probes, and of the checking probes, in multiples of the tensor's side.
 FIRST_SIZES = [(2.3, 2.3), (1.71, 2.93), (3.07, 1.53), (0.61, 0.83), (1.37, 5.9), (0.43, 0.31)]
@@ -40,7 +40,7 @@ ABSOLUTE_CHECK_SIZES = [(3024, 4032), (130, 130 * ASPECT_MAX), (107 * ASPECT_MAX
 CAMERA_SIZES = [(720, 1280), (1080, 1920), (1536, 2048), (3000, 4000), (3024, 4032), (4000, 6000)]
 # At these aspect ratios, the exact size is often on the edge of a rounding.
 ASPECTS = [(1, 1), (3, 4), (2, 3), (9, 16), (1, 2), (4, 5), (5, 8)]
-# The range of the side that determines the scale, in the search for such sizes.
+# The range of lengths, in pixels, that `sizes_on_edges` tries for the side that sets the scale.
 EDGE_REFERENCES = (32, 1100)
 FORMULAS = ["exact", "scale", "ratio", "aspect", "width-over-height"]
 WHOLE_ROUNDINGS = ["down", "even", "half-up", "up"]
@@ -76,6 +76,8 @@ def sizes_on_edges(scaling):
     cover, within = (size or scaling.closest or () for size in (scaling.cover, scaling.within))
     targets = {*cover, *within}
     for reference, target in product(range(*EDGE_REFERENCES), targets):
+        # `side * target / reference` is a multiple of 0.5 if `side` is a multiple of `step`. The
+        # sides go down to half of `reference` for `within`, and up to twice it for `cover`.
         step = reference // math.gcd(reference, 2 * target)
         first = step * math.ceil(reference / (1 + bool(within)) / step)
         for side in range(first, reference * (1 + bool(cover)), step):
@@ -84,7 +86,7 @@ def sizes_on_edges(scaling):
 
 def nearby_sizes(size, radius=2):
     changes = [(step, step) for step in sorted(range(-radius, radius + 1), key=abs)]
-    # A size that is nearly square would only imitate another rounding.
+    # A square stays square, because changing one side would only imitate another rounding.
     changes += [(-1, 0), (1, 0), (0, -1), (0, 1)] if size[0] != size[1] else []
     sizes = [(size[0] + down, size[1] + across) for down, across in changes]
     return [size for size in sizes if min(size) >= 1 and max(size) <= SIDE_MAX]
@@ -170,7 +172,7 @@ class Group(NamedTuple):
 def groups(steps):
     found = []
     for index, step in enumerate(steps):
-        # A wrong position would hide all other differences.
+        # The window comes first, because a wrong position would hide all other differences.
         if step.window:
             found += [Group(index, "window", *group) for group in window_changes(step.window)]
         if step.resize:
@@ -215,7 +217,8 @@ def signature(steps, size):
 class Search:
     """The search for the resizes and crops that reproduce a preprocessing function.
 
-    The function's tensors have about `side` pixels per side.
+    `values` calls the function, and converts its tensors back to pixel values. The tensors have
+    about `side` pixels per side.
     """
 
     def __init__(self, values, side):
@@ -235,6 +238,7 @@ class Search:
         return [tuple(max(round(self.side * factor), 2) for factor in size) for size in sizes]
 
     def add(self, size, **appearance):
+        """Adds a test image of `size` to the probes, unless the function fails on it."""
         self.tried.add(size)
         # If the function converts to gray, its rounding adds noise. So only the dark, bright and
         # bordered probes of `add_appearances` have colors then.
@@ -308,7 +312,8 @@ class Search:
                 if self.fits(candidates[index]):
                     return [candidates.pop(index), *candidates]
         candidates = sorted(candidates, key=self.loss)
-        # These roundings come last, so that a function gets them only if it needs them.
+        # The roundings of a crop's center come last, so that a function gets them only if it needs
+        # them.
         for steps in [candidates[0], *sorted(self.guesses, key=self.loss)[:FINALISTS]]:
             if centered := self.fit_center(steps):
                 return [centered, *candidates]
@@ -361,7 +366,7 @@ class Search:
         while self.fits(candidates[0]):
             count = len(self.probes)
             if failures := [probe for probe in self.probes if self.fails(candidates[0], probe)]:
-                # Most alternatives fail on them too, which ends their loss early.
+                # Put them first: most alternatives fail on them too, so `loss` stops early.
                 self.examples[:0] = failures[:COUNTEREXAMPLES]
                 candidates = self.refine(candidates)
                 continue

@@ -25,8 +25,8 @@ ROUNDINGS = {
 class Scaling:
     """How the size of an image changes."""
 
-    # The target: exactly `to`, or with the same aspect ratio at least `cover`, at most `within`, or
-    # matching the side of `closest` that changes the scale least.
+    # The target size. `to` stretches the image. The others keep its aspect ratio: the image just
+    # covers `cover`, just fits `within`, or matches the side of `closest` that needs less scaling.
     to: tuple | None = None
     cover: tuple | None = None
     within: tuple | None = None
@@ -34,6 +34,8 @@ class Scaling:
     only_shrinks: bool = False
     # Libraries order the arithmetic differently, which can change the result by a pixel.
     formula: str = "exact"
+    # If set, the side that determines the scale gets exactly its target length. The value, "height"
+    # or "width", says which side that is in a square image.
     exact_side: str | None = None
     rounding: str = "down"
     multiple_of: int | None = None
@@ -60,6 +62,7 @@ class Scaling:
         def factors(targets):
             return sorted((targets[axis] / size[axis], axis, targets[axis]) for axis in (0, 1))
 
+        # Covering needs the larger of the two axes' scale factors, and fitting needs the smaller.
         candidates = (factors(cover)[1:] if cover else []) + (factors(within)[:1] if within else [])
         if self.closest:
             candidates = [
@@ -90,6 +93,7 @@ class Scaling:
 
 
 def detr_size(size, exact, limit):
+    """Scales the shorter side to `exact`, or less if the longer side would exceed `limit`."""
     shorter, longer = sorted(size)
     if longer / shorter * exact > limit:
         exact = limit * shorter / longer
@@ -99,9 +103,10 @@ def detr_size(size, exact, limit):
 
 @dataclass(frozen=True)
 class Window:
-    """A rectangle on an image. What lies outside of it is cropped, and what it lacks is padded."""
+    """A rectangle to which an image is cropped, or padded where the rectangle exceeds it."""
 
-    # `pixels`, `shorter`, `longer`, `each` or `multiple_of`, and the value that belongs to it.
+    # `kind` says what `value` is: a size ("pixels"), a fraction of the image's sides ("shorter",
+    # "longer" or "each"), or a stride to which each side is rounded up ("multiple_of").
     kind: str
     value: tuple | float
     rounding: str = "down"
@@ -109,6 +114,7 @@ class Window:
     # How the margin is rounded when cropping, and when padding.
     crop: str = "down"
     pad: str = "down"
+    # If set, the window is placed around the image's center, which is rounded in this way.
     center: str | None = None
     end: str = "length"
 
@@ -161,7 +167,7 @@ class Placement(NamedTuple):
     resized: float
     offset: float
     length: int
-    # None if the pixels of the result are simply pixels of the source.
+    # The resampling filter, or None if the pixels are copied without resampling.
     filter: str | None
     # Whether any side of the image grows.
     enlarges: bool

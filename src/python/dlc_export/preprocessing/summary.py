@@ -6,10 +6,12 @@ A `scaling` is a resize, and a `window` is the rectangle to which an image is cr
 import re
 
 SIDES = {"shorter": "the shorter side", "longer": "the longer side", "each": "each side"}
+# The names of a window's extreme positions, on the vertical and then on the horizontal axis.
 POSITIONS = [{0.0: "top", 1.0: "bottom"}, {0.0: "left", 1.0: "right"}]
 
 
 def pixels(size):
+    """Formats a `(height, width)` pair as WIDTHxHEIGHT."""
     return f"{size[1]}x{size[0]}"
 
 
@@ -64,6 +66,7 @@ def describe_briefly(steps, fill):
     """Returns the short description of the resize and crop that a model's first job prints."""
     parts = []
     for scaling, window in steps:
+        # Shorten squares: "cover 256x256" to "256 pixels", and "224x224 (centered)" to "224".
         if scaling:
             parts.append(re.sub(r"cover (\d+)x\1 (?=\()", r"\1 pixels ", describe_scaling(scaling)))
         if window:
@@ -72,6 +75,7 @@ def describe_briefly(steps, fill):
 
 
 def describe_modes(modes):
+    """Describes how transparency is treated, and which Pillow image modes differ from Python."""
     treatment = modes.treatments.get("rgba", "convert")
     if isinstance(treatment, dict):
         text = f"transparency composited onto {numbers(treatment['background'])}"

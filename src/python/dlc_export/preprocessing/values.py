@@ -8,10 +8,12 @@ from PIL import Image
 
 from .. import Refusal
 
+# The height and width of the single-color test images.
 SOLID_SIZE = (512, 512)
 # Where the processors of transformers and of albumentations put the tensor.
 TENSOR_KEYS = ("pixel_values", "image")
-# The weights of red, green and blue in the usual grays: ITU-R BT.601 and BT.709, and the mean.
+# The weights of red, green and blue in the usual grayscale conversions: ITU-R BT.601, BT.709, the
+# mean, and each channel alone.
 GRAYS = [(0.299, 0.587, 0.114), (0.2125, 0.7154, 0.0721), (1 / 3,) * 3, *np.eye(3).tolist()]
 
 
@@ -25,7 +27,10 @@ def to_array(tensor):
 
 
 def call(function, image):
-    """Returns the function's array without any batch axis, and its pixel mask or None."""
+    """Calls the preprocessing `function` on a copy of `image`.
+
+    Returns its array without any batch axis, and its `pixel_mask`, or None if it returns none.
+    """
     return run(function, image.copy())
 
 
@@ -92,6 +97,7 @@ class Values:
         )
 
         def agree(first, second):
+            # NaN marks values that do not depend on the image, such as padding.
             differences = abs(first - second)[~np.isnan(first - second)]
             is_most = differences.size > (~np.isnan(first)).sum() / 2
             return bool(is_most and differences.max() < 0.01)
@@ -101,6 +107,7 @@ class Values:
         has_planes = has_thirds and agree(*np.split(noise, 3)[::2])
         channels = 3 if self.is_channels_last or has_planes else 1
         plane = stripes[::3] if self.is_channels_last else stripes[: len(stripes) // channels]
+        # The width is the smallest shift after which the stripes repeat.
         widths = (width for width in range(2, len(plane)) if len(plane) % width == 0)
         width = next((width for width in widths if agree(plane[:-width], plane[width:])), None)
         if not width:
@@ -109,12 +116,17 @@ class Values:
         self.flat_shape = (*size, channels) if self.is_channels_last else (channels, *size)
 
     def measure_colors(self, solids):
+        """Sets each plane's value for `black`, its `span` from black to white, and the `mixing`.
+
+        `solids` has the planes of a black, a white, a red, a green and a blue image.
+        """
         black = solids[0]
         if any(planes.shape != black.shape for planes in solids):
             # The size depends on the content. Equal tensors lead to `assume_colors` below.
             solids = [black] * len(solids)
         span = np.nan_to_num(abs(solids[1] - black), posinf=0).min(2)
-        # Padding does not respond. Nothing does if each image is normalized by its own statistics.
+        # Padding is the same for black and white. So is the whole tensor, if each image is
+        # normalized by its own statistics.
         is_content = span > span.max() / 2
         if not is_content.any():
             self.assume_colors()
@@ -179,6 +191,7 @@ class Values:
         return list(planes) * 3 if self.channels == 1 else list(planes)[:: -1 if self.is_bgr else 1]
 
     def statistics(self):
-        """Returns `mean` and `std`, without the digits that depend on the machine."""
+        """Returns the normalization's `mean` and `std`, rounded to be equal on all machines."""
+        # Adding 0.0 turns -0.0 into 0.0.
         mean = [round(float(value), 6) + 0.0 for value in -self.black / self.span]
         return mean, [float(f"{1 / value:.6g}") for value in self.span]

@@ -1,8 +1,8 @@
-"""`python -m dlc_export.shipping LIST ARCHIVE DLC`, where DLC is the program that verifies.
+"""`python -m dlc_export.shipping LIST ARCHIVE DLC`, where DLC is the path of the `dlc` program.
 
 Exports each model in LIST to an ONNX graph without weights, so that dlc can run it without Python.
-For each model, the archive has NAME.json and then NAME.onnx. If the variable ONLY has a regular
-expression, the models whose lines do not match it keep their files.
+For each model, the archive has NAME.json and then NAME.onnx. If the environment variable ONLY has a
+regular expression, only the models whose lines match it are exported. The others keep their files.
 """
 
 import gzip
@@ -27,7 +27,8 @@ from huggingface_hub.errors import EntryNotFoundError
 from .. import convert, from_timm, from_transformers
 from . import settings, weights
 
-# The number of classes of an added head. No other size of a model is likely to equal it.
+# The number of classes of a classification head that is added to a model. No other dimension is
+# likely to equal it, so the dimensions that count classes can be recognized.
 ADDED_CLASSES = 37
 
 
@@ -63,7 +64,10 @@ def download(model, directory):
 
 
 def export(model, work, program):
-    """Returns the description of the verified graph, and the graph."""
+    """Exports `model` in the directory `work`, and verifies it with the dlc executable `program`.
+
+    Returns the bytes of its JSON description, and those of its ONNX graph without weights.
+    """
     checkpoint = work / "checkpoint"
     download(model, checkpoint)
     weights.make_distinct(checkpoint)
@@ -79,6 +83,7 @@ def export(model, work, program):
     tensors = weights.describe(checkpoint, shapes["logits"][-1] if "logits" in shapes else None)
     bare = weights.detach(out / "model.onnx", graph.state_dict(), checkpoint, tensors)
 
+    # Put the weights back into the graph that will be shipped, so that this graph is verified.
     (out / "model.onnx.data").unlink(missing_ok=True)
     onnx.save(weights.attach(bare, checkpoint), out / "model.onnx")
     # `--node private` uses a temporary node instead of a running cluster.

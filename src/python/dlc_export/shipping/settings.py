@@ -38,7 +38,7 @@ FREE_SETTINGS = {
     # Where and by what the files were saved.
     *["_name_or_path", "transformers_version", "processor_class", "_valid_processor_keys"],
     *["tag", "license", "origin_url", "paper_ids", "_attn_implementation_autoset"],
-    # The tensors have their own types.
+    # dlc checks the data type of each tensor in the weights file instead.
     *["dtype", "torch_dtype"],
     # The pipelines of transformers convert each image to RGB before the processor gets it.
     "do_convert_rgb",
@@ -140,6 +140,7 @@ class Search:
         self.documents.insert(0, original)
 
     def interpret(self, document):
+        """Returns the settings, except the free ones, that the library loads from `document`."""
         with tempfile.TemporaryDirectory() as directory:
             # A processor without a class has the default class of its model.
             shutil.copy(self.checkpoint / "config.json", directory)
@@ -155,7 +156,7 @@ class Search:
         # The libraries refuse a spelling with errors of any type.
         except Exception:
             return False
-        # transformers keeps the settings of earlier releases as attributes, which do not count.
+        # Extra settings are ignored, because transformers keeps obsolete ones as attributes.
         return all(settings.get(name, ABSENT) == value for name, value in self.expected.items())
 
     def allows(self, path, value):

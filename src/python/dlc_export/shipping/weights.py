@@ -1,4 +1,4 @@
-"""Turns the weights of an exported graph into inputs, which have their names in the checkpoint.
+"""Turns the weights of an exported graph into graph inputs, named as in the checkpoint.
 
 dlc ships such graphs for popular models, and fills in the weights of the user's checkpoint.
 """
@@ -19,14 +19,16 @@ from ..convert import strip_metadata
 from ..from_transformers import UNUSED_PARAMETERS
 
 FILE = "model.safetensors"
-# A graph keeps constants such as shapes and positions. A larger constant must be a folded weight.
+# The maximum number of elements in a constant that stays in the graph, such as a shape. A larger
+# constant is probably a weight that constant folding has hidden.
 CONSTANT_VALUES_MAX = 1024
 
 
 def describe(checkpoint, scores):
     """Returns the type and the shape of each tensor, by its name in the file.
 
-    `scores` is the length of the logits, or None. That size becomes None in the head's shapes.
+    `scores` is the number of classes, or None for a model without logits. In the shapes of the
+    classification head, that size becomes None, because fine-tuning may change it.
     """
     tensors = {}
     with safe_open(checkpoint / FILE, "numpy") as file:
@@ -100,7 +102,7 @@ def detach(path, parameters, checkpoint, tensors):
 
 
 def free_classes(value, scores):
-    """Makes the size `scores` symbolic in `value`, and in all values that depend on it."""
+    """Makes the number of classes, `scores`, a dynamic dimension of `value` and its dependents."""
     if value.shape is not None:
         value.shape = ir.Shape(["scores" if size == scores else size for size in value.shape])
     for node in value.consumers():

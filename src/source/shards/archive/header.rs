@@ -24,7 +24,7 @@ pub(super) struct Header {
     /// The member's path, without `./`. It is only ever a name, and never opened.
     pub(super) name: String,
     pub(super) kind: MemberKind,
-    /// The number of bytes that follow the header.
+    /// The size of the member's data in the archive in bytes, without the padding to a full block.
     pub(super) length: u64,
 }
 
@@ -45,6 +45,7 @@ pub(super) fn read_header(reader: &mut SectionReader) -> Result<Option<Header>, 
     let start = reader.offset;
     let error = match parse(reader.take(HEADER_BYTES_MAX)).map_err(io::Error::downcast) {
         Ok(header) => return Ok(header),
+        // The downcast has succeeded, so the error is from `reader` and not from the tar parser.
         Err(Ok(failure)) => return Err(failure),
         Err(_) if reader.offset - start == HEADER_BYTES_MAX => ContentError::DamagedTar(start),
         Err(_) if start == 0 => ContentError::NotTar,
@@ -92,8 +93,9 @@ fn is_pax_sparse(entry: &mut tar::Entry<impl Read>) -> io::Result<bool> {
     Ok(records.any(|record| record.key_bytes().starts_with(b"GNU.sparse.")))
 }
 
-/// Reads the zeros after the last member, because a wiped header looks like the end. Returns the
-/// offset of the block in which more data follows. This also verifies the checksum of gzip.
+/// Reads the zeros that seem to end the archive, because a header that was overwritten with zeros
+/// looks the same. Returns `None` if the archive really ends, or else the offset of the block in
+/// which data resumes. Reading to the end also verifies the checksum of a gzip file.
 pub(super) fn read_padding(reader: &mut SectionReader) -> Result<Option<u64>, ShardError> {
     let start = reader.offset;
     while reader.offset - start <= SECTION_BYTES {

@@ -51,8 +51,8 @@ pub(super) struct Members {
     pub(super) images: Vec<Member<Content>>,
     /// The metadata members that `--keep` names, and the labels.
     pub(super) sidecars: Vec<Member<Result<String, MemberError>>>,
-    /// The number of the sample in the middle of which this range of the archive ends, if any. Some
-    /// metadata members of that sample may be in the next range.
+    /// The index of the WebDataset sample that the end of this range cuts in two, or `None` if the
+    /// range ends between samples. Some metadata members of that sample may be in the next range.
     pub(super) split_sample: Option<usize>,
 }
 
@@ -89,6 +89,9 @@ impl Members {
         }
     }
 
+    /// Returns the text of the metadata member that was `found` for an image, or null if it has
+    /// none. If the image's sample continues in the next range, a better match may follow there, so
+    /// only a member that is named after the image is accepted.
     fn value(&self, sample: usize, extension: &str, found: Match) -> Result<Value, MemberError> {
         let is_whole = self.split_sample != Some(sample);
         let index = match found {

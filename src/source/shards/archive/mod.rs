@@ -35,14 +35,15 @@ use crate::store::Skip;
 /// The members that `--keep` names usually occur in this many bytes at the start of an archive.
 const SURVEY_BYTES: u64 = 256 << 10;
 /// A scan of an archive remembers at most this many extensions, and this many members whose sample
-/// has no image yet.
+/// has no image yet. Also, a sample must have this many members before it may be split between two
+/// members with the same stem.
 const NAMES_MAX: usize = 64;
 /// If a sample begins with a member of at least this size that would exceed the range being read,
 /// the sample is left for the next range.
 const LARGE_MEMBER_BYTES: u64 = SECTION_BYTES / 4;
 
-/// Thresholds at which a section, a range of the archive that is read at once, ends. The worse a
-/// place is to end at, the higher they are.
+/// Thresholds at which a section, a range of the archive that is read at once, ends. Reaching any
+/// one of them is enough. They are higher for places where ending would separate related members.
 struct Limits {
     images: usize,
     text_bytes: usize,
@@ -53,10 +54,12 @@ struct Limits {
 /// limits stay below the 10,000 inputs that a page of the dataset's listing can hold.
 const BETWEEN_SAMPLES: Limits =
     Limits { images: 9_000, text_bytes: PAGE_BYTES_MAX, bytes_over_budget: 0 };
-/// The limits for ending a section within a sample, between members with different stems. A sample
-/// can be huge: `IMG.00001.jpg` to `IMG.99999.jpg` all have the key `IMG`.
+/// The limits for ending a section within a sample, between members with different stems (paths
+/// without the last extension). A sample can be huge: `IMG.00001.jpg` to `IMG.99999.jpg` form one
+/// sample, because they agree up to the first dot.
 const BETWEEN_STEMS: Limits =
     Limits { images: 9_800, text_bytes: PAGE_BYTES_MAX * 3 / 2, bytes_over_budget: SECTION_BYTES };
+/// The limits for ending a section before any header, even between an image and its caption.
 const ANYWHERE: Limits =
     Limits { images: 9_900, text_bytes: PAGE_BYTES_MAX * 2, bytes_over_budget: 2 * SECTION_BYTES };
 
@@ -97,6 +100,7 @@ struct Scan<'a> {
     /// The extensions of the members that `--keep` copies to the output.
     kept: Vec<String>,
     start: Position,
+    /// Whether the section keeps the bytes of its images in memory, and not only their locations.
     holds_images: bool,
     members: Members,
     sample: OpenSample,
@@ -120,7 +124,7 @@ struct OpenSample {
     images: usize,
     /// The size of the sidecars that all images of the sample may share.
     shared_bytes: usize,
-    /// The members that count as skipped, unless an image follows.
+    /// The names of the members that count as skipped, unless an image of the same sample follows.
     waiting: Vec<String>,
 }
 
@@ -149,6 +153,7 @@ impl<'a> Scan<'a> {
         })
     }
 
+    /// Scans the range, and fails unless each extension that `--keep` names occurs in it.
     fn check_kept(mut self) -> Result<(), ShardError> {
         let end = self.run();
         let names = || self.members.sidecars.iter().map(|sidecar| &sidecar.name);
@@ -169,6 +174,8 @@ impl<'a> Scan<'a> {
             let Some(header) = read_header(&mut self.reader)? else {
                 self.reader.offset = offset;
                 let next = read_padding(&mut self.reader)?;
+                // Zeros mark the end of an archive. If data follows them, members may have been
+                // wiped.
                 self.section.damage =
                     next.map(|end| ContentError::ZerosInTar(offset, end).to_string());
                 return Ok(next);
@@ -288,6 +295,7 @@ impl<'a> Scan<'a> {
         };
         let bytes = content.as_ref().map_or(0, String::len);
         self.text_bytes += name.len() + bytes;
+        // A sidecar such as `a.left.txt` is assumed to belong to one image, unlike `a.txt`.
         self.sample.shared_bytes += if has_several_dots(name) { 0 } else { bytes };
         let sample = self.sample.number;
         self.members.sidecars.push(Member { name: name.clone(), sample, content });

@@ -1,7 +1,7 @@
 //! Matches the images in a range of a tar archive with their *sidecars*: captions, classes and
 //! other metadata.
 //!
-//! | image | its `txt`, in this order |
+//! | image | its possible `txt` sidecars, in order of preference |
 //! |---|---|
 //! | `a.png` | `a.txt`, `a.png.txt` |
 //! | `a.left.png` | `a.left.txt`, `a.left.png.txt`, and `a.txt`, which its whole sample shares |
@@ -27,6 +27,7 @@ pub(super) enum Match {
     /// The sidecar is named after the sample, so all images of the sample share it.
     Shared(usize),
     Missing,
+    /// Several sidecars fit the image, or the one that fits may belong to another image.
     Ambiguous,
 }
 
@@ -39,7 +40,7 @@ impl Match {
     }
 }
 
-/// Splits a path at the first dot of its last name, into what WebDataset calls key and extension.
+/// Splits a path at the first dot of its file name, into what WebDataset calls key and extension.
 pub(super) fn split_key(path: &str) -> (&str, &str) {
     let name = path.rfind('/').map_or(0, |slash| slash + 1);
     path[name..].find('.').map_or((path, ""), |dot| (&path[..name + dot], &path[name + dot + 1..]))
@@ -88,6 +89,8 @@ pub(super) fn match_images<I, S>(
         let (key, rest) = split_key(&image.name);
         // `shoe.2.png` may be another view of `shoe.png`, or another product.
         let is_numbered = rest.starts_with(|first: char| first.is_ascii_digit());
+        // Try shorter names. `find` returns `Own` for any unique hit, but such a sidecar is not
+        // named after this image, so at best it is shared.
         *found = match index.find(image, [stem(stem(&image.name)), key]) {
             Match::Own(sidecar) if !owned.contains(&sidecar) => Match::Shared(sidecar),
             Match::Own(_) if unshared_keys.contains(key) => Match::Missing,
@@ -107,7 +110,8 @@ pub(super) fn find_orphans<I, S>(
     matches: &[Match],
 ) -> Vec<usize> {
     let used: HashSet<usize> = matches.iter().filter_map(|found| found.index()).collect();
-    // Where dots are no part of the images' names, `a.de.txt` is just another field of the sample.
+    // In these samples, a dot separates the key from a field name. An unused `a.de.txt` is then
+    // just another field, and not the caption of a missing `a.de.png`.
     let plain_samples: HashSet<usize> = (images.iter().zip(matches))
         .filter(|(image, found)| match found {
             Match::Own(_) => !has_several_dots(&image.name),
@@ -125,7 +129,8 @@ pub(super) fn find_orphans<I, S>(
     (0..sidecars.len()).filter(is_orphan).collect()
 }
 
-/// The sidecars with one extension.
+/// Finds the file that accompanies an image in an archive, such as the caption `a.txt` of `a.jpg`.
+/// There is one index for each extension of such sidecar files.
 struct Index<'a> {
     /// The sidecars by name without the extension. Each is entered under its sample's number, and
     /// under `None` for lookups across samples.

@@ -18,17 +18,19 @@ const STEP_BYTES: usize = 64 << 10;
 /// One step of decompression reads at most this many compressed bytes. Empty blocks and empty
 /// members take time, and give no output.
 const STEP_INPUT_BYTES_MAX: u64 = 1 << 20;
-/// The output has at most this many times the size of the input, beyond the first bytes. Deflate
+/// The maximum ratio of decompressed to compressed size, which stops decompression bombs. Deflate
 /// cannot exceed 1,032, whereas zstd reaches 30,000.
 const EXPANSION_MAX: u64 = 1_100;
+/// The number of decompressed bytes that are allowed on top of the ratio `EXPANSION_MAX`.
 const UNCHECKED_BYTES: u64 = 64 << 20;
-/// A window of 32 MiB. Only `zstd --long` and the levels above 20 need more.
+/// The base-2 logarithm of the largest accepted zstd window, 32 MiB. Only `zstd --long` and the
+/// levels above 20 need more.
 const ZSTD_WINDOW_LOG_MAX: u32 = 25;
 
 /// The number of bytes at the start of a file that [`Codec::detect`] needs.
 pub(in crate::shards) const SIGNATURE_BYTES: u64 = 16;
 
-/// A compression that can be read.
+/// A compression format that dlc can decompress.
 #[derive(Clone, Copy)]
 pub(in crate::shards) enum Codec {
     Gzip,
@@ -40,7 +42,7 @@ impl Codec {
     /// guide: browsers decompress files without renaming them, and `tar -czf` accepts any name.
     ///
     /// # Errors
-    /// The compression cannot be read.
+    /// The file is in a compression format that dlc does not support.
     pub(in crate::shards) fn detect(start: &[u8]) -> Result<Option<Codec>, ContentError> {
         let unsupported = match start {
             [0x1f, 0x8b, ..] => return Ok(Some(Codec::Gzip)),
@@ -48,7 +50,8 @@ impl Codec {
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
                 return Ok(Some(Codec::Zstd));
             }
-            // The name of a member or a path may begin with `BZh` too.
+            // An uncompressed archive or list may begin with a file name such as `BZh1`, so also
+            // check for the magic number of a bzip2 block or end of stream.
             [b'B', b'Z', b'h', b'1'..=b'9', block @ ..]
                 if block.starts_with(b"1AY&SY") || block.starts_with(b"\x17rE8P\x90") =>
             {
@@ -94,8 +97,8 @@ impl Decoder {
         Ok(Decoder { output, step_input_bytes, input_bytes: 0, output_bytes: 0 })
     }
 
-    /// Decodes one step, and returns its size, which is 0 at the end. A step that fails appends
-    /// what it has decoded.
+    /// Appends up to `STEP_BYTES` decompressed bytes to `target`, and returns their number, which
+    /// is 0 at the end of the file. After an error, `target` still has the bytes decoded before it.
     pub(super) fn append_to(&mut self, target: &mut Vec<u8>) -> Result<usize, ShardError> {
         record_progress();
         self.input_bytes += self.step_input_bytes.swap(0, Ordering::Relaxed);

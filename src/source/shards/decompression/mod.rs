@@ -65,7 +65,7 @@ impl Decompressors {
         let mut idle = self.0.lock();
         idle.push_front(decompressor);
         let evicted = (idle.len() > IDLE_DECOMPRESSORS_MAX).then(|| idle.pop_back());
-        // Closing a directory may block, so it must not hold the lock.
+        // Unlock first: dropping a decompressor may close its store's directory, which can block.
         drop(idle);
         drop(evicted);
     }
@@ -78,6 +78,7 @@ pub(super) struct Decompressor {
     codec: Codec,
     state: State,
     window: Vec<u8>,
+    /// The offset of the first byte of `window` in the decompressed stream.
     window_start: u64,
 }
 
@@ -89,7 +90,7 @@ enum State {
 }
 
 impl Decompressor {
-    /// Begins to decode `file`, whose `start` was read already.
+    /// Begins to decode `file`, whose first compressed bytes were already read into `start`.
     pub(super) fn new(
         store: Arc<dyn Store>,
         file: FilePart,
@@ -101,8 +102,9 @@ impl Decompressor {
         Decompressor { store, file, codec, state, window: Vec::new(), window_start: 0 }
     }
 
-    /// Returns some bytes from `offset` on, or none at the end. Damage is reported only for the
-    /// offsets after the damage, so that the result does not depend on how far a node has decoded.
+    /// Returns the next bytes at `offset` in the decompressed stream, or an empty slice at its end.
+    /// Damage is reported only for the offsets after the damage, so that the result does not depend
+    /// on how far a node has decoded.
     pub(super) fn bytes_at(&mut self, offset: u64) -> Result<&[u8], ShardError> {
         if offset < self.window_start {
             *self =

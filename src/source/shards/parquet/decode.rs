@@ -35,6 +35,7 @@ pub(super) struct Decoder {
     file: ParquetFile,
     layout: Layout,
     selection: Selection,
+    /// The length of the file's path, which counts toward the size of each listed input.
     path_bytes: usize,
     /// Where the last query has stopped, if that is inside a row group.
     scan: Option<Scan>,
@@ -65,6 +66,7 @@ impl Decoder {
         Ok((self.layout.input.name(), section))
     }
 
+    /// Fails if the file lacks a column that `--keep` names.
     fn check_kept(&self) -> Result<(), ContentError> {
         match self.selection.kept.iter().zip(&self.layout.kept).find(|(_, found)| found.is_none()) {
             Some((kept, _)) => columns::find(&self.file.column_names(), &kept.name).map(drop),
@@ -77,6 +79,7 @@ impl Decoder {
         self.prefetch(&planned, start.offset);
         let mut section = Section::default();
         let mut rows = start.offset..start.offset + SECTION_ROWS_MAX;
+        // The number of rows that are skipped because their row group is damaged.
         let mut lost = 0;
         for group in &planned {
             if let Err(error) = without_panic(|| self.read(group, &mut rows, &mut section)) {
@@ -152,7 +155,7 @@ impl Decoder {
         let used: u64 = groups.iter().map(|group| self.stored_bytes(group) + GAP_BYTES_MAX).sum();
         let is_whole = first_row <= first.rows.start
             && last.rows.end - first.rows.start < PAGE_INPUTS_MAX as u64;
-        // At least four fifths of the fetched bytes must be of use.
+        // At least four fifths of the fetched bytes must be needed columns or tolerated gaps.
         if is_whole && end - start <= HELD_BYTES_MAX && (end - start) / 5 * 4 <= used {
             self.file.remote.prefetch(start..end);
         }
@@ -181,6 +184,7 @@ impl Decoder {
             let (batch, index) = scan.advance_to(rows.start)?;
             let contents = self.layout.contents(batch, index, rows.start, bytes_max);
             let bytes: u64 = contents.iter().map(Content::image_bytes).sum();
+            // The section must fit into one page of the dataset's listing, with a safety margin.
             let count = section.samples.len() + contents.len() + SAMPLE_INPUTS_MAX;
             if section.image_bytes + bytes > bytes_max || count >= PAGE_INPUTS_MAX {
                 break;

@@ -19,7 +19,7 @@ use parquet::file::reader::Length as _;
 use super::remote_file::RemoteFile;
 use crate::content::ContentError;
 
-/// The end of a file is fetched first, and usually covers its footer.
+/// How many bytes at the end of a file are fetched first. They usually contain its whole footer.
 const TAIL_BYTES: u64 = 16 << 10;
 /// About this many bytes are decoded at once, and at most this many rows.
 const BATCH_BYTES: u64 = 1 << 20;
@@ -29,7 +29,8 @@ const BATCH_ROWS_MAX: u64 = 256;
 const FREE_ROWS: u64 = 10_000_000;
 const ROWS_PER_BYTE_MAX: u64 = 16;
 
-/// The indexes of some leaf columns.
+/// A set of indexes of leaf columns, the primitive columns in which Parquet stores all values,
+/// including those of structs and lists.
 pub(super) type Leaves = BTreeSet<usize>;
 
 pub(super) struct ParquetFile {
@@ -178,7 +179,8 @@ impl ParquetFile {
             || leaves.iter().map(|leaf| self.footer().row_group(group.index).column(*leaf));
         let bytes: u64 = chunks().map(|chunk| chunk.uncompressed_size().unsigned_abs()).sum();
         let row_bytes = bytes / (group.rows.end - group.rows.start) + 1;
-        // The header of a page of lists does not say how many rows it has.
+        // Pages of a list column can be skipped only with an offset index, because their headers do
+        // not say how many rows they have.
         let can_seek = chunks().all(|chunk| {
             chunk.column_descr().max_rep_level() == 0 || chunk.offset_index_offset().is_some()
         });
@@ -218,6 +220,7 @@ pub(super) struct Scan {
     batch: StructArray,
     /// The row numbers from the start of `batch` to the end of the group.
     rows: Range<u64>,
+    /// The average uncompressed size of a row in the scanned columns, in bytes.
     row_bytes: u64,
     /// Whether a new scan can skip pages without reading them.
     can_seek: bool,

@@ -85,7 +85,9 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// Interprets this input as the value of `column` in `row`, or as this `element` of its list.
+    /// Converts this value to an image, an address, or the reason why it is neither. Images in
+    /// base64 are decoded. `column` and `row` locate its cell, and `element` is its index if that
+    /// cell is a list.
     pub(super) fn to_content(self, column: &Column, row: u64, element: Option<u32>) -> Content {
         let invalid = |cause| Content::Invalid { name: Name::of_row(row, element), cause };
         if self.bytes().len() as u64 > FILE_BYTES_MAX {

@@ -18,6 +18,7 @@ use crate::shards::section::{Content, NAME_BYTES_MAX, Name, truth};
 /// The maximum number of inputs in one row. All inputs of a row must fit into one page of the
 /// dataset's listing, which is one message to the coordinator.
 const LIST_INPUTS_MAX: usize = PAGE_INPUTS_MAX / 2;
+/// The maximum total length in bytes of the paths or URLs in one row.
 const LIST_ADDRESS_BYTES_MAX: usize = PAGE_BYTES_MAX / 4;
 
 /// The columns to read.
@@ -28,6 +29,8 @@ pub(super) struct Layout {
     class_names: Vec<String>,
     /// The columns of `--keep`, in order. `None` for a column that the file lacks.
     pub(super) kept: Vec<Option<Column>>,
+    /// The indexes of the Parquet leaf columns that store the input, the label and the kept
+    /// columns.
     pub(super) leaves: Leaves,
 }
 
@@ -62,8 +65,8 @@ impl Layout {
         Ok(Layout { input, label, class_names, kept, leaves })
     }
 
-    /// Returns the inputs at `index` in `batch`, which is this `row` of the file. A list of more
-    /// than `bytes_max` is one invalid input.
+    /// Returns the inputs of one row, whose position is `index` in `batch` and `row` in the file. A
+    /// list that is too long, or has more than `bytes_max` bytes, yields a single invalid input.
     pub(super) fn contents(
         &self,
         batch: &StructArray,
@@ -97,7 +100,7 @@ impl Layout {
     /// Returns the true label at `index` in `batch`.
     pub(super) fn truth(&self, batch: &StructArray, index: usize) -> Option<String> {
         match value(self.label.as_ref(), batch, index) {
-            // Hugging Face gives unlabelled rows the class -1.
+            // Hugging Face gives unlabelled rows the class -1, which yields `None` here.
             Value::Integer(class) if !self.class_names.is_empty() => {
                 truth(self.class_names.get(usize::try_from(class).ok()?)?)
             }
@@ -141,6 +144,7 @@ fn choose_input(file: &mut ParquetFile) -> Result<String, ContentError> {
     Ok(judged.swap_remove(columns::choose(&judged)?).0)
 }
 
+/// Reads the first rows of `column` to judge whether it has images, their addresses, or neither.
 fn likeness(file: &mut ParquetFile, column: &Column) -> Result<Likeness, ContentError> {
     let leaves = file.leaves(&[column])?;
     let mut rows = Vec::new();

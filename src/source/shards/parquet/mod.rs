@@ -44,7 +44,7 @@ use crate::content::ContentError;
 use crate::shards::error::ShardError;
 use crate::store::Store;
 
-/// The name of the sandbox workload.
+/// The argument that makes a sandboxed process run the Parquet decoder.
 const WORKLOAD: &str = "parquet";
 /// The sandbox may ask the node for at most this many bytes at once, so that only the sandbox ever
 /// holds a large Parquet page.
@@ -108,8 +108,8 @@ pub(super) fn read_rows(
     selection: &Selection,
     rows: RangeInclusive<u64>,
 ) -> Result<Section, ShardError> {
-    // A different selection gets its own sandbox, so the sandbox that lists the file keeps its
-    // position.
+    // Select only the input column. Each distinct selection gets its own sandbox, so this read does
+    // not move the position of the sandbox that is listing the file.
     let selection = Selection { column: selection.column.clone(), ..Selection::default() };
     Ok(ask(store, file, selection, Task::Rows(rows))?.1)
 }

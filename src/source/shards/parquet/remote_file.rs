@@ -111,7 +111,8 @@ impl RemoteFile {
         self.cache.lock().common = Window::default();
     }
 
-    /// Estimates how many bytes a new scan of the current column chunks would have to fetch.
+    /// Estimates how many bytes a new scan of the current column chunks would fetch to seek to a
+    /// row: the largest page so far, plus the read-ahead.
     pub(super) fn seek_bytes(&self) -> u64 {
         self.cache.lock().page_bytes + READ_AHEAD_BYTES
     }

@@ -23,8 +23,8 @@ const MEMORY_BYTES_MIN: u64 = 2 << 30;
 const PAGE_BYTES_MAX: u64 = 2 << 30;
 /// The CPU time limit of one request to decode rows of a small Parquet file.
 const CPU_TIME_MIN: Duration = Duration::from_secs(30);
-/// A request to the Parquet decoder gets another second of CPU time for this many bytes of its
-/// file.
+/// The CPU time limit of a query grows by one second per this many bytes of the Parquet file,
+/// counting at most `PAGE_BYTES_MAX`.
 const BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// If this process was started as the sandbox for Parquet files, runs that and exits. Otherwise
@@ -52,7 +52,7 @@ fn serve(file_bytes: u64) -> io::Result<()> {
     let mut running = None;
     server.serve::<SandboxError>(|request| {
         let limit = running.take().map_or_else(|| TimeLimit::of_process(cpu_time), Ok)?;
-        // The thread has ended if nobody receives, which the next line reports.
+        // The send fails only if the decoder thread has ended, and then `recv` fails too.
         let _ = messages.send(request.message);
         let response = responses.recv().map_err(|_| SandboxError::MalformedMessage)?;
         // One time limit covers a whole query, across its requests for ranges.
@@ -61,8 +61,9 @@ fn serve(file_bytes: u64) -> io::Result<()> {
     })
 }
 
-/// Runs the decoder thread. Each of the `messages` is a query, unless the decoder has asked for a
-/// range.
+/// Runs the decoder thread. Each of the `messages` is a query, or the content of the byte range
+/// that the decoder has just asked for. Returns `None` once a channel closes or a query is
+/// malformed.
 fn answer_queries(messages: Receiver<Vec<u8>>, respond: SyncSender<Response>) -> Option<()> {
     let messages = Arc::new(Mutex::new(messages));
     let ranges = messages.clone();

@@ -1,8 +1,9 @@
 //! The node's side of the sandboxed process that decodes a Parquet file.
 //!
-//! Parquet cannot be entered at a row: a page may hold gigabytes, and without an offset index it is
-//! found only through all pages before it. So a sandbox waits a while for the next query about its
-//! file. Answers never depend on whether a sandbox is reused, and no sandbox sees a second file.
+//! Seeking to a row of a Parquet file is expensive: a page may hold gigabytes, and without an
+//! offset index it is found only through all pages before it. So a sandbox keeps its position, and
+//! waits a while for the next query about its file. Answers never depend on whether a sandbox is
+//! reused, and no sandbox sees a second file.
 //!
 //! A *query* asks for the file's columns, for given rows, or for a *section*: the next range of
 //! rows to list. The *selection* is the job's choice of files and columns.
@@ -29,6 +30,7 @@ const IDLE_MAX: usize = 8;
 /// How long a sandbox waits for the request to list the next range of its file. That request comes
 /// only when the model has nearly finished the previous range.
 const WAIT_FOR_SECTION: Duration = Duration::from_secs(300);
+/// How long a sandbox stays alive after a query for given rows.
 const WAIT_FOR_ROWS: Duration = Duration::from_secs(10);
 const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
 /// For one answer, the Parquet decoder may read this many times the size of its file, plus
@@ -68,6 +70,7 @@ pub(super) fn ask(
         Some(Session { sandbox, .. }) if sandbox.is_running() => sandbox,
         _ => {
             let arguments = [WORKLOAD, &file.stamp.bytes.to_string()];
+            // The decoder needs no shared memory and no library directory.
             Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, None)?
         }
     };
@@ -106,7 +109,8 @@ fn run_query(
             }
             Response::Need(_) => break,
             Response::Done(answer) => {
-                // A read must show that the store works, and that the file has not changed.
+                // If the sandbox has answered from memory, read one byte anyway, to check that the
+                // store works and that the file has not changed.
                 if bytes == 0 {
                     store.read(&file.part(0, 1))?;
                 }

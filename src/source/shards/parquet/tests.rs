@@ -17,8 +17,8 @@ use super::*;
 use crate::shards::section::Content;
 use crate::shards::tests::{image, selection, text};
 
-/// Writes `rows` in groups. The schema has some required columns of bytes, and then one of
-/// integers, whose values are the numbers of the rows.
+/// Returns a Parquet file with `group_rows` of the `rows` in each row group. `schema` must have a
+/// required binary column for each value of a row, and then an integer column for the row number.
 fn parquet_of(schema: &str, rows: &[Vec<Vec<u8>>], group_rows: usize) -> Vec<u8> {
     let names = r#"{"info": {"features": {"label": {"names": ["zero", "one"]}}}}"#.to_string();
     let properties = WriterProperties::builder()
@@ -62,7 +62,7 @@ fn hub_file(rows: usize, group_rows: usize) -> Vec<u8> {
     parquet_of(HUB_SCHEMA, &rows, group_rows)
 }
 
-/// The length of each request.
+/// The length of each byte range that a decoder has requested from its file.
 type Requests = Arc<Mutex<Vec<u64>>>;
 
 /// Opens a decoder in this process.
@@ -78,7 +78,7 @@ fn open(file: &[u8], selection: &Selection, requests: &Requests) -> Result<Decod
     })
 }
 
-/// Also returns the number of requests.
+/// Runs `task` in a new decoder. Returns the answer, and the number of byte ranges requested.
 fn ask(file: &[u8], selection: &Selection, task: Task) -> (Answer, usize) {
     let requests = Requests::default();
     let answer = open(file, selection, &requests).and_then(|mut decoder| decoder.answer(&task));

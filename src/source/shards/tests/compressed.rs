@@ -33,6 +33,7 @@ fn a_compressed_archive_takes_one_pass_and_any_node_can_take_over() {
 
     let cursor = pages[1].page.findings.next.as_ref().unwrap();
     let lister = other_node();
+    // Simulate an outage: reads beyond the offset `readable_bytes` fail.
     shard.meter.readable_bytes.store(size / 4, Ordering::Relaxed);
     assert!(list_shard(&lister, cursor, &[]).unwrap().page.failure.is_some());
     shard.meter.readable_bytes.store(size, Ordering::Relaxed);

@@ -84,6 +84,7 @@ fn a_record_beyond_the_limits_costs_one_error_row() {
     let deep = format!("{{\"p\":{}\n{{\"p\":\"a.png\"}}", "[".repeat(100_000));
     assert_rows("l.jsonl", deep, &[], &["line 1 is nested", "a.png ->"]);
     let garbage = format!("path,note\na.png,\n{}", "x\n".repeat(50_000));
+    // A list is given up after 1,000 consecutive malformed records (`MALFORMED_RECORDS_MAX`).
     assert_eq!(Shard::new("l.csv", garbage, &[]).files().len(), 1_002);
 }
 

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Returns the caption of each row, `-` for a null and `!` for an error. Each member contains its
-/// name.
+/// Lists a tar archive of files with these `names`, each of which contains its own name, with
+/// `--keep txt`. Returns the caption of each row, `-` for a null and `!` for an error.
 fn captions<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let archive = tar_of(names.into_iter().map(|name| (name, name.into())));
     let caption = |file: &ListedFile| match file.locator.is_ok().then(|| kept(file).pop()) {
@@ -39,6 +39,7 @@ fn no_caption_is_lost_unnoticed_between_sections() {
     let texts = names("txt");
     let sorted = images.iter().zip(&texts).flat_map(|(image, text)| [&**image, text]);
     assert!(captions(sorted) == texts);
+    // The only caption comes first, and its image comes last, in a later section of the archive.
     let distant = texts[10_999..].iter().chain(&images).map(|name| &name["IMG.".len()..]);
     assert_eq!(captions(distant).iter().filter(|caption| *caption == "!").count(), 1);
 }

@@ -21,6 +21,7 @@ const DELIMITERS: [u8; 4] = *b",;\t|";
 /// The layout of a delimited file: which fields hold the address, the label and the values for
 /// `--keep`.
 pub(super) struct Fields {
+    /// The field separator, or `None` if each whole line is one field.
     pub(super) delimiter: Option<u8>,
     /// The name of the column with the addresses. `None` if the file has no header.
     pub(super) column: Option<String>,
@@ -51,6 +52,7 @@ impl Fields {
                 return Ok(Fields::single(Some(delimiter)));
             }
             _ if begins_with_entry(&head) => return Err(ContentError::NoHeader.into()),
+            // The column of `--column` is missing, so this fails with the names that do exist.
             (None, Some(name)) => columns::find(&names, name)?,
             (None, None) => choose(&head, &names)?,
         };
@@ -93,8 +95,9 @@ impl Fields {
     }
 }
 
-/// Returns the first delimiter that splits most of the first records alike, or else the `usual`
-/// delimiter. Also returns those records.
+/// Detects the delimiter, and returns it with the file's first records. It should split the header
+/// into several fields, and at least half of the next records into equally many. `usual` is tried
+/// first, and is also the fallback.
 fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardError> {
     let is_table = |head: &Head| {
         head.first.field_count() > 1 && 2 * head.regular_rows().count() >= head.others.len()
@@ -129,7 +132,8 @@ fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardE
     Ok((usual, usual_head?))
 }
 
-/// Returns whether the first record has an address, or a path in the same directory as the second.
+/// Returns whether the first record is data rather than a header: one of its fields looks like an
+/// address, or begins with the same directory as that field of the second record.
 fn begins_with_entry(head: &Head) -> bool {
     let second = head.regular_rows().next();
     head.first.fields().enumerate().any(|(index, field)| {
@@ -163,7 +167,8 @@ fn choose(head: &Head, names: &[String]) -> Result<usize, ContentError> {
     }
 }
 
-/// Finds a column. Spaces around its name count only if they tell it from another column.
+/// Returns the index of the column `name`, if it exists. Without an exact match, surrounding spaces
+/// are ignored. Fails if several columns match.
 fn position(names: &[String], name: &str) -> Result<Option<usize>, ContentError> {
     let is_exact = names.iter().any(|candidate| candidate == name);
     let mut found = (0..names.len()).filter(|index| {

@@ -15,7 +15,7 @@ const HEAD_BYTES_MAX: u64 = 1 << 20;
 pub(super) struct Head {
     pub(super) first: Record,
     pub(super) others: Vec<Record>,
-    /// The error that has ended the reading of the first records, if any.
+    /// The error, if damaged content has stopped the reading early.
     pub(super) damage: Option<ContentError>,
 }
 

@@ -51,8 +51,8 @@ impl<'a> Json<'a> {
         self.0
     }
 
-    /// Returns the content of a string, or the source of any other value. It fails for half a
-    /// surrogate pair.
+    /// Returns the unescaped content of a string, or the JSON text of any other value. Fails if a
+    /// string has an unpaired UTF-16 surrogate.
     pub(super) fn text(self) -> Result<Cow<'a, str>, LineError> {
         match self.kind() {
             JsonKind::String if self.0.contains('\\') => {
@@ -81,6 +81,7 @@ impl<'a> Json<'a> {
         let mut rest = self.0.strip_prefix(bracket).unwrap_or_default();
         std::iter::from_fn(move || {
             let child = take_value(&mut rest, 0).ok()?;
+            // Skip the comma, colon or closing bracket, which valid JSON must have here.
             rest = &rest.trim_ascii_start()[1..];
             Some(child)
         })

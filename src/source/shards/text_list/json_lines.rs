@@ -22,7 +22,7 @@ use crate::shards::section::{Content, KEPT_BYTES_MAX, SAMPLE_INPUTS_MAX, Sample,
 /// An error about a missing column lists at most this many existing keys.
 const KEYS_MAX: usize = 30;
 
-/// The members of one line.
+/// The keys and values of the JSON object on one line.
 struct Object<'a>(Vec<(Cow<'a, str>, Json<'a>)>);
 
 impl<'a> Object<'a> {
@@ -63,6 +63,7 @@ fn entries(value: Json) -> impl Iterator<Item = Json> {
 /// Returns the name of the column with the addresses.
 fn find_column(records: &mut Records, selection: &Selection) -> Result<String, ShardError> {
     let head = Head::read(records)?;
+    // A first line that opens an array, or is a lone `{`, shows ordinary JSON and not JSON Lines.
     if let [b'[', ..] | [b'{'] = head.first.field(0).trim_ascii() {
         return Err(ContentError::JsonDocument.into());
     }
@@ -76,6 +77,7 @@ fn find_column(records: &mut Records, selection: &Selection) -> Result<String, S
             texts.entry(key).or_default().extend(entry.text());
         }
     }
+    // No column has text. If the first line is malformed, report that as the cause.
     if texts.is_empty() {
         Object::parse(&head.first).map_err(|cause| head.first.error(cause))?;
     }
@@ -85,8 +87,8 @@ fn find_column(records: &mut Records, selection: &Selection) -> Result<String, S
     Ok(judged.swap_remove(columns::choose_addresses(&judged)?).0)
 }
 
-/// Checks that each of the `wanted` columns is in some line, not only in the first lines, because
-/// Spark leaves out the keys of nulls.
+/// Checks that each of the `wanted` columns occurs in some line within the first `SEARCHED_BYTES`.
+/// The first few lines are not enough, because Spark leaves out keys whose value is null.
 pub(super) fn check_columns(
     records: &mut Records,
     mut wanted: Vec<&str>,

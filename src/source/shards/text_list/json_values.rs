@@ -12,7 +12,8 @@ const FIELDS_MAX: usize = 1_000;
 /// An integer that exceeds 64 bits becomes a decimal with this many digits.
 const DECIMAL_DIGITS: u8 = 38;
 
-/// Returns the value of `json`, and `column` with a type that also holds it.
+/// Converts `json` to a value of `column`. Also returns the column with its type widened as needed
+/// to hold that value.
 pub(super) fn convert(json: Json, column: &KeptColumn) -> Result<(Value, KeptColumn), LineError> {
     let other_type = || LineError::OtherType(column.name.clone());
     let value = to_value(json).ok_or_else(other_type)?;
@@ -26,6 +27,8 @@ pub(super) fn convert(json: Json, column: &KeptColumn) -> Result<(Value, KeptCol
     }
 }
 
+/// Converts `json`. Returns `None` if it has an invalid string, an integer with too many digits, or
+/// an object with too many fields. Of duplicate keys, the last one wins.
 fn to_value(json: Json) -> Option<Value> {
     Some(match json.kind() {
         JsonKind::Null => Value::Null,
@@ -61,6 +64,7 @@ struct Inference {
     /// How large the integers and lists in the top-level value are, which decides whether a type
     /// promotion is lossless.
     extent: Extent,
+    /// The number of struct fields in the type so far, at all levels of nesting.
     fields: usize,
 }
 

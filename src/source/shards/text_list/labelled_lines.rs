@@ -13,7 +13,8 @@ use crate::shards::section::{Content, Sample, truth};
 pub(super) struct LabelledLines {
     /// The absolute path or the address of the list.
     list: String,
-    /// Whether an earlier line had a label. Asking the file system for each line would be slow.
+    /// Whether an earlier line had a label. If so, later lines are split without the slow check for
+    /// a file that has the whole line as its name.
     has_labels: bool,
 }
 
@@ -22,7 +23,8 @@ impl LabelledLines {
         LabelledLines { list, has_labels: false }
     }
 
-    /// Makes the class number at the end of an entry its true label. May block.
+    /// If `sample` is a line of the form `PATH NUMBER`, returns a sample for the path, with the
+    /// number as its ground-truth label. Otherwise returns `sample` unchanged. May block.
     pub(super) fn split(&mut self, sample: Sample) -> Sample {
         let Content::Address(line) = &sample.content else { return sample };
         let Some((path, label)) = split_line(line) else { return sample };

@@ -35,8 +35,11 @@ const MALFORMED_RECORDS_MAX: usize = 1_000;
 
 /// How the records of a file become inputs.
 enum Layout {
+    /// CSV or TSV.
     Fields(Fields),
+    /// JSON Lines.
     Json(JsonColumns),
+    /// Plain text with one address per line, optionally followed by a class number.
     Lines(Fields, LabelledLines),
 }
 

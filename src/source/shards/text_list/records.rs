@@ -12,8 +12,8 @@ pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
 pub(super) const FIELDS_MAX: usize = 1 << 16;
 /// The file is given up if no record ends within this many bytes.
 const SEARCH_BYTES_MAX: u64 = 64 << 20;
-/// This many consecutive NUL bytes count as a sector that was never written. A value may have
-/// fewer.
+/// This many consecutive NUL bytes count as a disk sector that was never written. Shorter runs may
+/// be part of a valid field.
 const SECTOR_BYTES: usize = 512;
 /// The NUL bytes that show that the end of a file was never written.
 const UNWRITTEN_END: [u8; 8] = [0; 8];
@@ -25,6 +25,7 @@ pub(super) struct Record {
     /// The number of its first line, from 1.
     pub(super) line: u64,
     bytes: Vec<u8>,
+    /// The offset in `bytes` at which each field ends.
     ends: Vec<usize>,
     /// Whether the record has exceeded a limit, so that its fields are incomplete.
     is_too_large: bool,
@@ -62,7 +63,9 @@ impl Record {
         !self.has_quotes && self.check(1).is_ok() && self.bytes.trim_ascii().is_empty()
     }
 
-    /// Returns whether zeros may stand for lost records. The reading has stopped in `state`.
+    /// Returns whether the record has a run of NUL bytes that suggests an incompletely written
+    /// file. `state` is the parser's last state, where `Unquoted` means that the file ends in this
+    /// record.
     fn has_unwritten_bytes(&self, state: State) -> bool {
         let mut runs = self.bytes.split(|byte| *byte != 0);
         state == State::Unquoted && self.bytes.ends_with(&UNWRITTEN_END)
@@ -150,7 +153,8 @@ impl Records<'_> {
                 State::Invalid => LineError::MisplacedQuote,
                 State::Quoted => LineError::UnclosedQuote,
                 _ if self.reader.offset >= limit => LineError::Endless(SEARCH_BYTES_MAX),
-                // In the other formats, any NUL byte makes its line malformed.
+                // Only CSV needs this check. In the other formats, any NUL byte makes its line
+                // malformed.
                 state if self.delimiter.is_some() && record.has_unwritten_bytes(state) => {
                     LineError::Zeros
                 }

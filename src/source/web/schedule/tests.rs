@@ -37,7 +37,9 @@ fn start_request(schedule: &mut Schedule, now: Instant) -> Option<Request> {
     }
 }
 
-/// Settles `count` URLs that alternate between `hosts`. A response takes one tick, or times out.
+/// Runs the schedule until each of `count` URLs, which alternate between `hosts` hosts, has
+/// succeeded or failed for good. `serve` returns the error of a request, or `None` for success. A
+/// response takes one tick, or times out.
 fn run(count: u32, hosts: u32, mut serve: impl FnMut(Visit) -> Option<WebError>) -> Run {
     let order = order(JOB, count, hosts);
     let mut schedule = Schedule::new(512);
@@ -148,6 +150,8 @@ fn a_host_that_never_recovers_is_given_up_and_delays_no_other() {
 fn a_slow_link_gets_fewer_requests_at_once() {
     let run = run(200, 50, |visit| (visit.second == 0).then_some(WebError::TooSlow));
     assert_eq!(run.images.len(), 200);
+    // After the 200 slow requests, only `WINDOW_MIN` retries start at once. The next retry waits
+    // until those have ended.
     assert_eq!(run.visits[200 + WINDOW_MIN].others, 0);
 }
 
@@ -171,8 +175,9 @@ struct NameRun {
     images: Vec<u64>,
 }
 
-/// Settles two URLs on each of the `hosts`. `answer` gets the number of a host and the second, and
-/// returns the result of the look-up, or `None` if that times out.
+/// Runs the schedule to its end for `hosts` hosts with two URLs each. `answer` gets the number of a
+/// host and the elapsed seconds, and returns the result of the DNS look-up, or `None` if that times
+/// out.
 fn resolve(
     hosts: u32,
     mut answer: impl FnMut(u32, u64) -> Option<Result<(), WebError>>,

@@ -15,8 +15,9 @@
 //!
 //! A process that has restarted cannot decrypt data, and cannot tell it from garbage. It replies
 //! with a stateless reset, which makes the sender start a new handshake. A reset only quotes a part
-//! of the datagram that caused it, and is all that a sender ever gets without the cluster key or a
-//! recorded initiation. No reply to such a sender is longer than its datagram.
+//! of the datagram that caused it. A sender that has neither the cluster key nor a recorded
+//! initiation gets no other reply. A reset is never longer than that datagram, so it cannot amplify
+//! an attack.
 //!
 //! A handshake proves that the responder has the cluster key, not which process it is: behind a
 //! forwarded port or on several interfaces, a process does not know the address that was dialled.
@@ -78,6 +79,7 @@ pub struct DatagramSessions {
     /// The state for each remote address. Only outgoing messages and completed handshakes add an
     /// entry, so an attacker cannot fill the table.
     peers: BTreeMap<SocketAddr, Peer>,
+    /// The half-open sessions: this process has answered their handshakes, and awaits their data.
     offers: Offers,
     /// Limits the answers to handshake requests, which may be replayed. Each answer may cost a key
     /// exchange and evict another half-open session.
@@ -162,6 +164,7 @@ impl DatagramSessions {
         if initiation.version != PROTOCOL_VERSION {
             return Some(OpenOutcome::VersionMismatch(initiation.version));
         }
+        // A retransmitted initiation gets the same response again, without another key exchange.
         let cached = self.offers.find(datagram);
         if let Some(offer) = cached.as_ref().filter(|offer| self.offers.contains(from, offer)) {
             self.endpoint.outputs.push_back((from, offer.response.clone()));

@@ -178,7 +178,8 @@ impl Peer {
         self.initiation.take_if(|initiation| !keyring.contains(&initiation.key));
     }
 
-    /// Returns how often to send an initiation, or `None` if no new session is needed.
+    /// Returns the time between handshake attempts, or `None` if no new session is needed.
+    /// `first_key` is the preferred cluster key, and a session with any other key needs replacing.
     fn initiation_interval(&self, now: Time, first_key: &Key) -> Option<Duration> {
         let Some(session) = self.current.as_ref().filter(|session| !session.is_reset) else {
             return Some(RETRY_INTERVAL);

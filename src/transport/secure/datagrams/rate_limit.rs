@@ -17,7 +17,7 @@ pub(super) const PER_HOST_MAX: usize = 250;
 /// Maximum replies per second for one port, so that it cannot starve the others on its host.
 pub(super) const PER_ADDRESS_MAX: usize = 10;
 
-/// Counts events in total, per source host and per source address.
+/// Limits the replies per second: in total, per IP address, and per IP address and port.
 #[derive(Default)]
 pub(super) struct RateLimiter {
     window_start: Time,
@@ -29,7 +29,7 @@ pub(super) struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Returns whether an event for `addr` is within all limits, and counts it if so.
+    /// Returns whether a reply to `addr` is within all limits, and counts it if so.
     pub(super) fn allow(&mut self, now: Time, addr: SocketAddr) -> bool {
         if now.since(self.window_start) >= WINDOW {
             *self = RateLimiter { window_start: now, ..RateLimiter::default() };

@@ -15,7 +15,9 @@ pub(super) struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Returns the counter that has these low 16 bits and is closest to the end of the window.
+    /// Reconstructs a datagram's full sequence number from its low 16 bits, as the candidate
+    /// closest to the next expected number. Returns `None` if that candidate is outside the range
+    /// of `u64`.
     pub(super) fn expand(&self, truncated: u16) -> Option<u64> {
         let distance = truncated.wrapping_sub(self.end as u16) as i16;
         self.end.checked_add_signed(distance.into())

@@ -1,4 +1,5 @@
-//! An established session: encrypts and decrypts data, with the counter as the AEAD nonce.
+//! An established session, which encrypts and decrypts datagrams. Each sender numbers its datagrams
+//! with a counter, which is the AEAD nonce.
 
 use std::collections::VecDeque;
 

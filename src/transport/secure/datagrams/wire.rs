@@ -32,6 +32,7 @@ pub(super) type Tag = [u8; TAG_BYTES];
 
 /// A data datagram that is not yet authenticated.
 pub(super) struct Data<'a> {
+    /// The low 16 bits of the sender's datagram counter.
     pub(super) truncated_counter: u16,
     /// The encrypted message, including the AEAD tag at its end.
     pub(super) ciphertext: &'a [u8],
@@ -79,7 +80,8 @@ impl Handshake<'_> {
     /// Verifies the MAC, given the same arguments as [`Handshake::encode`].
     pub(super) fn is_authentic(&self, key: &Key, in_reply_to: &[u8]) -> bool {
         let expected = keyed_hash(key, self.body, in_reply_to);
-        // `blake3` compares in constant time, but only whole hashes.
+        // `blake3` compares in constant time, but only whole hashes. So the received MAC is padded
+        // with the rest of the expected hash.
         let mut received = *expected.as_bytes();
         received[..TAG_BYTES].copy_from_slice(self.mac);
         expected == received

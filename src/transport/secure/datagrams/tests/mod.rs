@@ -391,6 +391,7 @@ fn forged_resets_lose_no_message_and_cause_few_handshakes() {
         assert_eq!(network.deliver(1, 0, &wire::encode_reset(&tag)), OpenOutcome::Consumed);
     }
     assert_eq!(network.delivered.len(), 151);
+    // The first handshake, and then one per 150 ms for 1.5 s.
     assert_eq!(network.sent_of_kind(INITIATION).len(), 11);
 }
 
@@ -406,7 +407,8 @@ fn a_diverted_handshake_costs_one_message() {
     network.deliver(0, 2, &initiation);
     let response = network.take_outputs().remove(0).bytes;
     network.deliver(1, 0, &response);
-    // The confirmation is lost, so the next message is the first to cause a reset.
+    // Drop the first datagram of the diverted session, so the next message is the first to cause a
+    // reset.
     network.take_outputs();
     network.exchange(1, 0, "still received");
     network.exchange(0, 1, "lost");
@@ -453,10 +455,12 @@ fn one_way_traffic_needs_no_further_handshakes() {
         network.run();
     }
     assert_eq!(network.sent_of_kind(DATA).len(), network.sent.len());
+    // The receiver sends a keepalive every three seconds.
     assert_eq!(network.sent.len(), 60 + 20);
 }
 
-/// The failure detector retries every 100 ms, and suspects a member after 1,750 ms.
+/// The failure detector retries every 100 ms, and suspects a member after 1,750 ms, which allows 17
+/// attempts.
 #[test]
 fn handshakes_tolerate_30_percent_loss() {
     const TRIALS: u64 = 200;

@@ -92,23 +92,40 @@ impl Shell {
 
 #[test]
 fn the_tutorial_works_as_typed() {
-    replay_page("tutorial.md");
+    let photographs = root().join("data/photographs");
+    if !photographs.is_dir() {
+        return test_support::skipped("data/photographs is missing; `make data` downloads it");
+    }
+    // The tutorial's shell has no network, so the model must be in the cache of its home.
+    let home = tempfile::tempdir().unwrap();
+    let mut download = Command::new(executable("dlc"));
+    download.args(["--node=private", "infer", "microsoft/resnet-50"]).arg(photographs);
+    download.args(["--out", "-"]).env("HOME", home.path());
+    for variable in ["XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE"] {
+        download.env_remove(variable);
+    }
+    let output = download.output().unwrap();
+    if String::from_utf8_lossy(&output.stderr).contains("is unreachable") {
+        return test_support::skipped("Hugging Face is unreachable");
+    }
+    assert!(output.status.success(), "{output:?}");
+    replay_page("tutorial.md", home.path());
 }
 
 #[test]
 fn the_examples_of_the_concept_pages_work_as_typed() {
     for page in ["jobs", "repeated-runs", "unreadable-inputs"] {
-        replay_page(&format!("concepts/{page}.md"));
+        let home = tempfile::tempdir().unwrap();
+        replay_page(&format!("concepts/{page}.md"), home.path());
     }
 }
 
-fn replay_page(page: &str) {
+fn replay_page(page: &str, home: &Path) {
     if !root().join("data/samples").is_dir() {
         return test_support::skipped("data/samples is missing; `make data` writes it");
     }
-    let home = tempfile::tempdir().unwrap();
-    symlink(root().join("data"), home.path().join("data")).unwrap();
-    let Some(mut shell) = Shell::start(home.path()) else { return };
+    symlink(root().join("data"), home.join("data")).unwrap();
+    let Some(mut shell) = Shell::start(home) else { return };
     let text = fs::read_to_string(root().join("bin/docs").join(page)).unwrap();
     let steps = Vec::from_iter(transcript::parse(&text).into_iter().flatten());
     assert!(steps.len() > 5);

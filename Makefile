@@ -17,7 +17,7 @@ FETCH := . bin/scripts/common.sh && fetch >/dev/null
 WITH_MINIO := PATH="$$PATH:$$(tests/support/minio.sh)"
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
 FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
-BENCHMARKS := bench-peers bench-scale bench-membership bench-sdfs bench-takeover bench-jobs
+BENCHMARKS := bench-pytorch bench-peers bench-scale bench-membership bench-sdfs bench-takeover bench-jobs
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
@@ -173,6 +173,9 @@ bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; 
 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@$(WITH_MINIO) tests/bench/peers/run.sh $(PARTS)
+
+bench-pytorch: build data-flowers ## dlc and a PyTorch loop with the same models from the hub; PARTS= (resnet50 dinov2 detr), ROUNDS=, SIZE=
+	@"$$(tests/support/environment.sh models)/bin/python" -B -u tests/bench/peers/hub_models.py $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs

@@ -14,7 +14,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The count of finished queries at a time.
 type Sample = (Instant, u64);
 
-/// Seconds since a failure. They are infinite if the event did not happen.
+/// How jobs recovered from one failure. Times are in seconds since the failure, and are infinite if
+/// the event did not happen.
 pub struct Recovery {
     /// When the count of finished queries rose again.
     resumed: f64,

@@ -18,7 +18,7 @@ use test_support::{Cluster, Failure};
 use crate::recovery::Recovery;
 
 const NODES: usize = 7;
-/// The whole training set.
+/// The number of inputs of each job: the whole MNIST training set.
 const INPUTS: usize = 60_000;
 /// Number of concurrent jobs. Each outlasts a round.
 const JOBS: usize = 10;
@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 enum Victim {
     Coordinator,
     Worker,
-    /// A control, which shows how much the rate varies by itself.
+    /// No node fails. This control experiment shows how much the rate varies by itself.
     Nobody,
 }
 

@@ -9,12 +9,12 @@ use test_support::{Cluster, Process, TIMEOUT, Terminal, executable, root, wait_u
 
 use crate::transcript::{self, Step};
 
-const SECTION: &str = "## The commissioned system";
+const SECTION: &str = "## The cluster";
 /// The host name in the README's transcript.
 const README_HOST: &str = "lab";
 /// The README says to run the block with `make run-node` in this many terminals.
 const NODES: usize = 3;
-/// Wide enough that no output is wrapped.
+/// The terminal's width, which is large enough that no output is wrapped.
 const COLUMNS: u16 = 250;
 
 /// Parses the `console` blocks in the README's section.
@@ -78,7 +78,8 @@ fn address(terminal: &Terminal) -> Option<String> {
     rows.iter().rev().find_map(|row| Some(row.strip_prefix("listening ")?.to_string()))
 }
 
-/// With no key in the test's home directory, the programs would use an installed cluster's key.
+/// Returns whether this machine has an installed cluster's key, and if so reports the test as
+/// skipped. The programs would use that key, because the test's home directory has no key.
 fn has_installed_key() -> bool {
     let is_installed = Path::new("/etc/dlc/cluster.key").exists();
     if is_installed {

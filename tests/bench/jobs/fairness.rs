@@ -1,7 +1,8 @@
-//! A LeNet job joins a running ResNet-50 job, on 10 nodes (guarantee P9).
+//! A LeNet job joins a running ResNet-50 job, on 10 nodes. Their query rates should be equal within
+//! 10 % (guarantee P9).
 //!
 //! Rates are compared over a sliding window in which each node finishes ten batches of the first
-//! job. A shorter one would mostly measure which tasks happen to be in flight.
+//! job. A shorter window would mostly measure which tasks happen to be in flight.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -20,9 +21,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Sample {
-    /// Since the submission of the second job.
+    /// Seconds since the submission of the second job.
     seconds: f64,
-    /// The queries that each job has finished since then.
+    /// The queries that each job has finished since the second job was submitted.
     counts: [u64; 2],
     /// Whether a task of the second job has been assigned.
     has_started: bool,

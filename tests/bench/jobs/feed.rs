@@ -19,7 +19,7 @@ use test_support::{Cluster, Process, TIMEOUT, sample_images, wait_until};
 
 const IMAGES: usize = 16_000;
 const SHORT_IMAGES: usize = 1_600;
-/// The rate of the GPUs together, relative to that of the node without them.
+/// The combined throughput of the simulated GPUs, relative to the node's throughput without them.
 const GPU_RATE: f64 = 0.7;
 const SLOW_NODE_FACTOR: f64 = 30.0;
 
@@ -27,7 +27,7 @@ const SLOW_NODE_FACTOR: f64 = 30.0;
 struct Rig {
     dir: PathBuf,
     cluster: Cluster,
-    /// Holds their data.
+    /// The directory with the nodes' data.
     _temporary: TempDir,
 }
 
@@ -75,8 +75,8 @@ impl Rig {
         median((0..env_number("ROUNDS", 3)).map(|_| seconds(self.run(dataset))).collect())
     }
 
-    /// Returns the slope between a short and a long job, which excludes the start, and the seconds of
-    /// the long one.
+    /// Returns the steady rate in images/s, and the seconds of a long job. The rate comes from the
+    /// difference between the long job and a short job, which excludes the startup time.
     fn steady_rate(&self) -> (f64, f64) {
         let long = self.seconds("all");
         ((IMAGES - SHORT_IMAGES) as f64 / (long - self.seconds("short")), long)
@@ -94,7 +94,8 @@ pub fn write_images(dir: &Path, images: &[Vec<u8>], count: usize) {
     }
 }
 
-/// Writes the model and the directory `first`, and returns some flowers.
+/// Writes the model and the directory `first`, and returns some flower photographs, or `None` if
+/// that dataset is missing.
 pub fn prepare_directory(dir: &Path) -> Option<Vec<Vec<u8>>> {
     let paths = Some(sample_images(1_000)).filter(|paths| !paths.is_empty())?;
     let flowers = Vec::from_iter(paths.iter().map(|path| fs::read(path).expect("readable")));

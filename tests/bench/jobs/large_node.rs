@@ -1,7 +1,7 @@
 //! How busy one node of 96 simulated cores keeps 8 simulated GPUs, from a bucket with latency.
 //!
-//! The rate is the one that Ray has published for such a machine. The images are tiny, so that two real
-//! cores can decode them. All simulated times are multiplied by `SLOWDOWN`, 4 by default.
+//! The rate is the one that Ray has published for such a machine. The images are tiny, so that two
+//! real cores can decode them. All simulated times are multiplied by `SLOWDOWN`, 4 by default.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,10 +19,11 @@ use crate::slow_bucket;
 
 const CORES: usize = 96;
 const GPUS: usize = 8;
-/// Images per second.
+/// The throughput of each simulated GPU, in images/s.
 const GPU_RATE: f64 = 900.0;
 const LATENCY: Duration = Duration::from_millis(30);
-/// The difference of a long and a short job excludes their start and end.
+/// The sizes of a short and a long job. The difference of their times excludes startup and
+/// completion.
 const IMAGES: [usize; 2] = [10_000, 50_000];
 
 fn start_node(dir: &Path, slowdown: f64) -> Cluster {

@@ -1,4 +1,5 @@
-//! The CPU time that the holder of a table's lease needs for each embedding of 768 values.
+//! The CPU time that the holder of a table's lease needs for each embedding of 768 values. The
+//! lease holder is the one node that may change the table's files.
 //!
 //! The coordinator, the lease holder and two workers are separate processes. `ROWS` sets the size
 //! of the job, in multiples of 10,000.
@@ -13,7 +14,8 @@ use test_support::measurements::{env_number, record};
 use test_support::{Cluster, dlc_command};
 
 const SHARD_ROWS: usize = 10_000;
-/// The thread `writer` ends with its job, so its time is read this often.
+/// How often the CPU time of the `writer` thread is read. The thread ends with its job, so its time
+/// cannot be read afterwards.
 const SAMPLING_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the CPU time of the thread with this directory in `/proc`.

@@ -8,7 +8,7 @@ use test_support::onnx::columns;
 
 /// The number of distinct images. Every directory of a job links to all of them.
 pub const IMAGES: usize = 1_000;
-/// Their width and height in pixels.
+/// The width and height of each image, in pixels.
 const SIDE: u32 = 16;
 
 /// Writes images with a single bright value, whose position and level make them distinct.

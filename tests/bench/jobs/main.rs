@@ -4,7 +4,7 @@
 //!
 //! - `accuracy`: LeNet and ResNet-50 on their test sets;
 //! - `feed`: how busy simulated GPUs are kept;
-//! - `large-node`: the same for 96 cores, 8 GPUs and a bucket;
+//! - `large-node`: how busy a node of 96 cores keeps 8 GPUs from a bucket;
 //! - `also`: three models in one job, compared with three jobs;
 //! - `fairness`: the rates of two concurrent jobs;
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;

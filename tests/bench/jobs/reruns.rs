@@ -1,7 +1,8 @@
 //! Jobs that write parts, and the same command again: over a million inputs with a few new ones,
 //! and over many rows of shards.
 //!
-//! `INPUTS` sets the size of the first job, in multiples of 1,000, and `ROWS` that of the second.
+//! `INPUTS` sets the size of the first job, in multiples of 1,000, and `ROWS` the size of the
+//! second.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -80,7 +81,8 @@ pub fn measure_many_rows(dir: &Path) {
     for number in 0..rows / SHARD_ROWS {
         symlink("shard", share.join(format!("{number}.tar"))).expect("create the link");
     }
-    // One node is the coordinator, the worker and the writer, so no process of a cluster needs more.
+    // One node is the coordinator, the worker and the writer, so no process of a cluster needs
+    // more.
     let mut cluster = Cluster::without_models(&dir.join("many-rows"));
     fs::write(cluster.dir.join("tiny.onnx"), test_support::onnx::columns(3, 4)).expect("write it");
     let path = share.to_string_lossy();

@@ -19,7 +19,7 @@ struct Workload {
     name: &'static str,
     model: &'static str,
     extension: &'static str,
-    /// They are repeated.
+    /// The distinct image files, which are repeated to fill each shard.
     images: Vec<Vec<u8>>,
     shard_images: usize,
 }

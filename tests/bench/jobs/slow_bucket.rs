@@ -1,6 +1,8 @@
-//! A read-only S3 server with a fixed latency. MinIO would need all real cores for this many requests.
+//! A read-only S3 server with a fixed latency. MinIO would need all real cores for this many
+//! requests.
 //!
-//! The bucket has the objects `COUNT/NUMBER.png` for every `COUNT`, which all have the same content.
+//! The bucket has the objects `COUNT/NUMBER.png` for every `COUNT`, which all have the same
+//! content.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 const KEYS_PER_LISTING: usize = 1_000;
 
-/// Serves until this process ends.
+/// Starts the S3 server, which runs until this process ends, and returns its address.
 pub fn start(object: Vec<u8>, latency: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
     socket2::SockRef::from(&listener).listen(4_096).expect("lengthen the queue");

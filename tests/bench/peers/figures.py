@@ -23,6 +23,13 @@ UNITS = {
 }
 
 
+def data_file():
+    """Returns None for a trial, whose figures stay out of the report."""
+    if os.environ.get("FIGURES"):
+        return Path(os.environ["FIGURES"])
+    return None if os.environ.get("ROUNDS") or os.environ.get("SIZE") else FILE
+
+
 def machine():
     cpu = Path("/proc/cpuinfo").read_text()
     name = re.search(r"model name\s*: (.*)", cpu)[1]

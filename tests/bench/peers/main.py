@@ -9,7 +9,6 @@ import operator
 import os
 import statistics
 import sys
-from pathlib import Path
 
 import buckets
 import engines
@@ -19,33 +18,12 @@ import one_machine
 import scenarios
 import urls
 import workloads
+from rounds import median, noise, take_turns
 
 WORKLOAD_ROUNDS = int(os.environ.get("ROUNDS") or 5)
 URL_ROUNDS = int(os.environ.get("ROUNDS") or 3)
 SCENARIO_ROUNDS = int(os.environ.get("ROUNDS") or 1)
 SIZE = float(os.environ.get("SIZE") or 1)
-
-
-def median(values):
-    """Returns None if the job failed in any round."""
-    return None if None in values else statistics.median(values)
-
-
-def noise(values):
-    """Returns half of their range, in percent of their median."""
-    return 50 * (max(values) - min(values)) / statistics.median(values)
-
-
-def take_turns(prefix, systems, rounds, measure):
-    """Returns the samples of each metric by its id. Each round begins with another system."""
-    samples = {}
-    for number in range(rounds):
-        print(f"{prefix}: round {number + 1} of {rounds}")
-        first = number % len(systems)
-        for system in systems[first:] + systems[:first]:
-            for metric, value in measure(system).items():
-                samples.setdefault(f"{prefix}.{system}.{metric}", []).append(value)
-    return samples
 
 
 def compare_workload(name, workload=None):
@@ -107,13 +85,6 @@ def compare_scenario(name):
     return take_turns(f"peers.cluster.{name}", list(scenarios.CLUSTERS), SCENARIO_ROUNDS, measure)
 
 
-def data_file():
-    """Returns None for a trial, whose figures stay out of the report."""
-    if os.environ.get("FIGURES"):
-        return Path(os.environ["FIGURES"])
-    return None if os.environ.get("ROUNDS") or os.environ.get("SIZE") else figures.FILE
-
-
 def main():
     parts = {
         **dict.fromkeys(workloads.IMAGE_COUNTS, compare_workload),
@@ -129,7 +100,7 @@ def main():
     if not set(selected) <= set(parts):
         sys.exit(f"error: PARTS selects from: {' '.join(parts)}")
     hosts.create_bridge()
-    path = data_file()
+    path = figures.data_file()
     for name in selected:
         samples = parts[name](name)
         if path:

@@ -1,20 +1,17 @@
 """One machine on which nothing runs yet: from the command to the Parquet file."""
 
-import contextlib
 import os
 import shutil
 import sys
 import tempfile
-import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
-
 import buckets
 import tables
 from hosts import Host, executable, python
+from memory import MemorySampler
 from workloads import is_free
 
 PEERS = ["ray", "daft", "script"]
@@ -30,8 +27,6 @@ PERCENT_RIGHT_MIN = 95
 SAMPLE_SECONDS = 0.25
 # Loading a model causes a short peak. Sampling this often takes CPU time from the measured system.
 UNTIMED_SAMPLE_SECONDS = 0.01
-# The growth of the resident set after which the proportional one is measured again.
-MEMORY_STEP = 1.05
 
 
 @dataclass
@@ -65,44 +60,12 @@ def command(system, workload, images, output):
     return [*workload.bucket, "env", *variables, *program, *settings[peer]]
 
 
-def total(processes, measure):
-    size = 0
-    for process in processes:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            size += measure(process)
-    return size
-
-
-class MemorySampler(threading.Thread):
-    """Finds the peak of the proportional set size (PSS) of a host's processes.
-
-    PSS counts shared pages once, but reading it walks the page tables, which would slow down a
-    system with many processes. It is therefore read only when the cheaper RSS has grown.
-    """
-
-    def __init__(self, host, sample_seconds):
-        super().__init__(daemon=True)
-        self.host = host
-        self.sample_seconds = sample_seconds
-        self.stopped = threading.Event()
-        self.peak = 0
-
-    def run(self):
-        threshold = 0
-        while not self.stopped.wait(self.sample_seconds):
-            processes = self.host.processes()
-            resident = total(processes, lambda it: it.memory_info().rss)
-            if resident > threshold:
-                threshold = resident * MEMORY_STEP
-                self.peak = max(self.peak, total(processes, lambda it: it.memory_full_info().pss))
-
-
 def run(system, workload, images, sample_seconds=SAMPLE_SECONDS):
     """Classifies the images on a new host. Raises an error unless the table is right."""
     with Host() as host:
         output = host.home / "output"
         output.mkdir()
-        sampler = MemorySampler(host, sample_seconds)
+        sampler = MemorySampler(host.processes, sample_seconds)
         sampler.start()
         started = time.time()
         host.run(command(system, workload, images, output))

@@ -4,6 +4,7 @@
   spaces around a minus sign, because ids contain hyphens. A quotient has no unit.
 - `{{VALUE | <= LIMIT}}` yields two table cells: the value, and the target with "met" or "missed".
   LIMIT is an expression too, and `>=` is the other comparison.
+- `{{VALUE ± NOISE | <= LIMIT}}` says "inconclusive" if LIMIT is within NOISE percent of VALUE.
 - `{{ID or TEXT}}` yields TEXT if the figure is absent although its siblings were measured.
 - `{{source}}` names the commits and machines of the figures since the previous `{{source}}`.
 
@@ -19,6 +20,8 @@
 '2.47 | ≤ 2: **missed**'
 >>> render("{{put.ours | >= 2 * put.plain}}")
 '1.23 s | ≥ 1 s: met'
+>>> render("{{put.ours ± 30 | <= 1}}, {{put.ours ± 10 | <= 1}}")
+'1.23 s | ≤ 1 s: inconclusive, 1.23 s | ≤ 1 s: **missed**'
 >>> render("{{get.ours / put.plain | <= 2}}")
 'not measured | ≤ 2'
 >>> render("{{put.peer or failed}}, {{get.peer or failed}}")
@@ -65,6 +68,7 @@ class Renderer:
         self.ids = set()
         self.met = []
         self.missed = []
+        self.inconclusive = []
         self.since_source = []
 
     def render(self, template):
@@ -82,6 +86,7 @@ class Renderer:
         return self.show(expression) or (fallback if fallback and has_siblings else ABSENT)
 
     def compare(self, expression, target):
+        expression, _, noise = expression.partition(" ± ")
         comparison, limit_expression = target.split(" ", 1)
         sign, is_met = COMPARISONS[comparison]
         value = self.evaluate(expression)
@@ -92,6 +97,9 @@ class Renderer:
         target = f"{sign} {float(f'{limit:.3g}'):,g} {self.unit(expression)}".strip()
         if value is None:
             return f"{shown} | {target}"
+        if noise and abs(value - limit) <= value * self.evaluate(noise) / 100:
+            self.inconclusive.append(expression)
+            return f"{shown} | {target}: inconclusive"
         if is_met(value, limit):
             self.met.append(expression)
             return f"{shown} | {target}: met"

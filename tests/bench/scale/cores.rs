@@ -14,9 +14,9 @@ pub const CORES: usize = 8;
 pub const INFERENCE_SECONDS: f64 = 0.170;
 /// Core-seconds to decode one byte of a JPEG file: 55 ms for 4 MB.
 pub const DECODING_SECONDS_PER_BYTE: f64 = 0.055 / 4e6;
-/// The bandwidth of the share, for all machines together.
+/// The bandwidth of the simulated network file share, for all machines together.
 pub const SHARE_GIGABITS: f64 = 10.0;
-/// Every directory with this name is on the share.
+/// The name that marks a directory as being on the simulated network file share.
 pub const SHARE: &str = "simulated-share";
 
 /// The file in which readers queue for the share.
@@ -55,7 +55,7 @@ impl Work {
 
 /// The cores of the machines 1 to `machines`.
 pub struct Cores {
-    /// Holds the library, and one file for each machine.
+    /// The directory with the compiled `cores.c`, and one file for each machine.
     dir: TempDir,
     machines: usize,
     pub slowdown: f64,
@@ -65,7 +65,8 @@ impl Cores {
     /// Creates cores on which all work takes `slowdown` times as long as stated.
     pub fn new(machines: usize, slowdown: f64) -> Cores {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        // A runner could not find libjpeg, so its copy does not depend on it.
+        // A model's runner process could not find libjpeg, so the copy of the library that replaces
+        // ONNX Runtime does not link to libjpeg.
         for (name, dependency) in
             [(LIBRARY, Some(real_library("LIBJPEG", JPEG))), (ONNX_RUNTIME, None)]
         {

@@ -13,10 +13,11 @@ use test_support::measurements::{env_number, record};
 use test_support::simulated_gpu::SimulatedGpus;
 use test_support::{Cluster, Process, dlc_command};
 
-/// The name sorts before the names of the workers.
+/// The coordinator's name, which sorts before the names of the workers.
 const COORDINATOR: &str = "n1";
 const WORKERS: usize = 20;
-/// This is about one range of a shard of photographs, so the job has as many splits as a real job.
+/// The number of images per shard. A real job reads about this many photographs from a shard at a
+/// time, so the log records as many splits (ranges of inputs) as for a real job.
 const SHARD_ROWS: usize = 600;
 /// The GPUs together have this share of the rate that the real cores reach with GPUs that cost
 /// nothing. At a higher rate, the benchmark would measure how 40 processes queue for those cores.
@@ -30,12 +31,13 @@ struct GpuCluster {
     workers: usize,
 }
 
-/// What one job has taken.
+/// The measurements of one job.
 struct Run {
     /// Rows per second, from the command to the complete table.
     rate: f64,
-    /// Rows per second, from the submission to the last row. After that, all workers encode their last
-    /// parts at once. That takes a real machine a second, but here they queue for the same cores.
+    /// Rows per second, from the submission to the last row. After that, all workers encode their
+    /// last parts at once. That takes a real machine a second, but here they queue for the same
+    /// cores.
     job_rate: f64,
     /// The CPU time of the coordinator's process, in microseconds per row.
     coordinator_micros: f64,

@@ -1,4 +1,4 @@
-//! The measurements.
+//! The parts `in-place`, `busy` and `traffic` of the scaling benchmark.
 
 use dlc_protocol::Counter;
 use test_support::measurements::record;
@@ -9,7 +9,7 @@ use crate::stand_ins::Photographs;
 
 /// The most machines that any part uses.
 pub const MACHINES_MAX: usize = 20;
-/// Four images per core.
+/// The batch size, which gives each core four images.
 const BATCH: &str = "32";
 const EMBEDDINGS: [&str; 2] = ["--task", "embedding"];
 const CAMERA_BYTES: u64 = 4_000_000;

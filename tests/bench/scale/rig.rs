@@ -33,7 +33,8 @@ pub struct Rig {
     cluster: Cluster,
     cores: Cores,
     machines: usize,
-    /// In memory: real machines have a disk each, but these would contend for one.
+    /// The directory with all files of the cluster. It is in memory, because the simulated machines
+    /// would otherwise contend for one disk.
     dir: TempDir,
 }
 

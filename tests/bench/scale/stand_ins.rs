@@ -61,7 +61,7 @@ impl Photographs {
     /// The smallest size that every file fits in.
     pub const BYTES_MIN: u64 = 10_000;
 
-    /// Writes small images, each padded to `bytes` with a hole.
+    /// Writes small images, each padded to `bytes` as a sparse file.
     pub fn write(dir: PathBuf, count: usize, bytes: u64) -> Photographs {
         std::fs::create_dir(&dir).expect("create the directory");
         (0..count).into_par_iter().for_each(|index| {

@@ -9,8 +9,9 @@ use test_support::TIMEOUT;
 use crate::cores::{Cores, Work};
 
 const SAMPLE_PERIOD: Duration = Duration::from_millis(25);
-/// The steady state begins when this share of the inference is done, and ends when this share of
-/// the decoding is. Decoding runs ahead, so the pipeline fills before and drains afterwards.
+/// The fraction of the inference work after which the steady state begins. The steady state ends at
+/// [`STEADY_UNTIL_DECODING`] of the decoding work, because decoding runs ahead and the pipeline
+/// then drains.
 const STEADY_FROM_INFERENCE: f64 = 0.2;
 const STEADY_UNTIL_DECODING: f64 = 0.95;
 
@@ -20,7 +21,8 @@ struct Sample {
     work: Work,
 }
 
-/// The course of one command. All times and rates are in simulated time.
+/// The work of the simulated cores, sampled during one command. All times and rates are in
+/// simulated time.
 pub struct Timeline {
     samples: Vec<Sample>,
     /// The work that the command needs if nothing is done twice.

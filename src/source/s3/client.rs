@@ -18,7 +18,9 @@ use super::config::{Config, ConfigError, Provider};
 use super::error::S3Error;
 use super::pagination::ListFrom;
 use super::renewal::SessionCache;
-use super::responses::{Action, ObjectPage, Refusal, error_code, is_identifier, parse_page};
+use super::responses::{
+    Action, ObjectPage, Refusal, confirms_copy, error_code, is_identifier, parse_page,
+};
 use crate::http::{self, TIMEOUT};
 use crate::progress::record_progress;
 
@@ -36,6 +38,9 @@ const ERROR_BYTES_MAX: u64 = 64 << 10;
 /// The characters of a key that a header cannot carry as they are.
 const ESCAPED_IN_KEY: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
+
+/// The header that turns a PUT request into a copy.
+const COPY_SOURCE: &str = "x-amz-copy-source";
 
 /// Looks up an environment variable.
 type Environment = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
@@ -185,7 +190,7 @@ impl Client {
     /// Copies an object inside the store.
     pub(crate) fn copy(&self, bucket: &str, from: &str, to: &str) -> Result<(), S3Error> {
         let source = format!("/{bucket}/{}", utf8_percent_encode(from, ESCAPED_IN_KEY));
-        self.put(bucket, to, ("x-amz-copy-source", &source), &[])
+        self.put(bucket, to, (COPY_SOURCE, &source), &[])
     }
 
     /// Sends a PUT request with one additional signed header, `name: value`.
@@ -203,11 +208,16 @@ impl Client {
             let request = request.config().proxy(target.proxy.clone()).build().header(name, value);
             let mut body = target.check_status(Action::Write, request.send(content))?.into_body();
             let text = body.with_config().limit(ERROR_BYTES_MAX).read_to_string();
-            // S3 may answer a copy with status 200, and then report an error in the body.
-            match error_code(&text.map_err(|error| target.unreachable(error))?) {
-                Some(code) => Err(target.refusal(Action::Write, 500, code, None)),
-                None => Ok(()),
+            let text = text.map_err(|error| target.unreachable(error))?;
+            // S3 sends status 200 before it copies. The body then has an error or a confirmation.
+            // If the response was cut off, it has neither, and the copy may not exist.
+            if let Some(code) = error_code(&text) {
+                return Err(target.refusal(Action::Write, 500, code, None));
             }
+            if name == COPY_SOURCE && !confirms_copy(&text) {
+                return Err(target.refusal(Action::Write, 500, "UnconfirmedCopy".into(), None));
+            }
+            Ok(())
         })
     }
 

@@ -97,6 +97,14 @@ pub(crate) fn error_code(body: &str) -> Option<String> {
     find_text(document.root(), "Code").filter(|code| is_identifier(code)).map(String::from)
 }
 
+/// Returns whether `body` is the complete response to a successful `CopyObject` request.
+pub(crate) fn confirms_copy(body: &str) -> bool {
+    // S3 sends whitespace during a long copy, to keep the connection alive.
+    let Some(document) = parse_xml(body.trim_start()) else { return false };
+    // Some compatible stores call the element `CopyObjectResponse`.
+    document.root_element().tag_name().name().starts_with("CopyObjectRes")
+}
+
 /// Returns whether `text` looks like an error code or a region, and so is safe to show in a
 /// message.
 pub(crate) fn is_identifier(text: &str) -> bool {

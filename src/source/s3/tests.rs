@@ -229,3 +229,16 @@ fn the_advice_on_a_download_fits_its_cause() {
         assert_says(error, expected);
     }
 }
+
+#[test]
+fn a_copy_is_repeated_until_the_store_confirms_it() {
+    let confirmed = " \n<?xml version='1.0'?><CopyObjectResult><ETag>e</ETag></CopyObjectResult>";
+    let failed = " <?xml version='1.0'?><Error><Code>InternalError</Code></Error>";
+    for unconfirmed in ["", "  ", "<CopyObjectResult><ETag>", failed] {
+        let bodies = Mutex::new(vec![confirmed, unconfirmed]);
+        let store = serve(move |_| (200, bodies.lock().pop().unwrap().into()));
+        let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "hidden")];
+        client(&store, &keys).copy("b", "from", "to").unwrap();
+        assert_eq!(store.requests.lock().len(), 2, "{unconfirmed:?}");
+    }
+}

@@ -7,7 +7,7 @@
 use ::exif::{Context, DateTime, Exif, In, Reader, Tag, Value};
 use jiff::civil;
 
-use crate::orientation::read_integer;
+use crate::orientation::{read_integer, tiff_integer};
 
 /// Maximum total number of entries in the directories of an EXIF block. A camera writes about a
 /// hundred.
@@ -48,11 +48,19 @@ pub struct Capture {
 impl Capture {
     /// Parses an untrusted EXIF `block`. A value that is missing, damaged or impossible is `None`.
     pub fn parse(block: &[u8]) -> Capture {
-        if !is_within_limits(block) {
+        let mut block = block.to_vec();
+        // An editor may leave a pointer that leads to arbitrary bytes, which then exceed the limits.
+        // The time needs neither of these two directories, and the position needs only the second.
+        for pointer in [Tag::InteropIFDPointer, Tag::GPSInfoIFDPointer] {
+            if !is_within_limits(&block) {
+                erase_entries(&mut block, pointer);
+            }
+        }
+        if !is_within_limits(&block) {
             return Capture::default();
         }
         // The other entries remain usable if one entry is damaged.
-        let parsed = Reader::new().continue_on_error(true).read_raw(block.to_vec());
+        let parsed = Reader::new().continue_on_error(true).read_raw(block);
         let Ok(exif) = parsed.or_else(|error| error.distill_partial_result(drop)) else {
             return Capture::default();
         };
@@ -141,6 +149,22 @@ fn is_within_limits(block: &[u8]) -> bool {
     true
 }
 
+/// Overwrites the entries of `tag` with zeros, in the top directories and in the EXIF directory.
+fn erase_entries(block: &mut [u8], tag: Tag) {
+    let mut directories = top_directories(block);
+    if let Some(offset) = tiff_integer(block, Tag::ExifIFDPointer.number().into()) {
+        directories.push(offset as usize);
+    }
+    for directory in directories {
+        for index in 0..entries(block, directory).len() {
+            let start = directory + 2 + index * ENTRY_BYTES;
+            if has_number(&[tag], read_integer(block, &block[start..start + 2])) {
+                block[start..start + ENTRY_BYTES].fill(0);
+            }
+        }
+    }
+}
+
 fn has_number(tags: &[Tag], number: u32) -> bool {
     tags.iter().any(|tag| u32::from(tag.number()) == number)
 }
@@ -186,6 +210,18 @@ mod tests {
         let other = tiff_directory(&[(0x9999, 4, 1, 0); 100]);
         let block = [TIFF_HEADER, &tiff_directory(&entries), b"1970:01:01 00:01:02\0", &other];
         Capture::parse(&block.concat()).taken_at
+    }
+
+    #[test]
+    fn a_broken_pointer_does_not_hide_the_time() {
+        for pointer in [Tag::GPSInfoIFDPointer, Tag::InteropIFDPointer] {
+            // The pointer leads back to its own directory, or it has two values.
+            for count in [1, 2] {
+                let entries = [(0x9003, 2, 20, 38), (pointer.number(), 4, count, 8)];
+                let block = [TIFF_HEADER, &tiff_directory(&entries), b"1970:01:01 00:01:02\0"];
+                assert_eq!(Capture::parse(&block.concat()).taken_at, Some(62));
+            }
+        }
     }
 
     #[test]

@@ -59,32 +59,41 @@ fn xmp_from_png_text(info: &Info) -> Option<String> {
 /// Returns the EXIF block that older software stores as hexadecimal digits in a PNG text chunk. The
 /// result is empty if there is no such chunk.
 pub(crate) fn exif_from_png_text(info: &Info) -> Result<Vec<u8>, ImageError> {
-    let is_exif = |keyword: &str| {
-        ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
-    };
-    let mut plain = info.uncompressed_latin1_text.iter();
-    let plain = plain.find(|text| is_exif(&text.keyword));
-    let mut compressed = info.compressed_latin1_text.iter();
-    let compressed = compressed.find(|text| is_exif(&text.keyword)).cloned();
-    let text = match (plain, compressed) {
-        (Some(text), _) => text.text.clone(),
-        (None, Some(mut text)) => match text.decompress_text_with_limit(TEXT_BYTES_MAX) {
-            // After an error, `get_text` would decompress it again without a limit.
-            Ok(()) => text.get_text().unwrap_or_default(),
-            // Only the message distinguishes an exceeded limit from damaged metadata, which is
-            // ignored.
-            Err(error) if error.to_string().contains("decompression space") => {
-                return Err(ImageError::MemoryLimit);
-            }
-            Err(_) => String::new(),
-        },
-        (None, None) => return Ok(Vec::new()),
+    let text = match find_exif_text(info) {
+        Ok(text) => text,
+        // Only the message distinguishes an exceeded limit from damaged metadata, which is ignored.
+        Err(error) if error.to_string().contains("decompression space") => {
+            return Err(ImageError::MemoryLimit);
+        }
+        Err(_) => return Ok(Vec::new()),
     };
     // A name line and a length line precede the hex digits.
     let digits = text.trim_start().splitn(3, '\n').nth(2).unwrap_or_default();
     let digits: Vec<u8> =
         digits.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
     Ok(digits.as_chunks::<2>().0.iter().map(|[high, low]| high << 4 | low).collect())
+}
+
+/// Returns the text of the first tEXt, zTXt or iTXt chunk that has an EXIF block, or an empty text.
+fn find_exif_text(info: &Info) -> Result<String, png::DecodingError> {
+    let is_exif =
+        |keyword: &str| matches!(keyword, "Raw profile type exif" | "Raw profile type APP1");
+    if let Some(chunk) = info.uncompressed_latin1_text.iter().find(|chunk| is_exif(&chunk.keyword))
+    {
+        return Ok(chunk.text.clone());
+    }
+    // `get_text` alone would decompress a chunk without a limit.
+    if let Some(chunk) = info.compressed_latin1_text.iter().find(|chunk| is_exif(&chunk.keyword)) {
+        let mut chunk = chunk.clone();
+        chunk.decompress_text_with_limit(TEXT_BYTES_MAX)?;
+        return chunk.get_text();
+    }
+    if let Some(chunk) = info.utf8_text.iter().find(|chunk| is_exif(&chunk.keyword)) {
+        let mut chunk = chunk.clone();
+        chunk.decompress_text_with_limit(TEXT_BYTES_MAX)?;
+        return chunk.get_text();
+    }
+    Ok(String::new())
 }
 
 /// Returns the value of an integer tag in `bytes`, which are a TIFF file or an EXIF block.

@@ -589,7 +589,9 @@ fn orientation_is_found_in_every_metadata_location() {
     let text = format!("\nexif\n {}\n{}\n", block.len(), digits(&block));
     let plain = [b"Raw profile type exif\0", text.as_bytes()].concat();
     let compressed = [b"Raw profile type APP1\0\0", &forge::deflate(text.as_bytes())[..]].concat();
-    for (kind, body) in [(b"eXIf", long), (b"tEXt", plain), (b"zTXt", compressed)] {
+    let utf8 = [b"Raw profile type exif\0\0\0\0\0", text.as_bytes()].concat();
+    for (kind, body) in [(b"eXIf", long), (b"tEXt", plain), (b"zTXt", compressed), (b"iTXt", utf8)]
+    {
         let mut file = png(stored.clone());
         let end = file.len() - 12;
         file.splice(end..end, forge::chunk(kind, &body));

@@ -75,9 +75,13 @@ def outline_of(box, row):
     from pycocotools.mask import decode
 
     pixels = np.ascontiguousarray(decode(mask_of(box, row)))
-    contours, _ = cv2.findContours(pixels, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)
-    polygons = [cv2.approxPolyDP(contour, epsilon=1, closed=True) for contour in contours]
-    parts = [polygon[:, 0] for polygon in polygons if len(polygon) >= 3]
+    # The contours include those of the holes.
+    contours, _ = cv2.findContours(pixels, cv2.RETR_LIST, cv2.CHAIN_APPROX_SIMPLE)
+    parts = []
+    for contour in contours:
+        polygon = cv2.approxPolyDP(contour, epsilon=1, closed=True)
+        # Simplifying would reduce a thin region to a line.
+        parts.append(polygon[:, 0] if len(polygon) >= 3 else contour[:, 0])
     outline = []
     for part in parts:
         # Close this region, and return to the first region, so the joining line encloses no area.

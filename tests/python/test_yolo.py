@@ -4,10 +4,12 @@ import base64
 import io
 import json
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
 
+import cv2
 import numpy as np
 import psutil
 import pyarrow as pa
@@ -74,6 +76,20 @@ def test_the_field_reaches_crops_extra_columns_the_report_and_coco(seed):
         assert annotation["score"] == box["confidence"]
         if field == "mask":
             assert rle.encode(coco.annToMask(annotation))["counts"].decode() == box["mask"]
+
+
+def test_the_polygon_of_a_mask_keeps_its_holes_and_thin_regions():
+    pixels = np.zeros((100, 100), np.uint8, order="F")
+    pixels[10:60, 10:60] = 1
+    pixels[20:50, 20:50] = 0
+    pixels[80:82, 5:95] = 1
+    outline_of = runpy.run_path(ROOT / "bin/examples/training_labels.py")["outline_of"]
+    box = {"mask": rle.encode(pixels)["counts"].decode()}
+    outline = outline_of(box, {"width": 100, "height": 100})
+    # Ultralytics draws its training masks in this way.
+    drawn = cv2.fillPoly(np.zeros((100, 100), np.uint8), [outline], 1)
+    assert drawn[80:82, 5:95].all()
+    assert (drawn != pixels).sum() < 0.1 * pixels.sum()
 
 
 def test_tiles_and_another_field_in_the_same_table_are_refused():

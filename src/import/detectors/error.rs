@@ -22,7 +22,9 @@ pub enum DetectorError {
     #[error(
         "They are a detector's, but the labels and a test image do not clearly show what the last \
          class in {logits:?} means. The layout is \"detr\" if that class is \"no object\" in a softmax, \
-         \"rt-detr\" if it is an ordinary class, and \"rf-detr\" if it is unused. To choose, {how}",
+         \"rt-detr\" if it is an ordinary class, and \"rf-detr\" if it is unused. If your classes \
+         are numbered from 1, it is an ordinary class, and the labels need a placeholder for class \
+         0. To choose, {how}",
         how = how_to_declare(&[("layout", likeliest)])
     )]
     LastClass {

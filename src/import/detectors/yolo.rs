@@ -159,6 +159,10 @@ fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -
         let is_clear = rows == END_TO_END_BOXES || !may_be_yolov5 && !may_be_yolov8;
         return is_clear.then_some(Layout::EndToEnd);
     }
+    // These are probably final boxes with an angle or keypoints, whose metadata has been lost.
+    if rows == END_TO_END_BOXES && rows > columns && columns > 0 && !has_yolov5_anchors {
+        return None;
+    }
     match (may_be_yolov8, may_be_yolov5) {
         (true, false) => Some(Layout::Yolov8),
         (false, true) => Some(Layout::Yolov5),

@@ -165,6 +165,9 @@ fn a_detector_has_the_only_layout_that_fits() {
     yolo(300, 6).labels(80).gives("--task detection");
     yolo(300, 6).labels(80).task(OutputKind::Detection).gives("=EndToEnd");
     yolo(100, 6).labels(1).task(OutputKind::Detection).gives("not clearly");
+    // Final rotated boxes and poses, without their metadata.
+    yolo(300, 7).labels(2).task(OutputKind::Detection).gives("not clearly");
+    yolo(300, 57).task(OutputKind::Detection).gives("not clearly");
     // YOLOX, the RT-DETR of Ultralytics, and a pose model.
     yolo(8400, 85).labels(80).task(OutputKind::Detection).gives("not clearly");
     yolo(300, 84).labels(80).metadata("task", "detect").gives("not clearly");

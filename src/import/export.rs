@@ -113,9 +113,17 @@ pub(crate) fn of_repository(
     let export = export?;
     export.entry.ensure(|out| {
         let source = checkpoint::download(pinned)?;
-        // Keep the checkpoint only if it has a text encoder, which zero-shot labels will need.
-        if export.create(&Checkpoint::open_downloaded(source.path())?, out)?.is_none() {
-            source.remove();
+        let checkpoint = Checkpoint::open_downloaded(source.path());
+        match checkpoint.and_then(|checkpoint| export.create(&checkpoint, out)) {
+            // Keep the checkpoint only if it has a text encoder, which zero-shot labels will need.
+            Ok(Some(_)) => {}
+            Ok(None) => source.remove(),
+            // A damaged download would otherwise stay in the cache, and break every later run.
+            Err(ExportError::InvalidFile { name, reason }) => {
+                source.remove();
+                return Err(ExportError::InvalidDownload { name, reason });
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     })?;

@@ -64,6 +64,8 @@ fn split_scheme(entry: &str) -> (&str, &str) {
         return entry.split_at("//".len());
     }
     match entry.split_once("://") {
+        // After a colon, the `://` may be within a password.
+        Some((scheme, _)) if scheme.contains(':') => ("", entry),
         // After one of these characters, the URL is only a parameter of the entry.
         Some((scheme, _)) if !scheme.contains(PARAMETER_MARKS) && !scheme.contains(['@', '&']) => {
             entry.split_at(scheme.len() + "://".len())
@@ -145,6 +147,8 @@ mod tests {
             "host/a.jpg&sig=SECRET",
             "host/a?sig=SECRET&next=http://other/",
             "me:SECRET@host",
+            "me:SECRET://SECRET@host/a.jpg",
+            "zip::https://SECRET@host/a.jpg?sig=SECRET",
             "me:SECRET@host/a@2x.jpg",
             "http:/me:SECRET@host/a.jpg",
             "http:/SECRET@host/a.jpg",

@@ -81,3 +81,10 @@ def test_no_interruption_loses_the_earlier_model(fault, can_exchange, monkeypatc
         shutil.rmtree("saved")
     assert outcomes == {"old", "new"}
     assert os.listdir("saved") == ["dlc-export"] and content_of("dlc-export") == {"new"}
+
+
+def test_a_foreign_directory_with_the_name_of_the_backup_is_not_deleted():
+    model_of("old").save("saved")
+    Path("saved/dlc-export.replaced").mkdir()
+    with pytest.raises(dlc.InvalidInputError, match="replaced is not a saved model"):
+        model_of("new").save("saved")

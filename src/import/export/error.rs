@@ -62,6 +62,17 @@ pub enum ExportError {
         /// What is wrong with the file.
         reason: String,
     },
+    /// A file of a checkpoint from the hub is unusable, so the download was discarded.
+    #[error(
+        "{name} is invalid ({reason}): run the command again to download it anew. If that fails too, \
+         check the repository, and any copy of it in the Hugging Face cache"
+    )]
+    InvalidDownload {
+        /// The file's name.
+        name: String,
+        /// What is wrong with the file.
+        reason: String,
+    },
     /// The files for the verification are too large to hold in memory.
     #[error(
         "the inputs and outputs for its test images exceed {} MiB: give the model a smaller input, \

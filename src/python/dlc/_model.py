@@ -15,7 +15,7 @@ from typing import Any, Callable, Iterator, Mapping, Sequence, TypedDict, get_ar
 from . import _programs
 from ._errors import InvalidInputError, UnsupportedModelError
 from ._options import Task
-from ._replacement import replace_directory
+from ._replacement import backup_path, replace_directory
 
 # The subdirectory by which the command line recognizes such a model: see src/import/file_names.rs.
 _EXPORT = "dlc-export"
@@ -149,8 +149,9 @@ class Model:
         After an interruption, either the earlier model or the new model remains.
         """
         target = Path(directory).expanduser() / _EXPORT
-        if target.exists() and not (target / "description.json").exists():
-            raise InvalidInputError(f"{target} is not a saved model: choose another directory")
+        for path in [target, backup_path(target)]:
+            if path.exists() and not (path / "description.json").exists():
+                raise InvalidInputError(f"{path} is not a saved model: choose another directory")
         target.parent.mkdir(parents=True, exist_ok=True)
         replace_directory(self._directory / _EXPORT, target)
 

@@ -15,6 +15,11 @@ _RENAME_EXCHANGE = 2
 _EXCHANGE_UNAVAILABLE = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
 
 
+def backup_path(target: Path) -> Path:
+    """Returns where `replace_directory` puts the old content of `target` before deleting it."""
+    return target.with_name(f"{target.name}.replaced")
+
+
 def replace_directory(source: Path, target: Path) -> None:
     """Makes `target` a copy of `source`.
 
@@ -22,7 +27,7 @@ def replace_directory(source: Path, target: Path) -> None:
     two directories atomically needs two renames. If the process is killed between them, the old
     content is in `TARGET.replaced`, and the next call moves it back first.
     """
-    earlier = target.with_name(f"{target.name}.replaced")
+    earlier = backup_path(target)
     _restore(earlier, target)
     with tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as directory:
         scratch = Path(directory)

@@ -446,6 +446,17 @@ fn a_download_must_have_the_digest_that_the_hub_announces() {
 }
 
 #[test]
+fn a_damaged_download_without_a_digest_does_not_stay_in_the_cache() {
+    let fixture = Fixture::new("logits");
+    let hub = serve_hub(fixture.path("hub"));
+    let processor = "hub/some/bars/preprocessor_config.json";
+    fixture.write(processor, "{");
+    expect_refusal(&mut fixture.infer("some/bars", &hub), "download it anew");
+    fixture.write(processor, "{}");
+    expect_bars(&mut fixture.infer("some/bars", &hub));
+}
+
+#[test]
 fn a_model_directory_neither_reads_nor_writes_other_files() {
     let fixture = Fixture::new("logits");
     let snapshot = "./repository/snapshots/0";

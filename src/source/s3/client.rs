@@ -2,6 +2,7 @@
 //!
 //! `record_progress` shows that the thread is not stuck in I/O, so that its caller keeps waiting.
 
+use std::cell::Cell;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -21,6 +22,7 @@ use super::renewal::SessionCache;
 use super::responses::{
     Action, ObjectPage, Refusal, confirms_copy, error_code, is_identifier, parse_page,
 };
+use super::speed::SpeedCheck;
 use crate::http::{self, TIMEOUT};
 use crate::progress::record_progress;
 
@@ -55,11 +57,19 @@ pub(crate) struct Download {
     body: BodyReader<'static>,
     /// The bytes since the last recorded progress.
     unrecorded_bytes: usize,
+    speed: SpeedCheck,
+    /// Whether reading fails as soon as the download trickles.
+    is_impatient: bool,
 }
 
 impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.is_impatient && self.speed.is_trickling() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let started = Instant::now();
         let count = self.body.read(buffer)?;
+        self.speed.record(count, started.elapsed());
         self.unrecorded_bytes += count;
         if self.unrecorded_bytes >= PROGRESS_BYTES {
             self.unrecorded_bytes = 0;
@@ -154,6 +164,8 @@ impl Client {
 
     /// Requests an object, or a non-empty `range` of it, and passes the body to `read`. An error of
     /// `read` counts as a connection error, so `read` may be called again.
+    ///
+    /// A download that trickles is started again, but only once, because the link may be that slow.
     pub(crate) fn get<T>(
         &self,
         bucket: &str,
@@ -161,7 +173,8 @@ impl Client {
         range: Option<ByteRange>,
         read: impl Fn(&mut Download) -> io::Result<T>,
     ) -> Result<T, S3Error> {
-        self.with_retries(bucket, |target| {
+        let has_trickled = Cell::new(false);
+        let request_once = |target: &Target| {
             let action = target.bucket.get_object(target.credentials.as_ref(), key);
             let mut request = self.request(target, action.sign(SIGNATURE_TTL).as_str());
             if let Some(ByteRange { offset, length }) = range {
@@ -176,9 +189,23 @@ impl Client {
             }
             let etag =
                 header(&response, "etag").ok_or_else(|| S3Error::NotS3(target.endpoint()))?;
-            let mut download =
-                Download { etag, body: response.into_body().into_reader(), unrecorded_bytes: 0 };
-            read(&mut download).map_err(|error| target.unreachable(error.into()))
+            let mut download = Download {
+                etag,
+                body: response.into_body().into_reader(),
+                unrecorded_bytes: 0,
+                speed: SpeedCheck::default(),
+                is_impatient: !has_trickled.get(),
+            };
+            let result = read(&mut download);
+            has_trickled.set(has_trickled.get() || download.speed.is_trickling());
+            result.map_err(|error| target.unreachable(error.into()))
+        };
+        self.with_retries(bucket, |target| {
+            let had_trickled = has_trickled.get();
+            match request_once(target) {
+                Err(_) if has_trickled.get() && !had_trickled => request_once(target),
+                result => result,
+            }
         })
     }
 

@@ -11,6 +11,7 @@ mod profile;
 mod renewal;
 mod responses;
 mod roles;
+mod speed;
 #[cfg(test)]
 mod tests;
 

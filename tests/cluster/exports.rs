@@ -449,10 +449,11 @@ fn a_download_must_have_the_digest_that_the_hub_announces() {
 fn a_damaged_download_without_a_digest_does_not_stay_in_the_cache() {
     let fixture = Fixture::new("logits");
     let hub = serve_hub(fixture.path("hub"));
-    let processor = "hub/some/bars/preprocessor_config.json";
-    fixture.write(processor, "{");
+    // dlc itself reads the weights of a ResNet, and those of the fixture are no safetensors file.
+    let resnet = json!({"model_type": "resnet", "architectures": ["ResNetForImageClassification"]});
+    fixture.write_checkpoint("bars", resnet);
     expect_refusal(&mut fixture.infer("some/bars", &hub), "download it anew");
-    fixture.write(processor, "{}");
+    fixture.write_checkpoint("bars", json!({"architectures": ["BarsForImageClassification"]}));
     expect_bars(&mut fixture.infer("some/bars", &hub));
 }
 

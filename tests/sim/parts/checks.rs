@@ -30,6 +30,8 @@ pub struct History {
     completed: Vec<(Night, Vec<Row>)>,
     /// The completed runs (nights) after which every result in the table was stale.
     outages: Vec<Night>,
+    /// The numbers of the runs (nights) that have changed any file since the latest run completed.
+    recent_writers: BTreeSet<u8>,
     /// The rows before the latest change.
     rows: Vec<Row>,
     /// The number of results against which the next run's shrinking of the table is measured.
@@ -69,6 +71,9 @@ impl History {
         writer: Night,
         change: &str,
     ) -> Result<(), String> {
+        if !self.has_completed(writer) {
+            self.recent_writers.insert(writer.number);
+        }
         if !change.contains(".parquet") && !change.contains("_manifest") {
             return Ok(());
         }
@@ -90,9 +95,11 @@ impl History {
             ));
         }
         check_inputs(night, &rows)?;
+        // Many nights are refused, because the previous night still runs. They change nothing.
+        let is_only_writer = self.recent_writers.iter().all(|number| *number == night.number);
         let is_protected = match self.completed.last() {
             Some((last, _)) if *last == night => return check_surplus(night, &rows, true),
-            Some((last, before)) if night.number == last.number + 1 => {
+            Some((last, before)) if night.number == last.number + 1 || is_only_writer => {
                 let is_protected = must_protect(night, self.baseline, &rows);
                 if is_protected && manifest["removed"] != 0 {
                     return Err(format!("{night:?} has made the table shrink: {manifest}"));
@@ -101,7 +108,7 @@ impl History {
                 self.has_protected |= is_protected;
                 is_protected
             }
-            _ if night.number == 0 => false,
+            _ if night.number == 0 || is_only_writer => false,
             // An unfinished night may have changed the table, and with it the baseline.
             _ => {
                 self.coverage =
@@ -115,6 +122,7 @@ impl History {
             self.outages.push(night);
         }
         self.completed.push((night, rows));
+        self.recent_writers.clear();
         Ok(())
     }
 }

@@ -5,9 +5,8 @@
 //!
 //! `dataset` has the inputs, `storage` the destination, and `checks` what must hold for it.
 //! `lone_writer` runs a writer without a cluster, `scripts` shows each of its steps, and
-//! `takeovers` stops the writer at every step. `staging` has the
-//! threads that write the parts of workers, and `crash_points` stops a node at each step of such a
-//! part.
+//! `takeovers` stops the writer at every step. `staging` has the threads that write the parts of
+//! workers, and `crash_points` stops a node at each step of such a part.
 
 mod checks;
 mod crash_points;

@@ -5,11 +5,13 @@
 //! locations; the consistent-hashing ring only selects targets for new replicas.
 //!
 //! - [`Catalog`] runs on every member. It is the replicated state machine that records files,
-//! versions and replicas. - [`Datasets`] runs on every member too. It records named lists of
-//! specific file versions. - [`LocalReplicas`] runs on every member. It tracks the replicas on the
-//! local disk. - [`PendingUploads`] runs on the leader. It assigns blob ids and targets to new
-//! uploads. - [`Planner`] runs on the leader. It replicates new files and repairs under-replicated
-//! ones, on   targets selected by [`Ring`]. - [`Upload`] is the client side of a put.
+//!   versions and replicas.
+//! - [`Datasets`] runs on every member too. It records named lists of specific file versions.
+//! - [`LocalReplicas`] runs on every member. It tracks the replicas on the local disk.
+//! - [`PendingUploads`] runs on the leader. It assigns blob ids and targets to new uploads.
+//! - [`Planner`] runs on the leader. It replicates new files and repairs under-replicated files, on
+//!   targets selected by [`Ring`].
+//! - [`Upload`] is the client side of a put.
 //!
 //! The leader's state is volatile and starts empty in each term. The planner rebuilds its state
 //! from the catalog, the membership view and the nodes' reports, and clients restart unfinished

@@ -256,7 +256,8 @@ def test_a_bundle_survives_its_coordinator_and_continues_its_table(node, monkeyp
         Image.new("RGB", (16, 16), (number % 256, 40, number // 2)).save(f"photos/a{number}.png")
     members = json.loads(command("--node", node, "--json", "list_mem"))["members"]
     by_role = {member["role"]: member for member in members}
-    children = psutil.Process().children()
+    # An earlier test may have left a child that has ended, and so has no command line.
+    children = [one for one in psutil.Process().children() if one.status() != psutil.STATUS_ZOMBIE]
     [coordinator] = [one for one in children if by_role["coordinator"]["name"] in one.cmdline()]
     address = by_role["standby"]["addr"]
     write_embedder("vectors/model.onnx")

@@ -271,7 +271,7 @@ def test_a_chain_survives_its_coordinator_and_continues_its_table(node, detector
     scenes = write_scenes("./photos/scenes", 200)
     members = json.loads(command("--node", node, "--json", "list_mem"))["members"]
     by_role = {member["role"]: member for member in members}
-    children = psutil.Process().children()
+    children = [one for one in psutil.Process().children() if one.status() != psutil.STATUS_ZOMBIE]
     [coordinator] = [one for one in children if by_role["coordinator"]["name"] in one.cmdline()]
     address = by_role["standby"]["addr"]
     cluster = dlc.connect(address)

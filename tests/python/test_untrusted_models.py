@@ -279,6 +279,7 @@ def test_from_onnx_runs_the_file_in_a_sandbox(monkeypatch):
 
     def preprocess(image):
         children = psutil.Process().children(recursive=True)
+        children = [child for child in children if child.status() != psutil.STATUS_ZOMBIE]
         for child in [child for child in children if "raw-model" in child.cmdline()]:
             assert "Seccomp:\t2" in Path(f"/proc/{child.pid}/status").read_text()
             runners.add(child.pid)

@@ -75,7 +75,7 @@ def outline_of(box, row):
     from pycocotools.mask import decode
 
     pixels = np.ascontiguousarray(decode(mask_of(box, row)))
-    # The contours include those of the holes.
+    # Each hole gets a contour too.
     contours, _ = cv2.findContours(pixels, cv2.RETR_LIST, cv2.CHAIN_APPROX_SIMPLE)
     parts = []
     for contour in contours:

@@ -666,7 +666,7 @@ fn every_kind_of_pnm_is_decoded() {
 
 #[test]
 fn other_files_are_not_taken_for_pnm_or_tga() {
-    // The header of a Windows cursor file (.cur) begins like that of a TGA file.
+    // A Windows cursor file (.cur) begins like a TGA file.
     let cursor = b"\0\0\x02\0\x01\0\x20\x20\0\0\0\0\x10\0\xa8\x10\x18\0\x16\0";
     for file in [&b"P1 is the first priority"[..], b"P3,P4\n1,2", b"P7 notes", &[0; 64], cursor] {
         assert_eq!(Format::detect(file), Err(ImageError::NotAnImage), "{file:?}");

@@ -180,7 +180,7 @@ impl Log {
     }
 
     /// Returns the index and term of the last entry up to `bound` whose term is at most `term`. If
-    /// no such entry is in memory, returns those of the last entry that was dropped from memory.
+    /// no such entry is in memory, returns the index and term of the last dropped entry.
     pub(super) fn last_at_most(&self, bound: Index, term: Term) -> (Index, Term) {
         let end = bound.0.saturating_sub(self.offset.0);
         let end = end.min(self.entries.len() as u64) as usize;

@@ -186,8 +186,8 @@ impl Meeting {
         }
     }
 
-    /// Removes the directories that this Slurm job used before it was requeued, and those of any
-    /// job that are older than [`STALE_AFTER`].
+    /// Removes the directories that this Slurm job used before it was requeued, and the
+    /// directories of any job that are older than [`STALE_AFTER`].
     fn remove_stale_meetings(&self) {
         for name in names(&self.parent).unwrap_or_default() {
             let rest = name.strip_prefix(&format!("job-{}-", self.task.job));

@@ -21,7 +21,7 @@ use crate::{Client, ClientError, transfer};
 
 /// The models of one job. `M` is a model's name before resolution, and the model itself afterwards.
 pub struct JobModels<M> {
-    /// The job's main model, as opposed to those of `--each-box` and `--also`.
+    /// The job's main model, as opposed to the models of `--each-box` and `--also`.
     pub first: M,
     /// The model that runs on each box of the first model.
     pub each_box: Option<M>,

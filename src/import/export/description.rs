@@ -275,7 +275,7 @@ impl Description {
                 return check_unsorted(evidence.graph, outputs);
             }
             OutputKind::Detection => Some(detectors::assume(evidence)?),
-            // If the outputs are clearly those of a detector, record its layout, so that a later
+            // If the outputs clearly belong to a detector, record its layout, so that a later
             // job can use `--task detection`.
             OutputKind::Raw => detectors::assume(evidence).ok(),
             _ => None,

@@ -4,7 +4,7 @@
 //! preprocessing to observe it. A source is one place with settings, such as a JSON file, the ONNX
 //! metadata or a guess.
 //!
-//! The setting names are those of Hugging Face `transformers` and timm. A processor file that names
+//! The setting names come from Hugging Face `transformers` and timm. A processor file that names
 //! its class, such as `ViTImageProcessor`, gives the same tensor as in `transformers`, or is
 //! refused.
 //!

@@ -43,8 +43,8 @@ pub enum Layout {
     /// Logits `[queries, C]` of independent classes, and the boxes of DETR (Zhao et al., 2024). A
     /// query can have several classes.
     RtDetr,
-    /// The same outputs as RT-DETR, but the logits may end with one unused class, and the boxes are
-    /// clipped to the image (Robinson et al., 2025).
+    /// RF-DETR gives a box and a logit per class for each query. The logits may end with one unused
+    /// class, and the boxes are clipped to the image (Robinson et al., 2025).
     RfDetr,
     /// `[boxes, 6]`: center and size from 0 to 1, confidence, and class. Ultralytics exports
     /// RT-DETR in this way.

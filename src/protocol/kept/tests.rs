@@ -56,8 +56,8 @@ fn a_promotion_is_refused_if_it_would_change_a_value() {
 #[test]
 fn a_forged_type_cannot_overflow_the_stack() {
     let list = crate::encode(&List(Text.into()));
-    // The encoding is the variant tag of `List`, and then that of `Text`. Each further copy of the
-    // first tag nests the type one level deeper.
+    // The encoding is the variant tag of `List`, and then the tag of `Text`. Each further copy of
+    // the first tag nests the type one level deeper.
     let tag = &list[..list.len() / 2];
     assert!(crate::decode::<KeptType>(&[tag, &list].concat()).is_ok());
     assert!(crate::decode::<KeptType>(&[tag.repeat(100_000), list].concat()).is_err());

@@ -65,7 +65,7 @@ impl Job {
     }
 
     /// Forgets the row files of release 0.2 (segments) that are not in the job's closed table.
-    /// Their rows stay in its counts.
+    /// The job's counts still include the rows of these files.
     pub(super) fn forget_segments(&mut self) {
         if !self.spec.is_from_v2 {
             return;

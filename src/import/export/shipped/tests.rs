@@ -1,6 +1,6 @@
 //! Tests which checkpoints can use a shipped graph: an ONNX graph without weights that comes with
-//! dlc. `make model-test PARTS=shipped` compares their results with those of the original Python
-//! libraries.
+//! dlc. `make model-test PARTS=shipped` compares their results with the results of the original
+//! Python libraries.
 
 use dlc_protocol::model::OutputKind;
 use serde_json::json;

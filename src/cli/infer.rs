@@ -9,6 +9,7 @@
 
 pub(crate) mod dataset;
 pub(crate) mod destination;
+mod local_table;
 
 use std::io::IsTerminal as _;
 use std::num::NonZero;
@@ -210,6 +211,7 @@ pub(crate) fn infer(
     let report = arguments.report.as_deref().map(ReportFile::open).transpose()?;
     if destination::is_destination(out) {
         let root = destination::resolve(client, out)?;
+        let local = local_table::LocalTable::observe(out);
         let sink = jobs::parts_sink(root, arguments.append, arguments.allow_change.clone());
         let job = prepare(client, arguments, sink, caller.node)?.submit(client)?;
         if arguments.detach {
@@ -218,7 +220,7 @@ pub(crate) fn infer(
         if caller.node == NodeKind::Lasting {
             notice(&format!("submitted job {job}"));
         }
-        return destination::wait_for_parts(client, job, out, report, caller);
+        return destination::wait_for_parts(client, job, out, local, report, caller);
     }
     let path = TablePath::new(out, caller)?;
     path.check(arguments.options.known_columns())?;

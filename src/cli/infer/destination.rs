@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::address::{is_in_bucket, normalize_root};
 use dlc_protocol::client::Refusal;
-use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use dlc_util::terminal::{counted, notice};
 use dlc_util::{parent, progress};
 
 use super::UsageError;
+use super::local_table::LocalTable;
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::report::ReportFile;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, summary, wait};
@@ -83,11 +83,13 @@ pub(super) fn await_opening(client: &mut Client, job: JobId) -> Result<(), Comma
     }
 }
 
-/// Shows the progress of `job` until it ends, and then summarizes the table in `out`.
+/// Shows the progress of `job` until it ends, and then summarizes the table in `out`. `local` is
+/// what this machine saw there before the job, or `None` if `out` is in a bucket.
 pub(super) fn wait_for_parts(
     client: &mut Client,
     job: JobId,
     out: &str,
+    local: Option<LocalTable>,
     report: Option<ReportFile>,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
@@ -115,12 +117,10 @@ pub(super) fn wait_for_parts(
         }
         return wait::finish(Err(error), json, caller);
     }
-    if caller.node == NodeKind::Lasting && !is_in_bucket(out) && !has_local_manifest(out, job) {
-        notice(&format!(
-            "warning: a node has written the table, but this machine does not see it in {out}. \
-             Check that this path is the same shared directory on all nodes with --writable. \
-             `results {job} FILE` downloads the rows"
-        ));
+    if let Some(local) = local
+        && let Err(error) = local.check_changed(job)
+    {
+        return wait::finish(Err(error.into()), json, caller);
     }
     if let Some(report) = report {
         report.write_job(client, job)?;
@@ -137,16 +137,6 @@ pub(super) fn wait_for_parts(
         notice(&text);
     }
     wait::finish(verdict.map(|()| text), json, caller)
-}
-
-/// Returns whether this machine sees the manifest of `job` in the directory `out`. It does not if
-/// the node that wrote the table has a disk of its own at that path.
-fn has_local_manifest(out: &str, job: JobId) -> bool {
-    let _watch = progress::watch(out.as_ref());
-    let path = Path::new(out).join(DestinationFile::Manifest.to_string());
-    let Ok(content) = std::fs::read(path) else { return false };
-    let manifest: serde_json::Value = serde_json::from_slice(&content).unwrap_or_default();
-    manifest["job"] == job.0
 }
 
 /// Cancels the job of a node that ends with this command, and waits until its rows are written.

@@ -47,6 +47,9 @@ pub(crate) fn recognize(evidence: &Evidence) -> Result<Option<Found>, DetectorEr
 /// The outputs fit no known family of detectors, or several.
 pub(crate) fn assume(evidence: &Evidence) -> Result<Found, DetectorError> {
     let Found { detector, roles } = find(evidence)?.ok_or(DetectorError::UnknownLayout)?;
+    if yolo::may_take_angle_for_class(evidence, &detector) {
+        return Err(DetectorError::AngleOrClass);
+    }
     let settings = evidence.settings;
     let detector = Detector {
         iou: settings.iou.or(detector.iou),

@@ -188,6 +188,13 @@ fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced
     let classes = count_classes(meaning.task, meaning.detector, &meaning.outputs);
     let found = match meaning.task {
         OutputKind::Embedding | OutputKind::Matting | OutputKind::Depth => return None,
+        // The last logit of RF-DETR is usually unused, so its labels may be one fewer.
+        _ if meaning.detector.is_some_and(|detector| detector.layout == Layout::RfDetr) => {
+            metadata.label_lists.iter().min_by_key(|list| {
+                let count = list.value.len() as u64;
+                classes != Some(count) && classes != Some(count + 1)
+            })
+        }
         // Keep the labels of a raw model too, because a job may choose another task.
         _ => metadata.labels(classes),
     };

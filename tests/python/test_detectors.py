@@ -101,6 +101,19 @@ def test_outputs_that_only_resemble_rt_detr_are_refused(outputs):
         dlc.infer(write(outputs, [], {}), "photos", task="detection")
 
 
+def test_rf_detr_prefers_its_labels_to_the_labels_of_another_model():
+    model = write(*MODELS["unused-last-class"])
+    Path("detector/model.toml").write_text('detector = { layout = "rf-detr" }')
+    Path("detector/config.json").write_text('{"id2label": {"0": "day", "1": "night"}}')
+    check_finds_the_bee(model)
+
+
+def test_labels_that_fit_no_layout_are_named_as_the_cause():
+    model = write({"pred_boxes": CENTERS, "logits": logits([-5] * 9)}, LABELS, {})
+    with pytest.raises(dlc.DlcError, match="9 logits per box, but the model has 4 labels"):
+        check_finds_the_bee(model)
+
+
 def test_a_second_input_with_another_meaning_is_refused():
     with pytest.raises(dlc.DlcError, match='second input "sizes"'):
         check_finds_the_bee(write({"a": CORNERS * 64, **LISTS}, LABELS, {"scaled": "a"}))

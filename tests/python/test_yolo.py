@@ -11,6 +11,7 @@ from pathlib import Path
 
 import cv2
 import numpy as np
+import onnx
 import psutil
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -100,6 +101,25 @@ def test_tiles_and_another_field_in_the_same_table_are_refused():
     pose, _ = Case(2).write()
     arguments = ["dlc", "infer", pose, images, "--out", "table/", "--allow-change", "model"]
     assert b"the field `mask`" in subprocess.run(arguments, capture_output=True).stderr
+
+
+def test_the_angle_of_an_export_without_metadata_is_not_taken_for_a_class():
+    # An anchor has a box, three classes and an angle. An input of 64 x 64 pixels has 84 anchors.
+    anchors = np.zeros((8, 84))
+    anchors[:, 0] = [32, 32, 20, 10, 0.7, 0, 0, 0.8]
+    path = write_constant_model("rotated/model.onnx", {"output": anchors})
+    # A real export rotates the center of each box with these operators.
+    model = onnx.load(path)
+    for operator in ["Cos", "Sin"]:
+        model.graph.node.append(onnx.helper.make_node(operator, ["output"], [operator]))
+    onnx.save(model, path)
+    with pytest.raises(dlc.DlcError, match='head = "obb"'):
+        dlc.infer(path, "photos")
+
+    for setting, label in [('head = "obb"', "0"), ('layout = "yolov8"', "3")]:
+        Path("rotated/model.toml").write_text(f"detector = {{ {setting} }}")
+        [box] = dlc.infer(path, "photos").to_pylist()[0]["boxes"]
+        assert box["label"] == label
 
 
 def test_two_tables_of_one_model_have_the_same_class_numbers():

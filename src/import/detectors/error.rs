@@ -33,6 +33,17 @@ pub enum DetectorError {
         /// The most likely value of the setting `layout`, which the message shows as its example.
         likeliest: &'static str,
     },
+    /// The labels cannot belong to the logits of a DETR-like model.
+    #[error(
+        "They are a detector's with {logits} logits per box, but the model has {labels} labels. Give \
+         each class number a label, including the unused numbers"
+    )]
+    LabelCount {
+        /// The number of logits per box.
+        logits: usize,
+        /// The number of labels.
+        labels: usize,
+    },
     /// The boxes may come from TensorFlow, which has another order of the coordinates.
     #[error(
         "Nothing shows whether the boxes in {boxes:?} begin with x, or with y as in TensorFlow. If \
@@ -45,6 +56,14 @@ pub enum DetectorError {
         /// The value of the setting `layout` that is right if x comes first.
         layout: &'static str,
     },
+    /// A YOLO model without metadata and labels may predict rotated boxes.
+    #[error(
+        "The graph seems to rotate its boxes, but the file does not record its task. If the last \
+         value of each box is an angle, {}. If that value is a class, set `layout` to \"yolov8\" \
+         instead",
+        how_to_declare(&[("head", "obb")])
+    )]
+    AngleOrClass,
     /// A pose model does not record the shape of its keypoints.
     #[error(
         "The file does not record the shape of its keypoints. For 17 keypoints with 3 values each, \

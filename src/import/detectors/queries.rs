@@ -72,6 +72,13 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
 
     let layout = evidence.settings.layout.or(declared_layout(metadata));
     let Some(layout) = layout.or_else(|| pair.infer_layout(metadata)) else {
+        // Advice about the layout would mislead, because the labels fit none of the layouts.
+        if let (Some(logits), Some(labels)) = (pair.columns(), metadata.labels(None))
+            && !pair.has_labels(metadata, 0)
+            && !pair.has_labels(metadata, 1)
+        {
+            return Err(DetectorError::LabelCount { logits, labels: labels.value.len() });
+        }
         let likeliest = match pair.behavior() {
             Behavior::LastClassWins => "detr",
             _ if pair.has_labels(metadata, 1) => "rf-detr",

@@ -67,6 +67,7 @@ fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
     if has_names && queries::declared_layout(metadata).is_some() {
         return false;
     }
+    // These shapes omit the batch axis. `[]` is an unknown rank, and -1 is an unknown size.
     let may_be_boxes = |output: &ObservedOutput| matches!(output.shape[..], [] | [4] | [_, 4 | -1]);
     let matrices = outputs.iter().filter(|output| matches!(output.shape[..], [] | [_, _]));
     // A detector has three lists (boxes, scores, classes), or two matrices (boxes, logits).

@@ -56,6 +56,17 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
     Ok(layout.map(|layout| Found::new(Detector { head, ..layout.into() }, &roles)))
 }
 
+/// Returns whether the last class of `detector` may really be the angle of a rotated box. Both have
+/// the same place in the output, so a file without metadata and labels differs only in its
+/// operators.
+pub(super) fn may_take_angle_for_class(evidence: &Evidence, detector: &Detector) -> bool {
+    let is_declared = evidence.settings.layout.is_some()
+        || is_ultralytics(evidence.graph)
+        || evidence.metadata.labels(None).is_some();
+    let has_plain_boxes = detector.layout == Layout::Yolov8 && detector.head.is_none();
+    has_plain_boxes && !is_declared && evidence.graph.has_trigonometry
+}
+
 /// Returns whether Ultralytics has exported the model for a task with boxes.
 pub(super) fn is_ultralytics(graph: &GraphInfo) -> bool {
     matches!(graph.property("task"), "detect" | "segment" | "pose" | "obb")

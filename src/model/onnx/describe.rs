@@ -66,6 +66,8 @@ pub struct GraphInfo<'a> {
     /// Whether the output for an image may depend on the rest of its batch, because the model
     /// quantizes dynamically, or suppresses boxes in a loop that its export has unrolled.
     pub depends_on_batch: bool,
+    /// Whether the graph computes both sines and cosines, as a detector of rotated boxes does.
+    pub has_trigonometry: bool,
     /// The class names, if the output is a map (`ZipMap`).
     pub class_names: Vec<String>,
     /// The `producer_name`: the tool that exported the file.
@@ -267,6 +269,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
         outputs,
         unusable_outputs,
         depends_on_batch: quantizes_dynamically(file, MessageType::Model)?,
+        has_trigonometry: has_operator(&nodes, "Sin") && has_operator(&nodes, "Cos"),
         class_names,
         producer: get_string(file, model_proto::PRODUCER_NAME)?,
         metadata: get_repeated(file, model_proto::METADATA_PROPS)?
@@ -290,9 +293,12 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
 /// batch would silently get no boxes.
 fn has_unrolled_suppression(info: &GraphInfo, nodes: &[Node]) -> bool {
     let has_dynamic_batch = info.input_shape.first() == Some(&None);
-    let has_operator = nodes.iter().any(|node| node.operator == "NonMaxSuppression");
-    // Ultralytics suppresses rotated boxes without that operator, so check its metadata too.
-    has_dynamic_batch && (has_operator || info.has_ultralytics_nms())
+    // Ultralytics suppresses rotated boxes without the operator, so check its metadata too.
+    has_dynamic_batch && (has_operator(nodes, "NonMaxSuppression") || info.has_ultralytics_nms())
+}
+
+fn has_operator(nodes: &[Node], operator: &str) -> bool {
+    nodes.iter().any(|node| node.operator == operator)
 }
 
 /// Returns whether any node in `message` quantizes dynamically, including the nodes of subgraphs

@@ -441,8 +441,10 @@ impl Catalog {
         };
         let versions = std::mem::take(&mut file.versions);
         let next = file.next_version.0;
-        // No temporary name is used twice, and tombstones would pile up with every job.
-        if name.role() == FileRole::Temporary || failpoints::is_active(Failpoint::VersionsRestart) {
+        // Temporary datasets and the files below `JOB.csv/` leave no tombstones, which would pile
+        // up. Nobody asks for their versions. `JOB.csv` itself does leave a tombstone.
+        let belongs_to_job = matches!(name.role(), FileRole::Temporary | FileRole::JobPart(_));
+        if belongs_to_job || failpoints::is_active(Failpoint::VersionsRestart) {
             self.files.remove(name);
         }
         self.remove_versions(&versions);

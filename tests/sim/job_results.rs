@@ -112,8 +112,8 @@ impl Sim {
         if record.status(true) == JobStatus::Failed && !self.shares.was_unusable {
             return Err(format!("job {job} has failed, although its directory was always there"));
         }
-        if state.catalog.newest(&page_name(job, 0)).is_some() {
-            return Err(format!("the pages of job {job} outlive it"));
+        if state.catalog.has_been_put(&page_name(job, 0)) {
+            return Err(format!("the pages of job {job}, or their tombstones, outlive it"));
         }
         let files = BTreeSet::from_iter(rows.iter().map(|row| &row.file));
         if [shares::SHARDS, web::LIST].contains(&&*record.spec.dataset) && files.len() < rows.len()

@@ -306,12 +306,11 @@ impl ResolvedHosts {
         arguments: &NodeArguments,
         resolver: impl Fn(&HostPort) -> Option<SocketAddr>,
     ) -> ResolvedHosts {
-        let introducers = &arguments.introducer;
+        // Each name is resolved only once, because a second lookup could have another result.
+        let introducers = Vec::from_iter(arguments.introducer.iter().map(&resolver));
         ResolvedHosts {
-            introducers: introducers.iter().filter_map(&resolver).collect(),
-            has_first_introducer: introducers
-                .first()
-                .is_some_and(|first| resolver(first).is_some()),
+            has_first_introducer: introducers.first().is_some_and(Option::is_some),
+            introducers: introducers.into_iter().flatten().collect(),
             advertised: arguments.advertise.as_ref().and_then(resolver),
         }
     }
@@ -562,6 +561,16 @@ mod tests {
         assert_eq!(arguments.data_directory(), Path::new("x/y"));
         assert_eq!(arguments.threads, Some(2));
         assert!(arguments.join);
+    }
+
+    #[test]
+    fn a_failed_lookup_does_not_make_the_second_introducer_the_first() {
+        let arguments = node(&["--introducer", "127.0.0.1:1,127.0.0.1:2"]).expect("valid");
+        let is_first_lookup = std::cell::Cell::new(true);
+        let hosts = ResolvedHosts::resolve_with(&arguments, |host| {
+            if is_first_lookup.replace(false) { None } else { host.literal() }
+        });
+        assert_eq!((hosts.introducers.len(), hosts.has_first_introducer), (1, false));
     }
 
     #[test]

@@ -227,15 +227,22 @@ impl CoordinatorView {
         lines.join("\n")
     }
 
+    /// Returns the most recent of the ended jobs, followed by all active jobs.
+    fn shown_jobs(&self) -> Vec<&JobSummary> {
+        let (ended, active): (Vec<_>, Vec<_>) =
+            self.jobs.iter().partition(|job| job.info.status.has_ended());
+        let hidden = ended.len().saturating_sub(ENDED_PRINTED);
+        [&ended[hidden..], &active].concat()
+    }
+
     /// Describes why jobs are waiting, and why recent jobs have failed.
     fn describe_problems(&self) -> String {
-        let recent = self.jobs.len().saturating_sub(ENDED_PRINTED);
         let mut lines = Vec::new();
-        for (position, JobSummary { info, .. }) in self.jobs.iter().enumerate() {
+        for JobSummary { info, .. } in self.shown_jobs() {
             let Some(problem) = &info.problem else { continue };
             if !info.status.has_ended() {
                 lines.push(format!("job {} waits: {problem}", info.job));
-            } else if position >= recent {
+            } else {
                 lines.push(format!("job {} has failed: {problem}", info.job));
             }
         }
@@ -263,31 +270,28 @@ impl CoordinatorView {
         if self.jobs.is_empty() {
             return String::new();
         }
-        let (ended, active): (Vec<_>, Vec<_>) =
-            self.jobs.iter().partition(|job| job.info.status.has_ended());
-        let hidden = ended.len().saturating_sub(ENDED_PRINTED);
-        let rows =
-            ended[hidden..].iter().chain(&active).map(|JobSummary { info, stats, .. }| {
-                let rate = match info.status {
-                    status if status.has_ended() => stats.rate_total,
-                    _ => stats.rate_10s,
-                };
-                let done = match info.status {
-                    // A repeated run may have had nothing to compute.
-                    JobStatus::Completed => 100.0,
-                    _ => 100.0 * stats.count as f64 / stats.total.max(1) as f64,
-                };
-                let left = seconds_left(info, stats)
-                    .map(|seconds| HumanDuration(Duration::from_secs(seconds)).to_string());
-                vec![
-                    info.job.to_string(),
-                    info.model.to_string(),
-                    tables::cell(&info.status),
-                    format!("{done:.0} %"),
-                    format!("{rate:.1}"),
-                    left.unwrap_or_default(),
-                ]
-            });
+        let shown = self.shown_jobs();
+        let rows = shown.iter().map(|JobSummary { info, stats, .. }| {
+            let rate = match info.status {
+                status if status.has_ended() => stats.rate_total,
+                _ => stats.rate_10s,
+            };
+            let done = match info.status {
+                // A repeated run may have had nothing to compute.
+                JobStatus::Completed => 100.0,
+                _ => 100.0 * stats.count as f64 / stats.total.max(1) as f64,
+            };
+            let left = seconds_left(info, stats)
+                .map(|seconds| HumanDuration(Duration::from_secs(seconds)).to_string());
+            vec![
+                info.job.to_string(),
+                info.model.to_string(),
+                tables::cell(&info.status),
+                format!("{done:.0} %"),
+                format!("{rate:.1}"),
+                left.unwrap_or_default(),
+            ]
+        });
         let titles = ["Job", "Model", "Status", "Done", "Images/s", "Time left"];
         tables::table(&titles, rows)
     }

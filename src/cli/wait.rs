@@ -45,7 +45,8 @@ pub(crate) fn finish(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     if text.is_err() && caller.wants_json && !json.is_null() {
-        (caller.print)(format!("{json}\n").as_bytes()).map_err(CommandError::Stdout)?;
+        // The command fails anyway, and the job's error matters more than a closed pipe.
+        let _ = (caller.print)(format!("{json}\n").as_bytes());
     }
     command_output(text?, json)
 }

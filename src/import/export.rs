@@ -107,27 +107,36 @@ pub(crate) fn of_repository(
     // cache.
     let export = Export::of_commit(repository, commit);
     let is_cached = export.as_ref().is_ok_and(|export| export.entry.is_complete());
-    if !is_cached && !checkpoint::is_exportable(pinned)? {
+    if !is_cached && !checkpoint::is_exportable(pinned).map_err(blame_download)? {
         return Ok(None);
     }
     let export = export?;
     export.entry.ensure(|out| {
-        let source = checkpoint::download(pinned)?;
+        let source = checkpoint::download(pinned).map_err(blame_download)?;
         let checkpoint = Checkpoint::open_downloaded(source.path());
         match checkpoint.and_then(|checkpoint| export.create(&checkpoint, out)) {
             // Keep the checkpoint only if it has a text encoder, which zero-shot labels will need.
             Ok(Some(_)) => {}
             Ok(None) => source.remove(),
             // A damaged download would otherwise stay in the cache, and break every later run.
-            Err(ExportError::InvalidFile { name, reason }) => {
+            Err(error @ ExportError::InvalidFile { .. }) => {
                 source.remove();
-                return Err(ExportError::InvalidDownload { name, reason });
+                return Err(blame_download(error));
             }
             Err(error) => return Err(error),
         }
         Ok(())
     })?;
     Ok(Some(export.read()?))
+}
+
+/// Converts an error about an invalid file into an error about an invalid download, which does not
+/// advise the user to save the model again. Other errors stay unchanged.
+fn blame_download(error: ExportError) -> ExportError {
+    match error {
+        ExportError::InvalidFile { name, reason } => ExportError::InvalidDownload { name, reason },
+        error => error,
+    }
 }
 
 /// Returns the model in the directory at the absolute `path`, and exports it if necessary.
@@ -239,8 +248,8 @@ impl Export {
         Ok(prepared)
     }
 
-    /// Saves the checkpoint as an ONNX file with a manifest. Returns the model's text encoder, if
-    /// any.
+    /// Saves the checkpoint as an ONNX file with a manifest in `out`, which must be the directory
+    /// of `self.entry`. Returns the model's text encoder, if any.
     fn create(
         &self,
         checkpoint: &Checkpoint,
@@ -322,7 +331,7 @@ impl VerifiedModel {
     /// Prints how the model was verified and how it resizes images, at a model's first use.
     fn announce(&self, subject: &str) {
         progress::notice(&format!("{subject} {}", self.verdict));
-        // Otherwise the same text is printed elsewhere, as a warning at every use.
+        // A difference from Python is omitted here, because each use prints it as a warning.
         if !self.differs_from_python {
             progress::notice(&self.preprocessing);
         }

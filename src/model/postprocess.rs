@@ -57,6 +57,11 @@ pub enum OutputError {
     /// The model lacks the kind of output that the job needs, such as class scores or boxes.
     #[error("the model has no output for this task: see `models show`")]
     Missing,
+    /// The output with this name has integers where the manifest declares floats, or the reverse.
+    #[error(
+        "the model's output {0:?} has another type than its manifest declares: correct `integer` there"
+    )]
+    ElementType(String),
     /// An output has the wrong shape.
     #[error(
         "the model's output {name:?} has the shape {shape:?} per image instead of {expected}: \

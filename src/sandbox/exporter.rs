@@ -147,8 +147,8 @@ fn confine_and_exec(arguments: &[OsString]) -> io::Result<Infallible> {
     unless_off(syscalls::restrict_exporter)?;
     let cause = Command::new(program).args(arguments).exec();
     Err(io::Error::other(format!(
-        "{} does not start there ({cause}). Set DLC_PYTHON to a Python of this machine, and not \
-         to one in a container",
+        "{} does not start inside the sandbox ({cause}). Set DLC_PYTHON to a Python of this \
+         machine, and not to a Python in a container",
         program.display()
     )))
 }

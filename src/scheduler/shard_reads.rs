@@ -223,7 +223,7 @@ impl ShardReads {
         }
         let node = self.nodes().next()?;
         let root = &job.inputs.listing()?.source.root;
-        Some(format!("{node} is listing {root}, which is slow or has few images"))
+        Some(format!("{node} is reading the shards of {root}, which are slow or have few images"))
     }
 }
 

@@ -81,7 +81,11 @@ impl Lookup {
         while !index.members.contains_key(key)
             && let Some(cursor) = &index.rest
         {
-            let page = shards::list_shard(source, cursor, &[])?.page;
+            let listed = shards::list_shard(source, cursor, &[])?;
+            if let Some(error) = listed.error {
+                return Err(error);
+            }
+            let page = listed.page;
             if page.failure.is_some() {
                 break;
             }

@@ -242,7 +242,10 @@ impl Task {
         if let Err(error) = &connected
             && matches!(meeting.state()?, State::Led { term: current, .. } if current == term)
         {
-            self.report(&format!("cannot connect to {leader} ({error}): check the firewall"));
+            self.report(&format!(
+                "cannot connect to the task that runs the command, at {leader} ({error}). If that \
+                 task was killed, run the command again. Otherwise check the firewall"
+            ));
         }
         Ok(connected.ok())
     }

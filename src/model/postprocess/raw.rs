@@ -78,13 +78,14 @@ fn to_value(
         Elements::Floats(_) => !output.is_integer,
         Elements::Integers(_) => output.is_integer,
     };
-    match column_shape(&tensor.shape, output.rank.into()) {
-        Some(shape) if has_type => {
-            reserve(&shape, output, budget)?;
-            Ok(nest(&Tensor { shape, elements: tensor.elements.clone() }))
-        }
-        _ => Err(OutputError::shape(name, tensor, "what its manifest declares")),
+    if !has_type {
+        return Err(OutputError::ElementType(name.clone()));
     }
+    let Some(shape) = column_shape(&tensor.shape, output.rank.into()) else {
+        return Err(OutputError::shape(name, tensor, "what its manifest declares"));
+    };
+    reserve(&shape, output, budget)?;
+    Ok(nest(&Tensor { shape, elements: tensor.elements.clone() }))
 }
 
 /// Charges the image's memory budget for the value that [`nest`] builds from an output with this

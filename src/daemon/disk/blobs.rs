@@ -246,17 +246,22 @@ impl BlobStore {
 
     /// Removes these blobs, ignoring missing ones. The removals are not synced: if a crash brings a
     /// blob back, the node finds that SDFS does not list it, and removes it again.
+    ///
+    /// # Errors
+    ///
+    /// Returns the last failure, after it has tried all blobs.
     pub(crate) fn remove(&self, blobs: &[BlobId]) -> Result<(), DiskError> {
+        let mut result = Ok(());
         for blob in blobs {
             let path = self.path(*blob);
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(io_error("remove", &path)(error));
+                    result = Err(io_error("remove", &path)(error));
                 }
                 _ => {}
             }
         }
-        Ok(())
+        result
     }
 
     /// Whether `blob` is durably stored with this digest. Syncs its directory, because the thread

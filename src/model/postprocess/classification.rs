@@ -57,6 +57,7 @@ impl LabelSet {
 
     /// Parses the result of [`LabelSet::to_bytes`]. Returns `None` if it is invalid.
     pub fn parse(bytes: &[u8]) -> Option<LabelSet> {
+        crate::document::check_complexity(bytes).ok()?;
         let set: LabelSet = toml::from_slice(bytes).ok()?;
         let is_valid = set.head.is_valid()
             && set.head.biases.len() == set.labels.len()

@@ -157,6 +157,8 @@ impl Pacing {
                     self.back_off(now, started, error);
                 }
             }
+            // The request has failed on this node, and so says nothing about the host.
+            Some(WebError::NotShared | WebError::Overloaded | WebError::Proxy(_)) => {}
             _ => {
                 // Any other result, even an error such as 404, counts as an answer of the host.
                 self.newest_answered = self.newest_answered.max(Some(started));

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 from PIL import Image
 from tiny_models import write_model
@@ -24,6 +25,19 @@ def wait_until(is_done):
         assert time.monotonic() < deadline, "the condition never held"
         time.sleep(0.05)
     return result
+
+
+def is_alive(process):
+    try:
+        return process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def children_with(argument, parent=None, recursive=False):
+    """Returns the running child processes that have `argument` on their command line."""
+    children = psutil.Process(parent).children(recursive)
+    return [child for child in children if is_alive(child) and argument in child.cmdline()]
 
 
 def require_file(path, remedy):

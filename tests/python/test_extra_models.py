@@ -12,10 +12,9 @@ from pathlib import Path
 
 import numpy as np
 import onnx
-import psutil
 import pyarrow.parquet as pq
 import pytest
-from conftest import ROOT, command, start_server, wait_until
+from conftest import ROOT, children_with, command, start_server, wait_until
 from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
@@ -256,9 +255,7 @@ def test_a_bundle_survives_its_coordinator_and_continues_its_table(node, monkeyp
         Image.new("RGB", (16, 16), (number % 256, 40, number // 2)).save(f"photos/a{number}.png")
     members = json.loads(command("--node", node, "--json", "list_mem"))["members"]
     by_role = {member["role"]: member for member in members}
-    # An earlier test may have left a child that has ended, and so has no command line.
-    children = [one for one in psutil.Process().children() if one.status() != psutil.STATUS_ZOMBIE]
-    [coordinator] = [one for one in children if by_role["coordinator"]["name"] in one.cmdline()]
+    [coordinator] = children_with(by_role["coordinator"]["name"])
     address = by_role["standby"]["addr"]
     write_embedder("vectors/model.onnx")
     depth = write_sensitive_model("depth", "depth", 8, "resize = [8, 8]")

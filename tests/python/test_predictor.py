@@ -21,7 +21,7 @@ import psutil
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from conftest import COLORS, require_file, wait_until
+from conftest import COLORS, children_with, is_alive, require_file, wait_until
 from PIL import Image
 from tiny_models import write_detector, write_embedder
 
@@ -43,15 +43,7 @@ def labels(predictor, batch=PATHS):
 
 
 def subprocesses(parent=None):
-    children = psutil.Process(parent).children()
-    return [child for child in children if is_alive(child) and "predict" in child.cmdline()]
-
-
-def is_alive(process):
-    try:
-        return process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
+    return children_with("predict", parent)
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,9 @@ from pathlib import Path
 import numpy as np
 import onnx
 import onnxruntime
-import psutil
 import pyarrow.parquet as pq
 import pytest
-from conftest import command, wait_until
+from conftest import children_with, command, wait_until
 from PIL import Image, ImageDraw, ImageOps
 from sahi.models.base import DetectionModel
 from sahi.predict import get_sliced_prediction
@@ -271,8 +270,7 @@ def test_a_chain_survives_its_coordinator_and_continues_its_table(node, detector
     scenes = write_scenes("./photos/scenes", 200)
     members = json.loads(command("--node", node, "--json", "list_mem"))["members"]
     by_role = {member["role"]: member for member in members}
-    children = [one for one in psutil.Process().children() if one.status() != psutil.STATUS_ZOMBIE]
-    [coordinator] = [one for one in children if by_role["coordinator"]["name"] in one.cmdline()]
+    [coordinator] = children_with(by_role["coordinator"]["name"])
     address = by_role["standby"]["addr"]
     cluster = dlc.connect(address)
     options = {"each_box": classifier.path, "top": 2, "threshold": 0.3, "tile": 64}

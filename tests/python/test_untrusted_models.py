@@ -17,7 +17,7 @@ import numpy as np
 import onnx
 import psutil
 import pytest
-from conftest import wait_until
+from conftest import children_with, is_alive, wait_until
 from onnx import TensorProto, helper
 
 import dlc
@@ -198,14 +198,7 @@ def test_the_confined_exporter_ends_with_the_command(home, number, status):
         [exporter] = [child for child in children if "dlc_export" in child.cmdline()]
         command.send_signal(number)
         assert command.wait() == status
-
-    def has_ended():
-        try:
-            return exporter.status() == psutil.STATUS_ZOMBIE
-        except psutil.NoSuchProcess:
-            return True
-
-    wait_until(has_ended)
+    wait_until(lambda: not is_alive(exporter))
 
 
 def test_an_old_torch_reads_no_pickle_whatever_its_name(home):
@@ -278,9 +271,7 @@ def test_from_onnx_runs_the_file_in_a_sandbox(monkeypatch):
     runners = set()
 
     def preprocess(image):
-        children = psutil.Process().children(recursive=True)
-        children = [child for child in children if child.status() != psutil.STATUS_ZOMBIE]
-        for child in [child for child in children if "raw-model" in child.cmdline()]:
+        for child in children_with("raw-model", recursive=True):
             assert "Seccomp:\t2" in Path(f"/proc/{child.pid}/status").read_text()
             runners.add(child.pid)
         return shrink(image)

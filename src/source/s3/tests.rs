@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Duration;
 
 use dlc_protocol::listing::Access;
 use parking_lot::Mutex;
@@ -241,4 +242,32 @@ fn a_copy_is_repeated_until_the_store_confirms_it() {
         client(&store, &keys).copy("b", "from", "to").unwrap();
         assert_eq!(store.requests.lock().len(), 2, "{unconfirmed:?}");
     }
+}
+
+#[test]
+fn a_download_that_trickles_is_started_again() {
+    const LENGTH: usize = 300;
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    // The first response would take a minute. Its content shows which response was used.
+    std::thread::spawn(move || {
+        for (byte, pause) in [(1, Duration::from_millis(200)), (2, Duration::ZERO)] {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            write!(stream, "HTTP/1.1 200 OK\r\nETag: e\r\nContent-Length: {LENGTH}\r\n\r\n")
+                .unwrap();
+            for _ in 0..LENGTH {
+                if stream.write_all(&[byte]).is_err() {
+                    break;
+                }
+                std::thread::sleep(pause);
+            }
+        }
+    });
+    let client = client(&Server { url, requests: Arc::default() }, &[]);
+    let content = client.get("b", "key", None, |download| {
+        let mut content = Vec::new();
+        download.read_to_end(&mut content).map(|_| content)
+    });
+    assert_eq!(content.unwrap(), [2; LENGTH]);
 }

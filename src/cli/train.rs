@@ -137,6 +137,7 @@ fn embed(
     let request = OutputRequest { task, is_normalized: true, ..OutputRequest::default() };
     let spec = JobSpec::new(backbone.model.key(), &dataset.name);
     let mut prepared = PreparedJob::new(client, backbone, spec, &request, None)?;
+    // If no node can read the images in place, they are uploaded with the job.
     prepared.unshared = dataset.unshared;
     let job = prepared.submit(client)?;
     let ended = wait::follow(client, job, node);

@@ -134,7 +134,8 @@ impl Context {
         if versions.is_empty() {
             return match name.job().and_then(|id| self.state.jobs.job(id)) {
                 // `JOB.csv` is stored only when the job ends, but its rows can be read before. A
-                // file that was stored and deleted must stay deleted (guarantee P4).
+                // file that was stored and deleted must stay deleted (guarantee P4 in
+                // bin/docs/reference/guarantees.md).
                 Some(job) if !self.state.catalog.has_been_put(name) => Reply::LocatedJob(job.id),
                 _ => Reply::Refused(Refusal::NotFound(name.clone())),
             };

@@ -60,7 +60,8 @@ pub struct Prepared {
 
 impl Prepared {
     /// Returns how many tiles (`--tile`) or box crops (`--each-box`) of the image still need
-    /// inference. Only the current stage counts, so this is 0 before the first stage has begun.
+    /// inference. The tiles run first, and the crops of their boxes afterwards. The count covers
+    /// only the kind that is running, and is 0 before any tiles or crops have been planned.
     pub fn regions_left(&self) -> usize {
         self.regions.as_ref().map_or(0, |input| input.regions_left())
     }

@@ -53,7 +53,7 @@ pub enum TypeConflict {
         name: Box<str>,
         /// The type of the column so far.
         known: Box<str>,
-        /// The type of the further values.
+        /// The type of the column in the file that causes the conflict.
         found: Box<str>,
     },
     /// A value of the column with this name would be too large in the type of the column.

@@ -343,7 +343,8 @@ pub struct WorkerStatus {
     pub is_unconfined: bool,
     /// The directories that the node may read in place (`--share`).
     pub shares: Vec<String>,
-    /// The node's access to the directory of each job that reads in place, once it is known.
+    /// The node's access to the dataset directory of each job that reads its inputs directly from
+    /// there instead of from SDFS. A job has no entry until that access is known.
     pub sources: BTreeMap<JobId, Access>,
     /// The directories and S3 addresses below which the node may write Parquet files.
     pub writable: Vec<String>,

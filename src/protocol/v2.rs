@@ -14,7 +14,7 @@ use crate::types::Digest;
 pub const UNFINISHED_JOB: &str = "release 0.2 has begun it, and this release cannot continue it: \
     submit it again. With the same `--out DIR/`, the rows in the table are not computed again";
 
-/// A marker that decodes from zero bytes in a job of release 0.2, and sets
+/// A marker for a stored job of release 0.2. Decoding the marker consumes no input, and sets
 /// [`JobSpec::is_from_v2`](crate::job::JobSpec::is_from_v2).
 #[derive(Deserialize)]
 pub(crate) struct OldJob;
@@ -25,9 +25,9 @@ impl From<OldJob> for bool {
     }
 }
 
-/// Converts the numbers in the name of a *segment*, a file of rows of release 0.2, to its first
-/// input, a bound for its last input, and its row count. A segment's rows belong to the at most
-/// 10,000 consecutive inputs that begin at the index `page`.
+/// Converts the three numbers in the name of a *segment*, a file of rows of release 0.2, to the
+/// fields `[first, last, rows]` of a `RowSpan`. `page` and `first` are indices of inputs. The name
+/// only says that all inputs are in `page..page + 10_000`, so `last` is an upper bound.
 pub(crate) fn segment_span([page, first, rows]: [u32; 3]) -> [u32; 3] {
     [first, page.saturating_add(9_999), rows]
 }

@@ -683,7 +683,8 @@ impl Planner {
         })
     }
 
-    /// Iterates over the readable holders that count toward the replication factor.
+    /// Iterates over the holders whose replicas count toward the replication factor: live storage
+    /// nodes that are not leaving, have not reported the replica lost, and whose disks do not hang.
     fn counted_holders<'a>(
         &self,
         record: &'a VersionRecord,

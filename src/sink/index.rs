@@ -2,8 +2,7 @@
 //!
 //! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. A *serial* is the
 //! number that identifies a row in the table. A *member* is an image in a shard, such as a tar
-//! archive, and an *entry* is an address in a list of images. A *revision* is a hash of an input's
-//! version.
+//! archive. A *revision* is a hash of an input's version.
 
 use std::num::NonZero;
 use std::ops::Range;
@@ -110,8 +109,8 @@ impl Span {
     }
 }
 
-/// The metadata at the start of a part: the input and the true label of each row, and statistics
-/// that a table writer can read without decoding Parquet.
+/// The metadata at the start of a part: the input and the ground-truth label of each row, and
+/// statistics that a table writer can read without decoding Parquet.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct PartIndex {
     pub(crate) columns: SourceColumns,
@@ -126,7 +125,7 @@ pub struct PartIndex {
     pub(crate) spans: Vec<Span>,
     /// For each row that comes from a shard, a hash of the shard's id and the row's column `file`.
     pub(crate) names: Vec<u64>,
-    /// The true label of each row. Empty if none has one.
+    /// The ground-truth label of each row. Empty if no row has such a label.
     pub(crate) truths: Vec<Option<String>>,
 }
 
@@ -178,8 +177,9 @@ impl PartIndex {
     /// Returns whether dlc could have written this index. A forged index must not overflow a serial
     /// number, or put arbitrary amounts of data into the log or into later Parquet files.
     pub(crate) fn is_plausible(&self) -> bool {
-        // Serials below 2^63 are stored as they are. A member's serial is its position plus a base
-        // below 2^63 + 2^62, so a position below 2^60 cannot overflow.
+        // For a member, `number` is its position in the shard. `Identity::serial` adds a hash of
+        // the shard between 2^63 and 2^63 + 2^62, so a position below 2^60 cannot overflow. For any
+        // other row, `number` is the serial itself, which must be below the members' serials.
         let is_valid = |Span { first, rows, .. }: &Span| match first.kind {
             IdentityKind::Member | IdentityKind::LastMember => *rows > 0 && first.number < 1 << 60,
             IdentityKind::Shard => false,

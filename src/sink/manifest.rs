@@ -4,7 +4,7 @@
 //! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
 //! *writer* is the node that manages the table for the job. Its *lease* is a lock file, which also
 //! records the table's settings. A result is *stale* if it stays in the table although the run
-//! could not confirm its input.
+//! could not confirm that its input still exists unchanged.
 //!
 //! A writer reads only three things from the manifest: whether dlc has written it, the format
 //! version of the whole destination, and the table's settings if the lease file is lost. It never
@@ -71,8 +71,9 @@ pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec
 }
 
 /// Encodes the manifest with `"complete": false` that a run writes before it changes the table. The
-/// old manifest is replaced rather than deleted, because a node that has lost the table's lease
-/// could still delete a file, but cannot replace it.
+/// old manifest is replaced rather than deleted, because deletions are not fenced: a writer that
+/// has lost the lease could delete its successor's manifest. A replacement is fenced, because it
+/// renames a temporary file, and the successor deletes all temporary files when it takes over.
 pub(crate) fn incomplete(record: &LeaseRecord) -> Vec<u8> {
     encode(record, json!({ "complete": false }))
 }

@@ -167,8 +167,9 @@ pub enum RootError {
     /// The path, or its real path, is outside all locations of `--share`.
     #[error("cannot read {0}, which is outside the shared directories: add it with --share")]
     NotShared(PathBuf),
-    /// A directory of `--share` now contains the cluster key or the data directory, or the AWS
-    /// configuration is unusable.
+    /// A location of `--share` cannot be used. A directory may have come to contain the cluster key
+    /// or the data directory since the node started, for example through a new symbolic link. For a
+    /// bucket, the AWS configuration may be unusable.
     #[error(transparent)]
     Share(#[from] ShareError),
     /// The directory is missing or unreadable.

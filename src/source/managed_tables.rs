@@ -29,7 +29,7 @@ impl TableCheck {
         source: &Source,
         shard: &RelativePath,
     ) -> Result<(), RootError> {
-        // The client has checked a file that it has uploaded.
+        // If the client has uploaded the list of inputs to SDFS, it has made this check itself.
         if source.format() != Format::Parquet || source.selection.uploaded.is_some() {
             return Ok(());
         }

@@ -6,8 +6,8 @@
 //! DIR/identity.json   node name, storage id, incarnation, cluster id, known members, role
 //! DIR/address         the address that the node last listened on
 //! DIR/token           HTTP API token; readable only by the node's user and group
-//! DIR/history         the event log that `why` prints, one event per line
-//! DIR/log             the Raft log (`journal`)
+//! DIR/history         the event log that `dlc why` prints, one event per line
+//! DIR/log             the Raft log (see the module `journal`)
 //! DIR/blobs/XX/T-C    one blob: term T, counter C; the shard XX is the counter's low byte
 //! DIR/model-cache/    a worker's copies of model files, named by digest
 //! DIR/incoming/       blobs being written; emptied at startup

@@ -28,7 +28,8 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// coordinator cannot reach.
 const UNANSWERED_MAX: u32 = 15;
 
-/// A file of rows that a worker was ordered to write, and whose log entry is not applied yet.
+/// A Parquet file of rows that the coordinator has ordered a worker to write. The coordinator
+/// tracks the file until the Raft log entry that commits the file is applied.
 pub(super) struct WorkerPart {
     job: JobId,
     node: NodeId,

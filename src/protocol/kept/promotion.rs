@@ -16,7 +16,7 @@ const DECIMAL_DIGITS: [(u16, u8); 4] = [(32, 9), (64, 18), (128, 38), (256, 76)]
 /// How large the values of a column are. Some promotions are exact only for small values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
-    /// The significant bits of the largest integer.
+    /// The number of bits that the column's integers need in two's complement, without the sign.
     integer_bits: u8,
     /// The significant bits of the largest time, in nanoseconds.
     time_bits: u8,

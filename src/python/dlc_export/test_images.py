@@ -15,7 +15,7 @@ OCTAVES = (2, 4, 8, 16, 32, 64, 128)
 def write(directory, preprocessing):
     """Writes the test images, except those that `preprocessing` rejects. Returns their paths."""
     random = np.random.default_rng(0)
-    # The first two have one size, so that they can share a batch with any preprocessing.
+    # The first two have the same size, so that they can share a batch with any preprocessing.
     images = {
         "landscape.png": draw((640, 481), random),
         "dark.png": draw((640, 481), random).point(lambda level: level // 4),
@@ -71,4 +71,5 @@ def texture(size, random):
         noise = random.integers(0, 256, (height // cell + 2, width // cell + 2, 3), dtype=np.uint8)
         octave = Image.fromarray(noise).resize(size, Image.Resampling.BICUBIC)
         total += np.asarray(octave)
+    # The division weakens the noise, so that the shapes below it stay visible.
     return (total - 128 * len(OCTAVES)) // 6

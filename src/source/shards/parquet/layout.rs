@@ -50,6 +50,8 @@ impl Layout {
             return Err(ContentError::MissingColumn { name, found: file.column_names() });
         };
         let input_type = InputType::of(&input.kind).ok_or(ContentError::NotAnInputColumn(name))?;
+        // A client uploads a Parquet file that the nodes cannot see only as a list of addresses.
+        // Workers fetch embedded images from the file's own path, so they could not read them.
         if selection.uploaded.is_some()
             && matches!(input_type, InputType::Binary | InputType::Struct)
         {

@@ -337,7 +337,7 @@ fn wait_and_write(
         text = format!("{text}\n{estimate}");
     }
     // Print the summary on standard error if standard output has the rows or is read by Python, or
-    // if the command ends with an error instead of its text.
+    // if there are error rows, because the command then returns an error instead of `text`.
     if shown_path.is_none() || ended.stats.errors > 0 {
         notice(&std::mem::take(&mut text));
     }

@@ -68,6 +68,8 @@ fn strings(labels: &[&str]) -> Vec<String> {
     labels.iter().map(|label| label.to_string()).collect()
 }
 
+/// Errors, and predicted labels that are no row's true label, count as wrong. They share the last
+/// column of the confusion matrix.
 #[test]
 fn everything_but_a_true_class_is_wrong_in_the_last_column() {
     let evaluation = evaluate_pairs(&[

@@ -217,8 +217,9 @@ impl InputSpec {
         }
     }
 
-    /// Returns whether JPEGs should be decoded with TensorFlow's settings. Among the inputs without
-    /// explicit `steps`, only Keras models stretch or crop without antialiasing.
+    /// Returns whether JPEGs should be decoded with TensorFlow's settings, as for a Keras model.
+    /// Such a model is recognized by its resizing: among the models without explicit `steps`, only
+    /// Keras models stretch or crop without antialiasing.
     pub(crate) fn is_from_tensorflow(&self) -> bool {
         self.filter == Filter::Linear && self.fit == Fit::Crop
     }

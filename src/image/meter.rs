@@ -1,8 +1,8 @@
 //! Stops a decoder whose cost is out of proportion to its file and its pixels.
 //!
-//! The declared size of an image does not bound that cost. Strips can overlap, a compressed stream
-//! can consist of empty blocks, and a WebP of one pixel can have 300,000 Huffman tables. But a
-//! decoder must keep reading to do such work, so its reader checks what the thread has used.
+//! The declared size of an image does not bound that cost. TIFF strips can overlap, a compressed
+//! stream can consist of empty blocks, and a WebP of one pixel can have 300,000 Huffman tables. But
+//! a decoder must keep reading to do such work, so its reader checks what the thread has used.
 
 use std::cell::Cell;
 use std::io::{self, BufRead, Cursor, Read, Seek, SeekFrom};
@@ -17,8 +17,8 @@ use crate::limits::{DecodePermit, check_size, time_for};
 const BASE_TIME: Duration = Duration::from_secs(1);
 /// The memory that decoding any file may use, in addition to the allowance for its size.
 const BASE_BYTES: u64 = 48 << 20;
-/// Number of bytes read between two measurements of the decoder's CPU time and memory. A smaller
-/// file costs no system call.
+/// Number of bytes read between two measurements of the decoder's CPU time and memory. A decoder
+/// that reads fewer bytes is never measured, which saves the system call.
 const INTERVAL_BYTES: usize = 32 << 10;
 /// Maximum CPU time charged between two measurements, because some hypervisors count a pause of the
 /// machine as CPU time.

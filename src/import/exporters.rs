@@ -127,7 +127,7 @@ impl ExportMetadata {
     /// Adds the usual preprocessing of a detector's family, with the lowest precedence.
     ///
     /// # Errors
-    /// The model is a YOLO of an unknown size.
+    /// The model is a YOLO model whose input resolution is unknown.
     pub(crate) fn add_family_settings(
         &mut self,
         layout: Layout,

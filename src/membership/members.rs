@@ -18,8 +18,8 @@ use dlc_protocol::types::{
 
 use crate::config::{MEMBERS_MAX, TOMBSTONE_LIFETIME, TOMBSTONES_MAX};
 
-/// Maximum number of members that are recorded as suspecting one member. Two are enough to remove
-/// it.
+/// Maximum number of members that are recorded as suspecting one member. This is only a size
+/// limit: a suspect is removed as soon as it has two accusers.
 const ACCUSERS_MAX: usize = 4;
 
 /// Orders the states of one process as in SWIM, section 4.2. `Left` ranks highest because the

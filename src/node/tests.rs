@@ -204,6 +204,8 @@ fn a_new_node_does_not_advise_rebuild_while_no_member_has_failed() {
 
 #[test]
 fn an_interrupted_rebuild_loses_nothing_and_can_continue() {
+    // All four blobs are on the disk. The rebuild adds `listed` to the catalog before the
+    // interruption, and `unlisted` and `found` after it. It never adds `unknown`.
     let listed = blob(7, 0);
     let unlisted = blob(7, 1);
     let found = blob(8, 0);
@@ -248,7 +250,9 @@ fn an_empty_catalog_deletes_only_its_own_abandoned_uploads() {
     assert_eq!(cluster.local_blobs, [found].into());
 }
 
-/// A single voter leads as soon as it starts. Before it has joined, it knows no other holder.
+/// The catalog lists the blob only on node 1, so the replica on node 0 looks surplus. As the only
+/// voter, node 0 leads as soon as it restarts, before it has joined and knows the live members. It
+/// must not allow the deletion of its replica then, because that replica may be the last copy.
 #[test]
 fn a_coordinator_that_has_not_joined_releases_no_replica() {
     let id = blob(7, 0);

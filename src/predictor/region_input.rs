@@ -52,7 +52,7 @@ enum Stage {
 /// The detected boxes of an image, while the model of `--each-box` runs on their crops.
 struct Crops {
     found: Detections,
-    /// The columns of the model of `--each-box`.
+    /// The output columns of the model that runs on each detected box (`--each-box MODEL`).
     schema: Schema,
     /// The number of boxes that have a result from the model of `--each-box`.
     done: usize,

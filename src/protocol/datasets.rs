@@ -84,7 +84,8 @@ pub enum DatasetCommand {
         /// The total number of files that the upload's `Append` commands have added. The commit is
         /// refused if the upload has another number of files.
         total: usize,
-        /// The number of files that have a label, including labelled files that are absent.
+        /// The number of files that have a label, including the files that `labels.csv` lists but
+        /// that the local directory lacks.
         labelled_files: u64,
         /// The local paths that jobs over the dataset report as skipped.
         skipped: Skipped,

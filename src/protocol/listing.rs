@@ -112,7 +112,7 @@ pub struct FilePart {
 }
 
 impl FilePart {
-    /// Locates a whole file.
+    /// Creates a `FilePart` that covers the whole file at `path`.
     pub fn whole(path: RelativePath, stamp: FileStamp) -> FilePart {
         FilePart { path, stamp, range: None }
     }

@@ -165,8 +165,8 @@ pub enum Message {
 pub enum MembershipRequest {
     /// Asks an introducer for the addresses of members, or a member for admission.
     Join(JoinRequest),
-    /// From a member that UDP datagrams did not reach when it joined: asks the receiver to test
-    /// whether they reach it now. The reply is `Present` or `Wait`.
+    /// Asks the receiver to test whether UDP datagrams now reach the sender, a member that could
+    /// not receive datagrams when it joined. The reply is `Present` or `Wait`.
     CheckDatagrams(Member),
     /// Push-pull anti-entropy: two members exchange their full state, including removed members.
     Sync {

@@ -66,7 +66,7 @@ impl Tally {
         self.0.iter().all(|group| group.count <= paths && is_small(group))
     }
 
-    /// Returns the number of all paths.
+    /// Returns how many paths (of skipped files, for example) were counted, summed over all causes.
     pub fn total(&self) -> u64 {
         self.0.iter().map(|group| group.count).sum()
     }

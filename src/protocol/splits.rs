@@ -79,8 +79,9 @@ pub struct ShardRead {
     pub needs_page: bool,
 }
 
-/// All reads of one job's shards that a node must make or remember. The node forgets any other
-/// read. Each message has the complete list, so losing or repeating one is harmless.
+/// Tells a node which ranges of one job's shards to read, and which finished reads to keep in
+/// memory until their inputs are leased. The node discards its other queued or finished reads of
+/// the job. Each message has the complete lists, so a lost or repeated message is harmless.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadOrder {
     /// The job whose shards are read.

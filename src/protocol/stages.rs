@@ -2,6 +2,8 @@
 //!
 //! Decoding and inference overlap, so each is measured separately, and only the longer time counts
 //! toward the total. Reading and waiting are the times in which neither could proceed.
+//!
+//! A job can run *extra models* beside its main model. The user adds them with `--also`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +49,7 @@ pub struct StageTimes {
     micros: [u64; Stage::ALL.len()],
     /// Whether a model ran on a GPU.
     pub is_on_gpu: bool,
-    /// The part of [`Stage::Inference`] that each model of `--also` has taken, in microseconds.
+    /// The part of [`Stage::Inference`] that each extra model has taken, in microseconds.
     /// `None` if no time of such a model was recorded.
     #[serde(deserialize_with = "since_v3")]
     extra_micros: Option<[u64; EXTRA_MODELS_MAX]>,
@@ -76,8 +78,8 @@ impl StageTimes {
         }
     }
 
-    /// Records that the model of `--also` with this `index` has taken a part of the time of
-    /// inference.
+    /// Records that the extra model (`--also`) with this `index` has taken a part of the inference
+    /// time.
     ///
     /// # Panics
     /// If `index` is not below [`EXTRA_MODELS_MAX`].
@@ -87,7 +89,7 @@ impl StageTimes {
     }
 
     /// Iterates over the inference time of the job's main model, and then of `EXTRA_MODELS_MAX`
-    /// models of `--also`. Those that the job does not have are zero.
+    /// extra models (`--also`). The time is zero for a model that the job does not have.
     pub fn by_model(&self) -> impl Iterator<Item = Duration> {
         let extras = self.extra_micros.unwrap_or_default().map(Duration::from_micros);
         let first = self.get(Stage::Inference).saturating_sub(extras.iter().sum());

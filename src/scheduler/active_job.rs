@@ -152,8 +152,10 @@ impl ActiveJob {
         self.shard_reads.nodes().chain(uncommitted).cloned().collect()
     }
 
-    /// Updates the job's count of served queries for fair sharing, and must follow every change of
-    /// the leases. Returns whether `runnable` or `competing` may be stale.
+    /// Updates the job's count of served queries for fair sharing. The count includes the leased
+    /// inputs that nodes have begun, so call this after every change of the leases. Returns whether
+    /// the cached flags `runnable` and `competing`, which depend on the nodes that could start a
+    /// task of the job, may be out of date.
     pub(crate) fn sync_fairness(&mut self) -> bool {
         self.fairness.set_served(self.row_count + self.leases.served() as u64);
         // While the job has free inputs that are not URLs, every node has work, so a competing job

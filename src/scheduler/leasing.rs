@@ -30,7 +30,7 @@ use crate::{ActiveJob, Holders, Scheduler, SchedulerOutput, WorkerRecord};
 const RESEND_INTERVAL: Duration = Duration::from_millis(750);
 /// A node keeps its lease for this long while it reloads its model.
 const RELOADING_TIME_MAX: Duration = Duration::from_secs(5);
-/// A node keeps its lease for this long while it waits for its rows to be written.
+/// A node keeps its leased inputs for this long while it waits for its result rows to be written.
 const WRITING_TIME_MAX: Duration = Duration::from_secs(30);
 /// One lease update has about this many bytes of input names and locations, so that it fits into a
 /// frame.

@@ -27,7 +27,8 @@
 //! | compute them | `dispatch` and `fairness` assign tasks, and `results` accepts their rows |
 //! | store the rows | [`part_orders`] for held rows, `sealing` for all others, `writers` for a table |
 //! | survive failures | `retries`, `blame` and `controls` for inputs, `suspects` for crashes |
-//! | end, or say why not | `losses` replaces a job's own files, and `problem` explains a wait |
+//! | recover files | `losses` detects the parts, pages and models that have lost all replicas |
+//! | explain a wait | `problem` tells the user why a job is waiting |
 //!
 //! # Invariants
 //!
@@ -36,8 +37,9 @@
 //! - **One task per node (guarantee P8).** The scheduler tracks at most one task per node. An
 //!   assignment consumes the token from the node's last report, and a worker accepts it only while
 //!   idle. A node whose task is late stays busy until that task ends.
-//! - **One row per input (guarantee P7).** An input without a row is free, leased to one node, set
-//!   aside, or finished. Only the first committed row of an input counts.
+//! - **One row per input (guarantee P7).** Until its row is committed, an input is free, leased to
+//!   one node, set aside for a retry, or finished (computed, but not yet in the log). Only the
+//!   first committed row of an input counts.
 //! - **Fairness (guarantee P9).** Each input that a job is served raises its *pass* by `1 / weight`.
 //!   The passes of competing jobs differ by at most the bound in [`fairness`]. Two jobs compete if
 //!   every node that works on a job with waiting inputs can take inputs of both.
@@ -141,7 +143,7 @@ type Nodes = BTreeMap<NodeId, WorkerRecord>;
 #[derive(Clone, Debug, PartialEq)]
 pub enum SchedulerOutput {
     /// Send the assignment to this node, which may be the leader itself. The caller must first
-    /// locate the SDFS file with the postprocessor's parameters.
+    /// set the assignment's `parameters` to the location of the job's zero-shot head, if any.
     Assign(NodeId, Box<Assignment>),
     /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
@@ -282,11 +284,12 @@ struct ActiveJob {
     /// The inputs whose names and locations the leader can send to a node, because it has their
     /// [pages] of the dataset's listing open.
     described: InputSet,
-    /// The inputs that a node can get only by reading their shards.
+    /// The inputs that no page lists, so that a node can find them only by reading their shards,
+    /// such as tar archives.
     in_shards: InputSet,
     /// The inputs whose images are in the memory of the node that first read their shard. This
-    /// includes `in_shards`, and the members of the few shards whose inputs are listed one by one
-    /// in SDFS.
+    /// is a superset of `in_shards`: it also has the inputs from shards whose names and locations
+    /// were stored in a page of the listing, from which the leader can send them to any node.
     in_memory: InputSet,
     /// Whether some inputs are URLs.
     has_urls: bool,

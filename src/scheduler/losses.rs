@@ -74,7 +74,8 @@ impl Losses {
     }
 
     fn count_replicas(&mut self, now: Time, job: &Job, holders: Holders) {
-        // A job may have a hundred thousand pages, but can wait only for the next page.
+        // A job may have a hundred thousand pages. Only the next page can block the job, so only
+        // that page is checked.
         let files = job.model_blobs().chain(self.needed_page);
         // A part in the output directory has no replicas. The node that manages the table checks
         // it.

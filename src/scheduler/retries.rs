@@ -130,7 +130,7 @@ impl Retries {
         }
     }
 
-    /// Returns the node that should try `input` now, if that is due.
+    /// Returns the node that should retry the failed `input` now, or `None` if the retry must wait.
     fn next_node(&self, now: Time, readers: &Readers, input: u32) -> Option<NodeId> {
         if self.needs_control(input) {
             return self.blame.next_reader(now, readers, input);

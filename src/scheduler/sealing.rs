@@ -107,7 +107,8 @@ impl JobFiles {
         Some(SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason }))
     }
 
-    /// Says what is wrong with the files of `job`, if anything is.
+    /// Returns a message for the user if a file of `job` is lost or cannot be stored. These files
+    /// are the job's lists of inputs, its Parquet files of rows, and its model.
     pub(crate) fn explain(&self, job: &Job) -> Option<String> {
         self.losses.describe(job).or_else(|| self.part_orders.explain(job)).or_else(|| {
             Some(format!("its files cannot be stored in SDFS: {}", self.refusal.as_ref()?))

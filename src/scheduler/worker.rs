@@ -169,6 +169,7 @@ impl Worker {
             return;
         }
         let job = update.job;
+        // The ranges of shards that this node has read bring their cached images into the lease.
         let has_images = !update.reads.is_empty();
         let lease = self.leases.entry(job).or_default();
         lease.update(update, self.shard_readers.get_mut(&job));
@@ -280,6 +281,8 @@ impl Worker {
         let mut inputs = Vec::from_iter(leased.iter().map(LeasedInput::for_task));
         self.running = Some(AcceptedTask::new(&assignment, leased));
         let Assignment { id, job, model, output, parameters, isolates_decoder, .. } = assignment;
+        // A task that retries failed inputs may also get a control input, which the job has read
+        // successfully before. Reading it again shows whether the dataset is still accessible.
         if let Some((ControlInput { index, content }, holders)) = assignment.control {
             inputs.push(TaskInput { index, content, holders, image: None });
         }
@@ -384,8 +387,8 @@ impl Worker {
     }
 
     fn status(&self, now: Time) -> WorkerStatus {
-        // Failures that concern no job and no client's test of a model are left out, to bound the
-        // size of the status.
+        // To bound the size of the status, leave out the failures of idle models, which no job
+        // needs and no client is testing.
         let failed = self.models.failed(now).filter(|(model, _)| !self.models.is_idle(model));
         WorkerStatus {
             term: self.term,

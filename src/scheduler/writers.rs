@@ -53,7 +53,8 @@ struct WriterView<'a> {
     generation: u32,
     /// The writer's node. `None` if no writer is assigned yet, or its node is gone.
     writer: Option<&'a NodeId>,
-    /// The writer's last status. `None` until the writer has reported in this generation.
+    /// The last status of the writer, the node that manages the job's output table. `None` if that
+    /// node has not reported since it was last assigned this role.
     status: Option<&'a WriterStatus>,
     /// The live nodes that may write to the job's output directory, in order of their names.
     candidates: Vec<&'a NodeId>,

@@ -3,8 +3,9 @@
 //! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
 //! writes to the table is a *run*. The *writer* is the node that manages the table for the job. Its
 //! *lease* is a lock file that also records its progress for a successor. *Deferred rows* are set
-//! aside until the end of the run, because their inputs may keep an earlier result. A result is
-//! *stale* if it stays in the table although the run could not confirm its input.
+//! aside until the end of the run, because their images are unchanged or unreadable, so an earlier
+//! run's results may be reused. An earlier result is *stale* if it stays in the table although this
+//! run could not find or read its input.
 
 use dlc_protocol::parts::{DestinationFile, RunSummary};
 

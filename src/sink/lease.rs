@@ -133,7 +133,8 @@ enum Action {
     Inherit(Vec<u32>),
 }
 
-/// An acquired lease, and the changes that are queued under it.
+/// An acquired lease (an expiring lock) on an output table, and the queue of file operations that
+/// its holder has yet to carry out.
 pub(crate) struct Lease {
     pub(crate) epoch: u32,
     pub(crate) record: LeaseRecord,

@@ -7,12 +7,15 @@
 //!
 //! | file | content | module |
 //! |---|---|---|
-//! | `part-EPOCH-NUMBER-TAG.parquet` | rows, after an index with their identities | [`part`] |
+//! | `part-EPOCH-NUMBER-TAG.parquet` | rows, after an index of each row's input | [`part`] |
 //! | `_staged-EPOCH-….tmp` | a worker's part, or the next content of another file | `staging`, `lease` |
 //! | `_lease-EPOCH.json` | who writes, or has written last | `lease` |
 //! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `deferred` |
 //! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
+//!
+//! `EPOCH` is the number of a *lease*, the table's lock file, and rises with each acquisition.
+//! `TAG` is a hash of the settings of the table's first run.
 //!
 //! # One table (guarantee P20 in `bin/docs/reference/guarantees.md`)
 //!
@@ -36,8 +39,8 @@
 //!
 //! This crate has no clock and no thread, and reaches the outside through an [`Environment`]. Each
 //! [`Writer::step`] changes at most one file, so the simulator can stop a writer between any two.
-//! Only a [`Storage`] with a higher concurrency gets several independent renames at once. The files
-//! in `scripts/` show every step of some typical runs.
+//! As an exception, a step may rename several independent files at once if the [`Storage`] allows
+//! concurrent accesses. The files in `scripts/` show every step of some typical runs.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -32,8 +32,8 @@ pub(crate) fn is_too_few(editor: &Editor, results: u64) -> bool {
 }
 
 /// Counts the results that the run has written, and the earlier results that it has matched with
-/// inputs (`claimed`) and left in place. It reads no Parquet file, and so does not count the
-/// earlier results that stay because their path was not read.
+/// inputs (`claimed`) and left in place. Earlier results also stay if the run could not read their
+/// directory or shard. They are not counted, because finding them requires reading Parquet files.
 pub(crate) fn count_confirmed_results(editor: &Editor, claimed: &RangeSet<u64>) -> u64 {
     let first_epoch = editor.destination.lease.record.first_epoch;
     let (earlier, own) = editor.destination.table.split(first_epoch);

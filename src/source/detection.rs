@@ -8,12 +8,12 @@
 //! |---|---|
 //! | more than 100 images | images. The listing stops there |
 //! | no images | shards |
-//! | tar files, and the job keeps columns | the last two rows decide |
+//! | tar files, and the job keeps columns | (skip the next rule) |
 //! | shards that do not [outweigh](Source::shards_outweigh) its images | images |
 //! | up to 10 images, or no more images than shards | shards |
 //! | anything else | it is refused, because either could be meant |
 //!
-//! No such rules decide every small directory as its owner would. So a run that updates an existing
+//! These heuristics can guess wrong for a small directory. So a run that updates an existing
 //! output table never changes between images and shards while the directory still has files of the
 //! kind that its table was computed from. The run reads those files again, or is refused if the
 //! other files dominate.
@@ -76,6 +76,8 @@ struct Shards {
 impl Shards {
     fn add(&mut self, path: RelativePath, kind: EntryKind) {
         self.count += 1;
+        // The census lists the directory as a dataset of images, so a usable shard appears as a
+        // skipped file. Other shards are counted, but not sampled.
         let EntryKind::Skipped(Skip::Shard(stamp)) = kind else { return };
         self.bytes = self.bytes.saturating_add(stamp.bytes);
         self.largest.push(FilePart::whole(path, stamp));

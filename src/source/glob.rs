@@ -103,7 +103,8 @@ impl Glob {
             || self.selects_contents && parents.any(|parent| self.whole.is_match(parent))
     }
 
-    /// Returns whether the glob has the extension of shards, and matches `path` itself.
+    /// Returns whether the glob selects `path` as a shard: the glob has the extension of a shard
+    /// format, as `*.tar` does, and matches `path` itself, not merely a parent directory.
     pub(crate) fn names_shard(&self, path: &Path) -> bool {
         self.has_shards && self.whole.is_match(path)
     }

@@ -66,8 +66,8 @@ impl Source {
         Ok(Source::new(Arc::new(Root::local(directory)?), selection.into()))
     }
 
-    /// Opens a single file with this `content`, as if it were in the directory `root`. The glob of
-    /// `selection` is its name.
+    /// Opens a single file with this `content`, as if it were in the directory `root`. The file
+    /// takes its name from the glob of `selection`.
     pub fn in_memory(root: &str, selection: Arc<Selection>, content: Arc<Vec<u8>>) -> Source {
         let name = literal_start(selection.glob.as_deref().unwrap_or_default());
         let file =

@@ -29,8 +29,8 @@ pub enum ColumnType {
     Vector(u32),
     /// Fields with these names and types.
     Struct(Vec<(String, ColumnType)>),
-    /// The bytes of a PNG file, outside of any list. A table has them as Hugging Face stores an
-    /// image: a struct of `bytes` and a null `path`.
+    /// The bytes of a PNG file. A table stores them in Hugging Face's image format: a struct of
+    /// `bytes` and a null `path`. This type must not be nested in a `List`.
     Png,
     /// A field of a struct that has this type, or is null. A top-level column can be null without
     /// this wrapper.

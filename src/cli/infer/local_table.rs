@@ -60,6 +60,7 @@ impl LocalTable {
 /// Returns the numbers of the lease files in `directory`. A missing or unreadable directory has no
 /// leases.
 fn list_leases(directory: &str) -> BTreeSet<u32> {
+    // The guard warns the user if the listing hangs, as it can on a network share.
     let _watch = progress::watch(directory.as_ref());
     let mut leases = BTreeSet::new();
     let Ok(entries) = std::fs::read_dir(directory) else { return leases };

@@ -3,13 +3,13 @@
 //!
 //! | file | means |
 //! |---|---|
-//! | `task-RANK` | This task has come. |
+//! | `task-RANK` | The task with this rank has registered. |
 //! | `leader-TERM` | The address at which workers watch the leader. Each takeover begins a new term. |
 //! | `invitation-TERM` | The address and the key of the leader's cluster. |
 //! | `ended` | The command has ended, and the files of all terms are removed. |
 //!
-//! The directory is removed once the command has ended and every task of the step has come. Until
-//! then, its empty files keep a latecomer from running the command again.
+//! The directory is removed once the command has ended and every task of the step has registered.
+//! Until then, its empty files keep a latecomer from running the command again.
 //!
 //! The directory may be on NFS. This module therefore uses no locks, and always lists the directory
 //! before it opens a file, because an NFS client caches failed lookups.

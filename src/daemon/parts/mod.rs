@@ -8,7 +8,9 @@
 //! |---|---|---|
 //! | [`part_threads`] | every worker | encodes its own rows, and stages or uploads the part |
 //! | [`writer_threads`] | the writer | renames the parts, and closes the table |
-//! | [`job_files`] | the coordinator | stores input listings, summaries and the Raft log's rows |
+//! | [`job_files`] | the coordinator | stores input listings, summaries and some result rows |
+//!
+//! The coordinator stores only the result rows that were replicated through the Raft log.
 
 mod cancellation;
 mod decoder;

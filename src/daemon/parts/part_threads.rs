@@ -80,8 +80,9 @@ impl PartThreads {
         }
     }
 
-    /// Limits the remaining CPU time for encoding the Parquet files of the cancelled `job`. The
-    /// limit also applies to files that the coordinator has abandoned because they took too long.
+    /// Gives each running thread of the cancelled `job` a few more seconds of CPU time to encode
+    /// its Parquet file, because a cancelled job still saves its finished rows. This includes the
+    /// job's threads for which the coordinator has already stopped waiting.
     pub(crate) fn limit(&self, job: JobId) {
         for part in self.running.iter().filter(|part| part.job == job) {
             part.cancellation.request();

@@ -68,8 +68,9 @@ impl UnfinishedImages {
         self.0.lock().insert(job, entry);
     }
 
-    /// Returns the partly processed images that `assignment` resumes, by input index, and removes
-    /// their inputs from `assignment`. The job's other images are dropped.
+    /// Returns the images of `assignment` whose tiles or crops an earlier task has left unfinished,
+    /// by input index. Removes their inputs from `assignment`, so that they are not read again. The
+    /// job's other cached images are dropped.
     pub(crate) fn resume(&self, assignment: &mut Task) -> BTreeMap<u32, Prepared> {
         let entry = self.0.lock().remove(&assignment.job);
         // Drop the images of ended jobs now, because this task may need their memory.

@@ -44,8 +44,8 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
     let Some((boxes, shape)) = find_matrix(evidence) else { return Ok(None) };
     let head = find_head(evidence, shape)?;
     let mut roles = vec![(boxes, Role::Boxes)];
-    // The number of values after each box. For masks, it is the number of prototypes, which is
-    // filled in below. A size of -1 is unknown.
+    // The number of values after each box. A mask head appends one value per prototype, so its
+    // count is 0 until the prototypes are found below. In a shape, -1 means an unknown size.
     let mut appended = head.map_or(0, |head| head.value_count(0) as i64);
     if head == Some(YoloHead::Segment) {
         let Some(prototypes) = find_prototypes(evidence) else { return Ok(None) };
@@ -57,8 +57,8 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
 }
 
 /// Returns whether the last class of `detector` may really be the angle of a rotated box. Both have
-/// the same place in the output, so a file without metadata and labels differs only in its
-/// operators.
+/// the same place in the output, so without metadata and labels, only the graph's `Sin` and `Cos`
+/// operators suggest rotated boxes.
 pub(super) fn may_take_angle_for_class(evidence: &Evidence, detector: &Detector) -> bool {
     let is_declared = evidence.settings.layout.is_some()
         || is_ultralytics(evidence.graph)

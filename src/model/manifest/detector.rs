@@ -38,7 +38,7 @@ pub struct Detector {
 #[serde(rename_all = "kebab-case")]
 pub enum Layout {
     /// Logits `[queries, C + 1]`, whose last class is "no object", and boxes `[queries, 4]`: center
-    /// and size, from 0 to 1 (Carion et al., 2020). Each query has its best class.
+    /// and size, from 0 to 1 (Carion et al., 2020). A query yields only its most likely class.
     Detr,
     /// Logits `[queries, C]` of independent classes, and the boxes of DETR (Zhao et al., 2024). A
     /// query can have several classes.

@@ -35,7 +35,8 @@ impl Deadlines {
             ctx.propose(None, PublicationCommand::End(id));
         }
         for (name, _) in self.datasets.extract_if(.., |_, deadline| *deadline <= now) {
-            // A job that is proposed but not applied yet is safe too, because it keeps its input
+            // A dataset that an unfinished job uses does not expire. This check misses a job that
+            // is proposed but not applied yet. That is harmless, because a job keeps its input
             // files from being deleted.
             let has_job =
                 ctx.state.jobs.unfinished().any(|job| job.spec.temporary_dataset() == Some(&name));

@@ -1,10 +1,10 @@
 //! Restores model files that have lost all readable SDFS replicas, using the copies in the nodes'
 //! local model directories.
 //!
-//! The coordinator does not know which node has which files there, so it sends a pull command
-//! without holders to every storage node. A node that finds bytes with the right digest stores them
-//! under the same blob id. The repair planner adds that replica to the catalog, and repairs the
-//! file from it.
+//! The coordinator does not know which node has which files there, so it tells every storage node
+//! to pull the lost files, but names no node to download them from. A node that finds a local copy
+//! with the right digest stores it under the same blob id. The repair planner adds that replica to
+//! the catalog, and repairs the file from it.
 
 use std::time::Duration;
 

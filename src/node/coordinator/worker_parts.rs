@@ -79,7 +79,8 @@ impl Coordinator {
         let job = ctx.state.jobs.job(job).ok_or(Refusal::UnknownJob(job))?;
         let worker = ctx.view.members.get(&node).ok_or(Refusal::Busy)?;
         let span = RowSpan::of(&inputs);
-        // If the job has an output directory, a part is in SDFS only temporarily, if at all.
+        // A job with an output directory (`job.writing`) uses a temporary name. If its part goes to
+        // SDFS, the part stays there only until the node that manages the table has read it.
         let name =
             if job.writing.is_some() { span.pending_name(job.id) } else { span.part_name(job.id) };
         let (id, target) = match staging {

@@ -56,6 +56,11 @@ def open_images(rows: pa.Table, images: Any, column: str | None) -> ImageFinder:
 
 
 def _open_batch(rows: pa.Table, batch: Batch, column: str | None) -> ImageFinder:
+    """Returns the image finder for inputs that were passed in memory.
+
+    If the batch holds paths, a row's `file` is the path. If it holds images, `file` may be the
+    image's index, as in `000000007.jpg`. Otherwise rows are matched with inputs by id or position.
+    """
     schema = batch.table.schema
     check_columns(schema.names, [column] if column else [])
     has_names = "file" in rows.column_names
@@ -168,7 +173,8 @@ def _read_cell(shard: Path, row: int, element: int | None, column: str | None) -
             schema = pa.schema([field.with_type(field.type.value_type) for field in lists])
         name = find_column(schema, column)
         kind = schema.field(name).type
-        # Reading a value of another type could unpickle it.
+        # Check the type first: once Ray is imported, reading a column of its pickled objects would
+        # unpickle untrusted data.
         if not has_images(kind) or "pickled" in str(kind):
             raise InvalidInputError(f"the column {name!r} has no encoded images")
         value = _read_value(reader, name, row)

@@ -12,8 +12,8 @@ from ._pixels import PIXELS_MAX, import_pillow
 
 # The most pixels that `dlc infer` accepts in one image without `--tile`.
 UNTILED_PIXELS_MAX = 64 << 20
-# Pillow's names for the formats that dlc reads. Some of its others start programs, such as
-# Ghostscript. HEIF needs a plugin. TGA is last, because it has no signature.
+# Pillow's names for the formats that dlc reads. Some other formats make Pillow start programs, such
+# as Ghostscript. HEIF needs a plugin. TGA is last, because it has no signature.
 _FORMATS = ("JPEG", "PNG", "WEBP", "GIF", "BMP", "TIFF", "PPM", "AVIF", "HEIF", "TGA")
 
 
@@ -44,6 +44,7 @@ def open_image(
         width, height = image.size
         if draft_side:
             image.draft("RGB", (draft_side, draft_side))
+        # PIXELS_MAX limits the original size, and `pixels_max` limits the size that is decoded.
         if width * height > PIXELS_MAX or image.width * image.height > pixels_max:
             raise InvalidInputError(f"the image is too large: it has {width} × {height} pixels")
         image.load()

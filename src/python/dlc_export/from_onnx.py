@@ -12,7 +12,8 @@ from . import Refusal
 from .reference import Reference
 
 MASK_INPUT = "pixel_mask"
-# The file chooses the sizes of a fixed batch and of a mask, and this interpreter must hold them.
+# The maximum number of elements in an input array. The untrusted file declares the batch size and
+# the mask's size, so it could otherwise exhaust the memory of this process.
 INPUT_VALUES_MAX = 100_000_000
 
 
@@ -105,11 +106,13 @@ def write(runner, pipeline, out):
 
     `runner` is a `dlc._onnx_session.OnnxSession`, which has written model.onnx into `out`.
 
-    `pipeline` has all that the user has declared, and no `run` yet.
+    `pipeline` holds the user's settings. This function supplies its `run`, which calls the model.
     """
     session = Session(runner)
     pipeline = dataclasses.replace(pipeline, run=session)
     reference = Reference(pipeline, out, lambda _step: None)
+    # The form is the layout of the model's input, such as which axes it has and in which order.
+    # Correct it for the axes that the session had to add or drop.
     form = reference.form()
     axes = len(session.fed_shape) + session.lacks_batch_axis
     form.update(lacks_batch_axis=session.lacks_batch_axis, lacks_channel_axis=axes == 3)

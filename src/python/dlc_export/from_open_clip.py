@@ -19,7 +19,11 @@ def has_setting(config, name):
 
 
 def load_model(directory):
-    """Returns the model as open_clip runs it, the model to export, and its transform."""
+    """Returns the model as open_clip runs it, the model to export, and its transform.
+
+    The two models are the same object unless the checkpoint has a PEFT adapter, such as LoRA. The
+    model to export is then a copy with the adapter merged into its weights.
+    """
     config = json.loads((directory / "open_clip_config.json").read_text("utf-8"))
     if has_setting(config, "trust_remote_code"):
         raise Refusal("it needs remote code, which dlc never runs: use `dlc.Model.from_torch`")

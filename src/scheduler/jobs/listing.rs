@@ -41,7 +41,8 @@ pub struct Listing {
     pub skipped: Skipped,
     /// The number of the listing's pages so far, including the pages without inputs.
     pub page_count: u64,
-    /// The serials (row ids in the table) of earlier runs' rows whose inputs the listing has found.
+    /// The serial numbers of the rows that earlier jobs wrote to the same output table, and whose
+    /// inputs this listing has found again.
     pub claimed: RangeSet<u64>,
 }
 
@@ -99,6 +100,7 @@ impl Listing {
 
     /// Returns whether the log has no page of this listing yet.
     pub(crate) fn is_new(&self) -> bool {
+        // The first page sets the witnesses.
         self.source.witnesses.is_none()
     }
 
@@ -120,8 +122,9 @@ impl Listing {
             || self.shards().next().is_none_or(|(first, _)| first == id)
     }
 
-    /// Returns whether `split` continues the listing. It does not if the job has reached its limit,
-    /// or if release 0.2 has proposed a page twice.
+    /// Returns whether `split` begins at the current cursor and, if it is a page, is the next page.
+    /// This rejects splits after the job has reached its `--limit`, which removes all cursors. It
+    /// also rejects the duplicate pages that a Raft log written by dlc 0.2 may contain.
     pub(super) fn is_continued_by(&self, split: &LoggedSplit) -> bool {
         let is_in_order = match split.content {
             SplitContent::Page { number, .. } => number == self.page_count,

@@ -52,7 +52,7 @@ pub(crate) struct Scenario {
     pub(crate) leader_changes: u64,
 }
 
-/// A scheduled event. Each `u64` is the incarnation (start count) of the node before it, and the
+/// A scheduled event. Each pair `NodeId, u64` is a node and its incarnation (start count), and the
 /// event is dropped if that node has crashed since.
 enum Event {
     Submit(usize),

@@ -99,7 +99,7 @@ pub(super) struct Costs {
     pub(super) received_bytes: usize,
     /// The size of the messages that the leader has sent, and of its log entries.
     pub(super) sent_bytes: usize,
-    /// The number of ranges that each node has read.
+    /// How many times each node has begun to read a range of a shard, such as a tar archive.
     pub(super) reads: BTreeMap<NodeId, usize>,
 }
 

@@ -67,6 +67,8 @@ fn tasks_without_a_batch_size_grow_only_while_their_job_runs_alone() {
 
 #[test]
 fn tasks_shrink_when_few_inputs_are_left() {
+    // `size` is the size of the node's second task, whose inputs `succeed` returns. It is at most
+    // 64, and about half of the node's share of the waiting inputs, in multiples of 8.
     for (count, size) in [(1_000, 64), (40, 8), (70, 16)] {
         let mut leader = Leader::elected(super::Jobs::default(), "ab");
         leader.parallelism = 8;
@@ -112,5 +114,6 @@ fn a_lease_with_long_names_takes_several_messages() {
     }
     super::start(&mut leader.jobs, spec("lenet"), files.into());
     leader.report('a', leader.status(0), None);
+    // The task is complete only if all 4 MiB of its inputs' names have reached the node.
     assert_eq!(leader.inputs('a').len(), 4_096);
 }

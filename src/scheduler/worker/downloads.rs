@@ -100,7 +100,8 @@ impl Downloads {
         Some(DownloadOrder { job, inputs, urls })
     }
 
-    /// Takes the URLs that start now from their queues.
+    /// Dequeues the URLs to download next, within the overall and per-host limits, and returns
+    /// their input indexes.
     fn choose(&mut self) -> Vec<u32> {
         let mut pending: BTreeMap<&str, usize> = BTreeMap::new();
         for (index, _) in self.started.iter().filter(|(_, state)| **state == DownloadState::Pending)

@@ -55,7 +55,8 @@ pub(crate) fn parse_xml(text: &str) -> Option<Document<'_>> {
     Document::parse(text).ok()
 }
 
-/// Parses a response to `ListObjectsV2`. `rusty_s3` would reject a truncated page without a token.
+/// Parses a response to `ListObjectsV2`. Some faulty stores announce more pages (`IsTruncated`) but
+/// omit the continuation token. Unlike the parser of `rusty_s3`, this parser accepts such a page.
 pub(crate) fn parse_page(text: &str) -> Option<ObjectPage> {
     let document = parse_xml(text)?;
     let page =

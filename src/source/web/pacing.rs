@@ -181,7 +181,8 @@ impl Pacing {
             }
             _ => (BACKOFF_TIME, None),
         };
-        // Waiting for as long as the back-off has lasted doubles the pause.
+        // Unless the host has asked for a specific pause, the pause equals the time spent in
+        // back-off so far, and so grows exponentially: about 1, 1, 2, 4 and 8 s.
         let pause = asked.unwrap_or(duration.min(PAUSE_MAX)).max(PAUSE_MIN);
         if duration < backoff_time && pause <= RETRY_AFTER_MAX {
             self.paused_until = self.paused_until.max(now + pause);

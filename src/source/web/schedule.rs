@@ -381,10 +381,13 @@ impl Schedule {
             // Throttling concerns the whole host, so it counts against this URL only if this was
             // the single trial request after a pause.
             WebError::Throttled { .. } => request.is_probe,
+            // This node's other downloads may have slowed this download, so a retry may succeed.
             WebError::TooSlow if is_congested => true,
             _ if error.is_transient() && download.spent < RETRY_TIME_MAX => true,
             _ => return false,
         };
+        // The retry gets a fresh time limit, because `TooSlow` has used up the old limit, and an
+        // uncounted attempt was not the URL's fault.
         if !counts_as_attempt || *error == WebError::TooSlow {
             download.spent = Duration::ZERO;
         }

@@ -31,7 +31,7 @@ impl Candidate {
             let shape = expected.shape.iter().map(|size| size.unwrap_or(3)).collect();
             tensors.insert(name.clone(), tensor(&expected.dtype, shape));
         }
-        // ResNet-50 is the default of its class, so these settings suffice.
+        // The defaults of transformers' `ResNetConfig` are ResNet-50, so these settings suffice.
         let config = json!({
             "model_type": "resnet", "architectures": ["ResNetForImageClassification"],
             "id2label": {"0": "a", "2": "c", "1": "b"},

@@ -2,7 +2,7 @@
 
 use dlc_image::Geometry;
 
-/// Returns the box with this center and this size.
+/// Converts a box from its center and size to `[left, top, right, bottom]`.
 pub(super) fn from_center([x, y, width, height]: [f32; 4]) -> [f32; 4] {
     [x - width / 2.0, y - height / 2.0, x + width / 2.0, y + height / 2.0]
 }

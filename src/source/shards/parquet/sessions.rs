@@ -115,6 +115,8 @@ fn run_query(
                     store.read(&file.part(0, 1))?;
                 }
                 match (*answer)? {
+                    // A section must fit into one page of the dataset's listing. The sandbox is
+                    // untrusted, so the node enforces that limit itself.
                     (_, section) if section.samples.len() >= PAGE_INPUTS_MAX => break,
                     answer => return Ok(answer),
                 }

@@ -8,7 +8,7 @@ const WIDTH: u64 = 1024;
 /// The sequence numbers of the datagrams that have arrived in one session.
 #[derive(Default)]
 pub(super) struct ReplayWindow {
-    /// One more than the highest counter.
+    /// One more than the highest sequence number that has been accepted.
     end: u64,
     /// A ring of bits, in which counter `n` has the position `n % WIDTH`.
     seen: [u64; WIDTH as usize / 64],

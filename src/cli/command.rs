@@ -366,8 +366,9 @@ fn retention(word: &str) -> Result<Retention, &'static str> {
     }
 }
 
-/// Lets positional file names begin with a dash. Optional arguments other than `sdfs` and the
-/// arguments of `infer` are excluded, because they would swallow a mistyped option.
+/// Lets required positional arguments, and the argument `sdfs`, begin with a dash, as file names
+/// may. Other optional arguments would swallow a mistyped option. So would the arguments of
+/// `infer`, which are all excluded.
 fn allow_dashes(command: clap::Command) -> clap::Command {
     let is_infer = command.get_name() == "infer";
     command.mut_args(|argument| {

@@ -410,7 +410,8 @@ pub enum UsageError {
          beside that"
     )]
     ReportInTable,
-    /// The table would be the dataset's file of true labels.
+    /// `--out` names the dataset's `labels.csv`, so later jobs would take the predictions for true
+    /// labels.
     #[error(
         "later jobs would take the dataset's labels.csv for its true labels: choose another \
          --out"

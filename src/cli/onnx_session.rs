@@ -52,8 +52,8 @@ impl SessionArguments {
         }
     }
 
-    /// Writes the model's copy, and loads the model in a sandbox. Also returns a JSON description
-    /// of its inputs and outputs.
+    /// Writes the model to `self.copy` with its external data inlined, and loads the model in a
+    /// sandbox. Also returns a JSON description of its inputs and outputs.
     fn start(&self) -> Result<(RawRunner, Vec<u8>), StartError> {
         let file = dlc_import::read_onnx_file(&self.model)?;
         std::fs::write(&self.copy, &file)

@@ -177,7 +177,7 @@ fn read_examples(
 
 /// Asks whether to replace the linear probe `name`.
 ///
-/// A script without any input cannot be asked, and retrains under the name that it has given. On a
+/// If standard input is empty, as in a script, the probe is replaced without confirmation. On a
 /// terminal, an empty answer comes from Ctrl-D or Ctrl-C, and declines.
 fn confirm_replacement(
     name: &ModelName,

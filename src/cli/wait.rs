@@ -192,7 +192,8 @@ pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
     }
 }
 
-/// Returns the closing message for a completed job. Fails if it has stale rows or error rows.
+/// Returns the closing message for a completed job. Fails if the job has error rows, or if its
+/// table keeps earlier results whose inputs the job could not find or read (stale rows).
 fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     let JobSummary { info, stats, .. } = ended;
     let JobStats { job, count: rows, errors, .. } = *stats;

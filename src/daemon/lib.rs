@@ -37,7 +37,7 @@
 //! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_source::Downloader` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
-//! | `compute-N` | decodes for `preprocess`, one thread per core. Each runner has its own | `start` |
+//! | `compute-N` | decodes for `preprocess`, one thread per core. A subprocess that runs a model has its own threads of this name | `start` |
 //! | `decode-watchdog` | replaces a `compute-N` whose decoder does not finish | `start` |
 //! | `sandbox` | one per subprocess, which the kernel kills when this thread ends | [`dlc_sandbox`] |
 //! | `http`, `http-client` | serve browsers and scripts | `dlc_http` |

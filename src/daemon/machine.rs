@@ -12,7 +12,8 @@ use dlc_util::compute_threads::{self, OTHER_THREADS};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Resource, getrlimit};
 
-/// How many of the [`OTHER_THREADS`] a node and its client have already started before the check.
+/// How many of the [`OTHER_THREADS`] a node and its client have already started when
+/// `check_machine` tests whether the remaining threads can start.
 const STARTED_THREADS: usize = 8;
 /// The resource limits that a job needs: the resource, its minimum, and the text for the error.
 const LIMITS: [(Resource, u64, &str); 3] = [

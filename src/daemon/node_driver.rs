@@ -137,7 +137,7 @@ pub(crate) struct NodeDriver {
     job_files: VecDeque<JobFileCommand>,
     /// Overflow queue of the channel to `sources`.
     source_commands: VecDeque<SourceCommand>,
-    /// Overflow queue of the channel to `load`.
+    /// The commands that wait for room in the channel to the `load` thread, which loads models.
     load_commands: VecDeque<LoadCommand>,
     /// The signal that stops the most recent inference task early.
     task_stop: StopSignal,

@@ -502,6 +502,7 @@ fn hinted_inputs_are_prefetched() {
     preprocessor.begin(task(first));
     let (waiting, next) = bounded(1);
     assert!(preprocessor.advance(&next));
+    // A waiting task interrupts the prefetch, so work is left once that task is taken away.
     waiting.send(task(assignment(vec![], vec![]))).expect("the channel is empty");
     assert!(preprocessor.advance(&next));
     next.recv().expect("the task is queued");

@@ -66,7 +66,8 @@ fn is_loopback_host(host: &str) -> bool {
 /// Answers the challenge by which the dashboard checks that this server knows the dashboard's
 /// token. The answer has an HMAC of the port and the nonce, keyed with each token in turn.
 /// Including the port stops an impostor from relaying the challenge to a real node on another port.
-/// If the request has the parameter `expiry`, the tokens with that expiry replace the API tokens.
+/// The HMAC keys are the API tokens or, if the request has the parameter `expiry`, the temporary
+/// tokens of `dlc dashboard` that expire at that time.
 pub(crate) fn answer_challenge(keyring: &Keyring, port: u16, request: &Request) -> Response {
     let nonce = request.parameter("nonce").unwrap_or_default();
     let sign = |token: String| {

@@ -179,8 +179,9 @@ impl Fields {
         self.optional(name)?.ok_or(JobsError::MissingField(name))
     }
 
-    /// Builds an idempotency key from the header value `key` and a digest of the unread fields. The
-    /// order of the fields and the spacing of the JSON do not matter.
+    /// Builds an idempotency key from the header value `key` and a digest of the request's fields.
+    /// Call it first, because reading a field removes that field. The order of the fields and the
+    /// spacing of the JSON do not matter.
     fn identify(&self, key: &[u8]) -> Result<IdempotencyKey, JobsError> {
         if key.is_empty() {
             return Err(JobsError::EmptyKey);

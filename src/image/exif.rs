@@ -149,7 +149,8 @@ fn is_within_limits(block: &[u8]) -> bool {
     true
 }
 
-/// Overwrites the entries of `tag` with zeros, in the top directories and in the EXIF directory.
+/// Overwrites the entries of `tag` with zeros, in the top-level image file directories (IFD0, IFD1
+/// and so on) and in the EXIF IFD.
 fn erase_entries(block: &mut [u8], tag: Tag) {
     let mut directories = top_directories(block);
     if let Some(offset) = tiff_integer(block, Tag::ExifIFDPointer.number().into()) {
@@ -169,7 +170,7 @@ fn has_number(tags: &[Tag], number: u32) -> bool {
     tags.iter().any(|tag| u32::from(tag.number()) == number)
 }
 
-/// Returns the offsets of the top directories, each of which ends with the offset of the next.
+/// Returns the offsets of the top-level image file directories (IFDs), which form a linked list.
 fn top_directories(block: &[u8]) -> Vec<usize> {
     let mut directories = Vec::new();
     // The position of the next offset. The first offset is at byte 4 of the TIFF header.

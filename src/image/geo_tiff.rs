@@ -26,7 +26,8 @@ pub(crate) struct GeoTiff<'a> {
     decoder: Decoder<MeteredReader<'a>>,
     color: ColorType,
     is_planar: bool,
-    /// The number of bands in the file, if the crate applies the predictor wrongly.
+    /// The number of bands in the file, if the `tiff` crate will undo the TIFF predictor (delta
+    /// encoding) on the wrong samples, because it drops the extra bands.
     mispredicted_bands: Option<usize>,
     /// The stored size in bytes of each strip or tile. It is 0 if a sparse file omits that chunk.
     lengths: Vec<u64>,
@@ -84,8 +85,8 @@ impl<'a> GeoTiff<'a> {
         Ok((image.expect("the buffer matches the dimensions"), bits.into()))
     }
 
-    /// Decodes the strip or tile `index` into the image. Each of the `targets` begins at the first
-    /// sample that one row of the chunk provides.
+    /// Decodes the strip or tile `index`. For each of its rows, `targets` yields a slice of the
+    /// output image, which begins where the row's first sample must be written.
     fn copy_chunk<'b>(
         &mut self,
         index: u32,

@@ -11,7 +11,8 @@ use crate::error::{ImageError, corrupt};
 use crate::jpeg_segments::pixel_count;
 use crate::meter::Meter;
 
-/// The width and height that a tile may always have, even in a smaller image.
+/// The maximum side of a TIFF tile or strip is this many pixels, or twice the image's side if that
+/// is larger.
 const TILE_SIDE_MAX: u64 = 4_096;
 /// Maximum number of samples in one row of a strip or tile, including those that are discarded.
 const ROW_SAMPLES_MAX: u64 = 1 << 22;
@@ -22,8 +23,8 @@ pub(crate) fn is_tile_plausible(tile: (u32, u32), image: (u32, u32)) -> bool {
     fits(tile.0, image.0) && fits(tile.1, image.1)
 }
 
-/// Checks the strips or tiles of a TIFF file. It uses the decoder's own parser, because two parsers
-/// would disagree about a file with repeated tags.
+/// Checks that the sizes of a TIFF file's strips or tiles are plausible for its image. It uses the
+/// decoder's own parser, because two parsers would disagree about a file with repeated tags.
 pub(crate) fn check_tiff(file: &[u8], meter: &Meter) -> Result<(), ImageError> {
     match are_tiles_plausible(file, meter) {
         Ok(true) => Ok(()),

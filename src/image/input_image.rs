@@ -246,7 +246,7 @@ impl Normalization {
     }
 }
 
-/// Appends one `color` of `pixels`, which have four bytes each.
+/// Converts the channel with the index `color` of each four-byte pixel, and appends it to `values`.
 #[inline(always)]
 fn append_color<T: Copy>(
     pixels: &[u8],

@@ -29,7 +29,7 @@ pub(crate) struct Meter {
     pixels_max: u64,
     time_left: Cell<Duration>,
     bytes_left: Cell<u64>,
-    /// The bytes that were read since `last_usage`.
+    /// The number of bytes read since the thread's CPU time and memory use were last measured.
     unmeasured: Cell<usize>,
     last_usage: Cell<Option<Usage>>,
 }

@@ -41,8 +41,8 @@ pub struct Modes {
     /// How images with one bit per pixel (Pillow's mode `1`) become RGB.
     #[serde(skip_serializing_if = "is_default")]
     pub bilevel: Treatment,
-    /// How images whose palette has one transparent entry become opaque RGB. Applies only if `p`
-    /// has its default.
+    /// How images whose palette has one transparent entry become opaque RGB. The field `p`, for all
+    /// palette images, takes precedence unless it has its default value.
     #[serde(skip_serializing_if = "is_default")]
     pub p_key: Treatment,
     /// How color images in which one color is transparent become opaque RGB.

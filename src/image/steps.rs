@@ -78,7 +78,8 @@ pub enum Formula {
     /// Resizes to cover the size `cover`, rounds, and then shrinks to fit the size `within`, as
     /// `max_size` does in torchvision.
     Twice,
-    /// `get_size_with_aspect_ratio` of transformers, for a square `cover` and `within`.
+    /// `get_size_with_aspect_ratio` of transformers: the shorter side is resized to `cover`, unless
+    /// the longer side would exceed `within`. Both settings are taken to be squares.
     Detr,
 }
 
@@ -107,7 +108,8 @@ pub enum Rounding {
     Up,
     /// The fraction stays, as in Pillow's `ImageOps.fit`.
     None,
-    /// The next smaller whole number, which turns `side / 2` into `(side - 1) // 2`.
+    /// `math.ceil(x) - 1`, the largest integer strictly below `x`. It turns `side / 2` into `(side
+    /// - 1) // 2`.
     Below,
 }
 
@@ -187,11 +189,14 @@ pub enum WindowEnd {
     /// The crop ends at `start + length`.
     #[default]
     Length,
-    /// The end is rounded like the start, as in Pillow's `crop`. This applies without `center`.
+    /// The crop's end coordinate is rounded like its start coordinate, as in Pillow's `crop`. This
+    /// applies only if `Window::center` is `None`.
     Rounded,
-    /// `center + half`, which makes the length even. This applies with `center`.
+    /// The crop extends by the rounded half length on both sides of the center, which makes its
+    /// length even. This applies only if `Window::center` is set.
     Symmetric,
-    /// `min(start + length, side)`, as in a slice of an array. This applies with `center`.
+    /// The crop ends at `start + length` or at the image's edge, whichever comes first, as a slice
+    /// of an array does. This applies only if `Window::center` is set.
     Clipped,
 }
 
@@ -209,7 +214,7 @@ pub enum Extent {
     Shorter(f64),
     /// A square whose side is this fraction of the image's longer side.
     Longer(f64),
-    /// This fraction of each side.
+    /// A rectangle whose width and height are this fraction of the image's width and height.
     Each(f64),
     /// Each side is rounded up to a multiple of this stride.
     MultipleOf(u32),

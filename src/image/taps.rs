@@ -75,7 +75,8 @@ fn weights(
     }
 }
 
-/// Weights the `radius` pixels on each side of `center` by their distance.
+/// Returns `(index, weight)` for the `radius` pixels on each side of `center`. `kernel` maps a
+/// pixel's distance to its weight.
 fn interpolate(center: f64, radius: i32, kernel: impl Fn(f64) -> f64) -> Vec<(f64, f64)> {
     let at = center - 0.5;
     let indices = (1 - radius..=radius).map(|step| at.floor() + f64::from(step));

@@ -30,7 +30,8 @@ const PUBLIC_READ: u32 = 0o004;
 /// Reads the untrusted ONNX file at `path`, and inlines its external data.
 ///
 /// # Errors
-/// The file is malformed or too large, or its external data may be one of the user's other files.
+/// The file is malformed or too large, or a path of its external data may lead to a private file of
+/// the user that does not belong to the model.
 pub fn read_onnx_file(path: &Path) -> Result<Vec<u8>, ReadError> {
     ModelDirectory::locate(path)?.read_model(path)
 }
@@ -43,8 +44,8 @@ pub(crate) struct ModelDirectory {
     /// The directory that really contains the ONNX file, which differs if the user has named a
     /// symbolic link.
     link_target: Option<PathBuf>,
-    /// The number of hard links of the ONNX file or of `config.json`. The model's other files may
-    /// have as many without being suspect, because `cp -al` links them all.
+    /// The number of hard links of the ONNX file or of `config.json`, which exceeds 1 after `cp
+    /// -al`. A model file with more links may be a link to one of the user's private files.
     hard_links: u64,
 }
 
@@ -299,7 +300,7 @@ pub enum ReadError {
     /// The external data cannot be read.
     #[error("the model needs {name:?} beside it, but {cause}")]
     ExternalData {
-        /// The path that the model gives.
+        /// The path of the external weights file, as written in the ONNX file.
         name: String,
         /// The underlying error.
         cause: ModelFileError,

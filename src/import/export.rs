@@ -320,7 +320,8 @@ struct VerifiedModel {
     verdict: String,
     /// Says briefly how images are resized.
     preprocessing: String,
-    /// Whether `preprocessing` names a difference from Python, and so is a warning for every use.
+    /// Whether dlc preprocesses images differently from the original Python code. If so, the text
+    /// `preprocessing` is printed as a warning each time the model is used.
     differs_from_python: bool,
     /// Whether this command has just produced `verdict`, as opposed to reading that text from the
     /// cache.

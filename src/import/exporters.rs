@@ -389,7 +389,7 @@ pub enum MetadataError {
     /// A file beside the model cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// `id2label` skips an output.
+    /// The class indexes in `id2label` are not consecutive from 0.
     #[error(
         "the model has a gap in `id2label` of config.json: label every output, starting at \"0\""
     )]

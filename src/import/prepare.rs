@@ -72,7 +72,8 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
     Ok(PreparedModel { path: path.into(), file, manifest, note, is_guess, is_chosen })
 }
 
-/// A manifest that only settles how a detector is decoded, and leaves the rest to the other files.
+/// A model's TOML manifest with only the table `detector`, which says how to decode the outputs
+/// into boxes. All other settings are derived from the model's files.
 #[derive(Deserialize)]
 struct PartialManifest {
     // An empty manifest must be valid: in `dlc models show ... > NAME.toml`, the shell creates the
@@ -136,6 +137,7 @@ fn derive_manifest(
     if let Some(detector) = meaning.detector {
         metadata.add_family_settings(detector.layout, graph)?;
     }
+    // A per-pixel result must cover the whole image, so the guessed preprocessing must not crop.
     if meaning.task.has_map() {
         metadata.guess_stretch();
     }
@@ -304,7 +306,7 @@ pub enum PrepareError {
     PixelRange {
         /// The range of the input's type.
         holds: RangeInclusive<i32>,
-        /// The values of black and white.
+        /// The range of the pixel values after normalization, from black to white.
         gets: RangeInclusive<i32>,
     },
 }

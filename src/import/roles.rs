@@ -16,7 +16,7 @@ use crate::exporters::ExportMetadata;
 const KNOWN_EMBEDDINGS: [&str; 2] = ["image_embeds", "pooler_output"];
 /// Parts of the names that other exporters give to an embedding.
 const EMBEDDING_NAMES: [&str; 4] = ["feature", "embed", "pooler", "pooled"];
-/// Parts of the names of class scores.
+/// Substrings of an output's name which suggest that the output holds class scores.
 const SCORE_NAMES: [&str; 4] = ["logit", "prob", "score", "class"];
 /// The name that transformers gives to the output with one vector per token.
 const TOKENS: &str = "last_hidden_state";
@@ -148,7 +148,8 @@ fn keep_embeddings(candidates: &mut Vec<&Output>, metadata: &ExportMetadata) {
     prefer(candidates, |output| !is_named_like_scores(output));
 }
 
-/// Keeps only the candidate with the first of `names` that any candidate has.
+/// Keeps only the candidate whose name comes earliest in `names`. Keeps all candidates if no name
+/// matches.
 fn prefer_names(candidates: &mut Vec<&Output>, names: &[&str]) {
     for name in names {
         prefer(candidates, |output| output.name == *name);

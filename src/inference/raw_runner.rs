@@ -22,7 +22,8 @@ impl RawRunner {
     /// [`run_if_sandboxed`](crate::run_if_sandboxed).
     ///
     /// Also returns a JSON object. Its `inputs` have a `name`, NumPy's `type`, and a `shape` in
-    /// which -1 is a dynamic size. Its `outputs` are the names of the outputs that have numbers.
+    /// which -1 is a dynamic size. Its `outputs` are the names of the outputs that are numeric
+    /// tensors.
     ///
     /// # Errors
     ///

@@ -66,8 +66,8 @@ pub(crate) const JOIN_BACKOFF: Duration = millis(100);
 /// Maximum backoff between rounds of join requests.
 pub(crate) const JOIN_BACKOFF_MAX: Duration = millis(1000);
 /// A node that reaches no member of its cluster starts alone after a random time between this and
-/// twice this. That lets other machines boot after a power outage, and lets the original of a
-/// cloned data directory respond.
+/// twice this. That lets other machines boot after a power outage. If the node's data directory is
+/// a copy, it also gives the node with the original directory time to respond.
 pub(crate) const START_ALONE_AFTER: Duration = millis(2000);
 /// Maximum number of former members not seen since startup that are saved for the next start.
 pub(crate) const FORMER_MEMBERS_SAVED_MAX: usize = 10;

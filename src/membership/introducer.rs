@@ -54,8 +54,9 @@ struct Announcement {
 #[derive(Clone, Debug)]
 pub struct Introducer {
     started: Time,
-    /// The earliest time to authorize a new cluster. Before it, members may exist whose
-    /// announcements cannot be decrypted yet.
+    /// The earliest time to authorize a new cluster. An undecryptable datagram postpones it,
+    /// because the sender may be a member that still uses a session from before the introducer's
+    /// restart.
     bootstrap_from: Time,
     members: BTreeMap<SocketAddr, Announcement>,
     /// The node authorized to bootstrap a cluster, and when that authorization expires.

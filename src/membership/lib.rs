@@ -606,9 +606,8 @@ impl Membership {
             self.timer_due = now;
             return;
         }
-        // `poll_timeout()` would be wrong here. When the last potential accuser becomes suspect
-        // too, a suspicion expires earlier than planned, so its deadline can be in the past without
-        // any pause.
+        // `poll_timeout()` would be wrong here. A suspicion's timeout is shortened when no other
+        // member is left to confirm it, so its deadline can be in the past without any pause.
         let late = now.since(self.timer_due);
         if late > config::PAUSE_TOLERANCE {
             // Many inputs may be queued after a pause. Only the first one reports it.

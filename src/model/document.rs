@@ -2,8 +2,8 @@
 //! is not enough: a document of tiny tables parses to a tree that is a hundred times as large as
 //! its text.
 
-/// The maximum weighted count of a document's punctuation marks. It admits a manifest with the
-/// maximum number of labels and a linear head.
+/// The limit on the memory cost of parsing a JSON or TOML file, estimated as a weighted count of
+/// its punctuation. It admits a manifest with the maximum number of labels and a linear head.
 const COST_MAX: usize = 4 << 20;
 
 /// A document has more values than any model needs.

@@ -13,9 +13,9 @@ use crate::vector::softmax;
 
 /// Gradient descent iterations. More do not improve accuracy.
 const ITERATIONS: usize = 100;
-/// Weight of the summed loss relative to the L2 penalty (`C` in scikit-learn). It barely affects
-/// the top label, but raises the probabilities: on the flowers dataset, 99.7 % of the predictions
-/// above 0.9 are correct.
+/// Weight of the summed loss relative to the L2 penalty (`C` in scikit-learn). A larger weight
+/// rarely changes the top label, but raises its probability. With this weight, 99.7 % of the
+/// predictions with a probability above 0.9 are correct on the flowers dataset.
 const LOSS_WEIGHT: f32 = 0.02;
 /// Lower bound on a feature's standard deviation, so that near-constant features are not amplified.
 const STD_MIN: f32 = 1e-3;

@@ -87,7 +87,8 @@ pub struct Node {
     joining: Joining,
     leaving: Option<Leaving>,
     drain: Drain,
-    /// The clients that have asked this node to stop, until the rows in its memory are stored.
+    /// The clients that have asked this node to prepare for a stop. They wait for their replies
+    /// until the rows in its memory are stored.
     stop_waiters: Vec<RequestToken>,
     /// The clients that wait for this node's `rebuild`.
     rebuild_waiters: Vec<RequestToken>,

@@ -99,9 +99,9 @@ impl Node {
         }
         self.report_at = self.ctx.now + REPORT_INTERVAL;
         if !self.discarded.is_empty() {
-            // First get the files of this node's discarded Raft log into the catalog. If their
-            // replicas were reported as unlisted before that, the coordinator would have them
-            // deleted.
+            // `rebuild` has replaced this node's Raft log. First get the old log's files into the
+            // catalog. If their replicas were reported as unlisted before that, the coordinator
+            // would have them deleted.
             return self.report_discarded();
         }
         let missing = self.replicas.next_missing();

@@ -28,7 +28,8 @@ impl Node {
         }
     }
 
-    /// Reports the salvaged files that the coordinator's catalog has never contained.
+    /// Tells the coordinator which files of this node's discarded Raft log the current catalog has
+    /// never contained, so that the coordinator adopts them.
     pub(super) fn report_discarded(&mut self) {
         // The local catalog is incomplete until an entry of the leader's term has been applied.
         if self.ctx.raft.leader().is_none() || self.ctx.state.term != self.ctx.raft.term() {

@@ -16,7 +16,8 @@ use crate::context::WaitingClient;
 use crate::held_rows::Drain;
 use crate::io::RequestToken;
 
-/// The node stops after this time even if it is still the sole voter.
+/// How long a stopping node that is the only Raft voter waits for another node to take over its
+/// vote. It then stops anyway.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Node {
@@ -41,8 +42,8 @@ impl Node {
         }
     }
 
-    /// Tells the waiting client that the node can stop, once its vote is handed over, no other node
-    /// could take the vote, or the handover has timed out.
+    /// Tells the waiting client that the node can stop, once the Raft quorum no longer needs this
+    /// node, no other node could replace it as a voter, or the wait has timed out.
     pub(super) fn advance_stop(&mut self) {
         let ctx = &mut self.ctx;
         let can_stop = !ctx.raft.may_be_needed_for_quorum() || ctx.view.storage_nodes().count() < 2;

@@ -100,8 +100,9 @@ pub struct ReplicatedState {
     pub term: Term,
     /// Whether a `rebuild` is in progress, so that the catalog may lack files that are on disk.
     ///
-    /// Client writes are refused until it ends. The catalog therefore has no newer blob than the
-    /// adopted ones, and an interrupted `rebuild` resumes after the newest of them.
+    /// Client writes are refused until it ends, so that no upload is newer than the blobs that it
+    /// recovers from the disks. An interrupted `rebuild` can therefore resume after the catalog's
+    /// newest blob.
     pub is_rebuilding: bool,
     /// The deduplication cache: the outcome of each request, and the entry that executed it.
     outcomes: BTreeMap<RequestId, (Index, ApplyOutcome)>,
@@ -633,7 +634,7 @@ mod tests {
         state.apply_catalog(&put(&format!("{file}/rows-0"), blob(1, 60), &[])).unwrap();
         assert_eq!(state.apply_catalog(&delete), Ok(ApplyOutcome::Deleted(1)));
         assert!(state.catalog.record(&blob(1, 60)).is_none(), "its parts go with it");
-        // `rebuild` has found the file of another coordinator too.
+        // A second copy of the result file, such as `rebuild` may find on a disk, is ignored.
         state.apply_catalog(&result(51)).unwrap();
         let gone = Err(Refusal::NotFound(file));
         assert_eq!(state.apply_catalog(&delete), gone);

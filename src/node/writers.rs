@@ -42,7 +42,8 @@ pub(crate) struct Writers {
     /// The change counter of the replicated jobs when the writers were last updated, if ever.
     revision: Option<u64>,
     refresh_at: Time,
-    /// Whether the coordinator must get a new status.
+    /// Whether the status of this node's table writers has changed since it was last reported to
+    /// the coordinator.
     has_changed: bool,
 }
 
@@ -79,7 +80,8 @@ impl Writers {
         if self.records.is_empty() { None } else { Some(self.refresh_at) }
     }
 
-    /// Starts, updates and stops writers to match the replicated state.
+    /// Starts, updates and stops this node's writers of output tables to match the replicated
+    /// state.
     fn follow(&mut self, ctx: &mut Context) {
         let jobs = ctx.state.jobs.unfinished();
         let wanted = BTreeMap::from_iter(jobs.filter_map(|job| Some((job.id, orders(ctx, job)?))));

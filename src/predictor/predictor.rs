@@ -211,8 +211,8 @@ fn fill_feed(
     }
 }
 
-/// A guard that closes the queue of decoded images when it is dropped. Without it, a producer that
-/// panics would wait forever for the pass to end.
+/// A guard that closes the queue of decoded images when it is dropped. Without it, a panic while
+/// filling the queue would leave the model's thread waiting forever for more images.
 struct OpenFeed(Arc<Feed>);
 
 impl Drop for OpenFeed {

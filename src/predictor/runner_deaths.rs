@@ -15,8 +15,8 @@ use crate::model::{BatchError, FailedBatch};
 /// An image fails when the model's subprocess has died this many times with only that image in its
 /// batch.
 pub(crate) const DEATHS_MAX: usize = 5;
-/// How many deaths of model subprocesses are remembered. Retries go before fresh images, so the
-/// deaths of one image are close together.
+/// How many deaths of model subprocesses are remembered. A short history suffices: retries run
+/// before new images, so the deaths that one image causes are close together.
 const HISTORY_MAX: usize = 8_192;
 
 /// The recent deaths of model subprocesses during a batch of one image, as `(dataset, image
@@ -68,6 +68,7 @@ mod tests {
             assert_eq!(deaths.excuse(0, &failed(KILLED, &[7])), death < DEATHS_MAX);
         }
         assert!(!deaths.excuse(0, &failed(KILLED, &[1, 2])), "a batch must be split");
+        // An error that the runner reports itself arrives wrapped like this, and is not trusted.
         let reported = BackendError::FailedAfterWarmUp(Box::new(SandboxError::Gone.into()));
         assert!(!deaths.excuse(0, &failed(reported, &[1])), "a runner could forge this");
     }

@@ -100,8 +100,8 @@ pub enum ConnectionRequest {
     /// Reads and verifies all replicas on this node's disk. The replies are `Verifying` about once
     /// a second, and then `Verified`.
     Verify,
-    /// Returns the image of a row as a new JPEG. Refused with [`Refusal::NotShared`] if another
-    /// node may be able to read it.
+    /// Returns the image of a row as a new JPEG. Refused with [`Refusal::NotShared`] if this node
+    /// has no access to the image's location. The client may then try another node.
     Thumbnail {
         /// The location of the job's dataset.
         location: SharedLocation,
@@ -324,7 +324,8 @@ pub struct MemberInfo {
     pub slow: bool,
     /// Whether the queried node can connect to the member.
     pub reachable: bool,
-    /// Whether the member receives unsolicited datagrams. Only the affected node reports `false`.
+    /// Whether the member receives unsolicited UDP datagrams, which a firewall may block. The
+    /// queried node reports this only for itself, and gives `true` for all other members.
     pub gets_datagrams: bool,
 }
 
@@ -405,7 +406,7 @@ pub struct StoredVersion {
     pub blob: Blob,
 }
 
-/// The replicas in one shard directory of a node.
+/// The replicas in one subdirectory (shard) of a node's blob store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardReplicas {
     /// The replicas that the catalog lists, with their sizes in bytes.
@@ -593,8 +594,8 @@ pub struct JobSummary {
     pub task_times: TaskTimes,
     /// The time that the job's tasks have spent in each stage.
     pub stages: JobStages,
-    /// Whether the job has rows, or tasks that compute rows, which would be lost with a single
-    /// node.
+    /// Whether the failure of a single node could lose some of the job's rows: they are being
+    /// computed, are only in a worker's memory, or wait to be moved into the output table.
     pub has_unstored_rows: bool,
     /// The job's error rows and skipped files, by cause. Only the reply to
     /// [`ReadRequest::Progress`] has them.
@@ -691,7 +692,7 @@ pub enum Reply {
     ShardReplicas(ShardReplicas),
     /// Reply to `LostReplicas`.
     LostReplicas(LostReplicas),
-    /// Reply to `Verify`: the number of shards verified so far.
+    /// Reply to `Verify`: how many of the node's blob subdirectories (shards) are verified so far.
     Verifying(u64),
     /// Reply to `Verify`: the final result.
     Verified(Verified),

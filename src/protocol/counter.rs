@@ -102,11 +102,11 @@ counters! {
     MembershipInvalid = "membership_invalid",
     /// Members that were not added because the member list was full.
     MembershipRefusedMembers = "membership_refused_members",
-    /// Pings sent to other members.
+    /// Liveness checks of other members, each with one or more pings.
     Pings = "pings",
     /// Liveness checks of a member that needed more than one ping.
     PingsRepeated = "pings_repeated",
-    /// Pings that timed out.
+    /// Liveness checks that timed out, or whose connections were refused.
     PingsUnanswered = "pings_unanswered",
     /// Requests for an indirect probe that were dropped because too many were running.
     PingsForOthersIgnored = "pings_for_others_ignored",

@@ -52,7 +52,7 @@ pub struct DatasetEntry {
 pub struct Original {
     /// The name of the local file in the column `file`.
     pub key: String,
-    /// Why the local file could not be read. Its stand-in is empty in that case.
+    /// Why the local file could not be read. In that case, an empty file is uploaded in its place.
     pub error: Option<String>,
 }
 
@@ -161,7 +161,7 @@ pub enum DatasetRefusal {
         /// One of the datasets whose files the pattern matches.
         dataset: FileName,
     },
-    /// No further name can be uploaded.
+    /// The cluster already has the maximum number of datasets.
     #[error("the limit of {DATASETS_MAX} datasets is reached: remove one with `delete --dataset`")]
     TooManyDatasets,
     /// The upload exceeds [`DATASET_FILES_MAX`].

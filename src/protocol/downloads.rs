@@ -29,7 +29,7 @@ impl std::fmt::Debug for DownloadOrder {
 /// The state of a node's download of one URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DownloadState {
-    /// The node does not know the input.
+    /// The node's downloader has no record of this download.
     Missing,
     /// The download is queued or running.
     Pending,

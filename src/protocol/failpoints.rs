@@ -46,7 +46,8 @@ pub enum Failpoint {
     CommitUnderReplicated,
     /// A node deletes replicas that its catalog does not list yet (violates P3).
     PrematureSweep,
-    /// The leader releases a replica while a replica set change is unapplied (violates P3).
+    /// The leader lets a node delete a replica while a log entry that changes replica sets is not
+    /// applied yet (violates guarantee P3, durability).
     PrematureRelease,
     /// A file's version numbers restart at 0 after a delete (violates P4).
     VersionsRestart,
@@ -88,22 +89,25 @@ pub enum Failpoint {
     RenameAfterLeaseLost,
     /// A part is committed a second time (violates P7).
     PartCommittedTwice,
-    /// A job writes its manifest while some of its rows are not in parts (violates P20).
+    /// A job writes the manifest that marks its table as complete before all its rows are in
+    /// Parquet files (violates guarantee P20).
     ManifestBeforeParts,
-    /// A run keeps the rows that it has replaced (violates P20).
+    /// A rerun leaves an input's old row in the table beside its new row (violates guarantee P20).
     ReplacedRowKept,
     /// An input that cannot be read gets an error row in place of its result (violates P20).
     UnreadReplacesResult,
-    /// The results below a path that cannot be listed are removed (violates P20).
+    /// The results below a path that cannot be listed are removed (violates guarantee P20).
     UnreadPathIgnored,
-    /// The result of a vanished input leaves the table without a copy (violates P20).
+    /// The result of a vanished input is removed from the table without being saved in `_removed/`
+    /// (violates P20).
     RemovedWithoutCopy,
     /// A table loses most of its results although the user has not allowed that (violates P20).
     TableShrinksUnasked,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,
-    /// A sender attributes a chain's replies by arrival order instead of by position (violates P3).
+    /// An uploader matches replies to the nodes of a replication chain by arrival order, instead of
+    /// by the chain position in each reply (violates P3, durability).
     ChainRepliesByArrival,
 }
 

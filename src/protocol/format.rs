@@ -25,8 +25,8 @@ pub enum Format {
     Csv,
     /// Tab-separated files with a column of addresses.
     Tsv,
-    /// One JSON object per line. This includes `.json`, as Spark names such files, although most
-    /// files with that extension are not lists.
+    /// One JSON object per line. This includes `.json` files, because Spark writes JSON Lines with
+    /// that extension, although most `.json` files are not lists of images.
     JsonLines,
     /// Text files with one address per line.
     Lines,

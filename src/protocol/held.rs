@@ -63,7 +63,8 @@ pub struct RowHead {
 }
 
 impl RowHead {
-    /// Builds the row from the model's `outcome`. An upload error takes the place of the outcome.
+    /// Builds the row from the model's `outcome`. If the client could not upload the input, the row
+    /// gets that error instead.
     pub fn complete(self, outcome: Outcome) -> Row {
         let RowHead { index, file, truth, kept, identity, upload_error } = self;
         let outcome = upload_error.map_or(outcome, Outcome::Error);
@@ -94,7 +95,7 @@ pub struct PartFormat {
     pub table: Option<TableFormat>,
 }
 
-/// What a Parquet file of a table records beside its columns.
+/// The metadata that a worker needs, besides the rows, to write a Parquet file of an output table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TableFormat {
     /// The column of the dataset that has the inputs.
@@ -128,8 +129,8 @@ pub struct PartOrder {
 }
 
 impl PartOrder {
-    /// Returns the log's record of the ordered Parquet part, which has these `rows` and is stored
-    /// as `file`.
+    /// Returns the Raft log's record of the Parquet file that this order asked for, which has these
+    /// `rows` and is stored as `file`.
     pub fn record(&self, rows: &[Row], file: UploadedFile, kind: PartKind) -> LoggedPart {
         LoggedPart {
             job: self.job,

@@ -115,7 +115,7 @@ pub struct OutputSpec {
     /// Whether there is a struct column `metadata`, which describes the image's file.
     #[serde(deserialize_with = "since_v3")]
     pub has_metadata: bool,
-    /// The further field of each box, if the detector has masks, keypoints or rotated boxes.
+    /// Which extra field each detected box has, if any: a mask, keypoints or a rotated box.
     #[serde(deserialize_with = "since_v3")]
     pub box_field: Option<BoxField>,
 }
@@ -154,7 +154,7 @@ pub struct ExtraColumn {
     pub outputs: Vec<SelectedOutput>,
     /// The length of the model's embeddings, if the model declares that length.
     pub embedding_length: Option<u32>,
-    /// The further field of each box, if the model gives masks, keypoints or rotated boxes.
+    /// Which extra field each detected box has, if any: a mask, keypoints or a rotated box.
     pub box_field: Option<BoxField>,
 }
 
@@ -226,7 +226,7 @@ impl JobSpec {
         JobSpec { column, ..self }
     }
 
-    /// Returns whether the job names columns of its dataset.
+    /// Returns whether the job selects columns of its dataset with `--column` or `--keep`.
     pub fn has_columns(&self) -> bool {
         self.column.is_some() || !self.output.kept.is_empty()
     }

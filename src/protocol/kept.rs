@@ -39,7 +39,8 @@ pub struct KeptColumn {
     pub extent: Option<Extent>,
 }
 
-/// Why a column cannot take further values. The message follows a file's name.
+/// Why a file's values do not fit the type of a column that `--keep` copies. The message is printed
+/// after the file's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TypeConflict {
     /// No type holds the values of the column in two files exactly.
@@ -108,8 +109,8 @@ impl KeptColumn {
     }
 }
 
-/// Returns whether a value with this `extent` may be too large for a table if it has the type
-/// `kind`.
+/// Returns whether a value of the type `kind` may need more than `SLOTS_MAX` entries in Arrow's
+/// arrays. `extent` bounds the number of list elements in the value.
 pub fn is_too_large(kind: &KeptType, extent: Extent) -> bool {
     kind.slots().with_elements(extent.elements_bound()) > SLOTS_MAX
 }

@@ -124,7 +124,8 @@ pub struct LeaseUpdate {
     pub version: LeaseVersion,
     /// All inputs that the node owns from now on.
     pub inputs: InputSet,
-    /// The descriptions of the new inputs, except for inputs that the node has found in a shard.
+    /// The names and locations of the inputs that this update adds, except for inputs that the node
+    /// already knows from reading their shard.
     pub described: Vec<Arc<Input>>,
     /// The ranges of shards that the node has read, and whose inputs it now owns.
     pub reads: Vec<LeasedRead>,
@@ -140,7 +141,8 @@ pub enum LeasedRead {
         read: ReadId,
         /// The indexes of the inputs, in the order of the shard.
         inputs: Range<u32>,
-        /// What the rows need for their identities, if the job has `--out DIR/`.
+        /// The values from which the node derives each row's identifier in the output table, if the
+        /// job has `--out DIR/`.
         run: Option<TableRun>,
     },
     /// The inputs of the range are listed in a file in SDFS, and the coordinator sends their

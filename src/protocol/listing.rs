@@ -122,7 +122,8 @@ impl FilePart {
         FilePart { range: Some(ByteRange { offset, length }), ..self.clone() }
     }
 
-    /// Returns the bytes to read: the range as far as the file has it, or else the whole file.
+    /// Returns the bytes to read: `range` clamped to the file's size, or the whole file if `range`
+    /// is `None`.
     pub fn span(&self) -> ByteRange {
         let size = self.stamp.bytes;
         let ByteRange { offset, length } =
@@ -215,7 +216,8 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Returns the cursor at this `position` of a root.
+    /// Returns the cursor at this `position` in the dataset's directory. A cursor in a shard also
+    /// needs `shard_bytes` to be set.
     pub fn at(position: Arc<[u8]>) -> Cursor {
         Cursor { position, ..Cursor::default() }
     }
@@ -250,6 +252,7 @@ impl ListedFile {
     pub fn entry_identity(&self, address: &str) -> Identity {
         Identity {
             revision: hash(&(&self.key, &self.truth, &self.kept)),
+            // The image's version is not known here, so its hash is a constant.
             content: hash(&()),
             variant: hash(&self.kept),
             ..Identity::new(IdentityKind::Entry, without_signature(address).as_bytes())
@@ -381,7 +384,8 @@ pub struct ListedPage {
     pub files: Vec<ListedFile>,
     /// The next cursor, and what the node has found apart from inputs.
     pub findings: Findings,
-    /// The identities of [`Findings::shards`], if the job writes a table.
+    /// The identities by which the rows of earlier runs are looked up for [`Findings::shards`], if
+    /// the job has `--out DIR/`.
     pub shard_identities: Vec<NamedIdentity>,
     /// Whether the node has read the images of `files` too.
     pub has_images: bool,
@@ -398,13 +402,14 @@ pub struct ListedPage {
 pub struct Findings {
     /// Where the next page begins. `None` at the end of the root or the shard.
     pub next: Option<Cursor>,
-    /// The start of each shard that the page has found in the root.
+    /// A cursor at the start of each shard that this page of the directory's listing contains.
     pub shards: Vec<Cursor>,
     /// The directory entries since the previous page that are not inputs.
     pub skipped: Skipped,
     /// The number of inputs that the coordinator has left out, because they have a row already.
     pub unchanged: u64,
-    /// The serial numbers of the earlier rows that belong to the inputs and shards of the page.
+    /// The ids (serial numbers) of the output table's earlier rows that belong to the inputs and
+    /// shards of the page. A row that no page claims belongs to a vanished input.
     pub claimed: Vec<Range<u64>>,
     /// The facts about the whole dataset. Only the first page of a job has them.
     pub survey: Option<Survey>,

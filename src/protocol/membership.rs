@@ -228,7 +228,7 @@ pub enum MembershipReply {
     Wait(WaitReason),
     /// The member cannot connect to the node.
     Unreachable {
-        /// Other members, which may be able to connect to the node.
+        /// Other members that the joining node can ask, because they may be able to connect to it.
         others: Vec<SocketAddr>,
     },
     /// The node may not join.
@@ -313,7 +313,8 @@ pub enum WaitReason {
     /// Too many nodes are joining at once, or the cluster has reached its maximum size.
     #[error("it is busy")]
     Busy,
-    /// Never sent: the handshake failed with the key file at this path.
+    /// The peer has refused the cluster key in the file at this path. The joining node creates this
+    /// reason itself, so it is never sent over the network.
     #[error(
         "it refuses the cluster key in {0}. Copy this file again from a working machine of the \
          cluster"

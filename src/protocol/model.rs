@@ -29,7 +29,8 @@ pub struct ModelIdentity {
     /// A digest or a short value for each property of the model, under the name that an error about
     /// a mismatch shows, such as `weights`.
     pub aspects: BTreeMap<String, String>,
-    /// The model's commit on Hugging Face, if it came from there. Only `aspects` are compared.
+    /// The model's commit on Hugging Face, if it came from there. The commit does not affect
+    /// whether two models count as the same.
     pub commit: Option<HubCommit>,
     /// The commit on Hugging Face of the model of `--each-box`, if it came from there.
     pub each_box_commit: Option<HubCommit>,

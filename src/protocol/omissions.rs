@@ -24,7 +24,7 @@ pub struct Group {
     pub example: String,
 }
 
-/// Counts paths by cause, in bounded memory.
+/// Counts failed or skipped paths, grouped by the message that says why, in bounded memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally(Vec<Group>);
 
@@ -79,8 +79,8 @@ impl Tally {
     }
 }
 
-/// Iterates over the words of a cause, except sizes, offsets and other numbers, and except the path
-/// that was tried for a missing entry.
+/// Iterates over the words by which the message `cause` is grouped with similar messages. Leaves
+/// out what varies between files: numbers, and everything from `tried "PATH"` on.
 fn words(cause: &str) -> impl Iterator<Item = &str> {
     let cause = cause.split(" tried \"").next().unwrap_or_default();
     let is_number = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());

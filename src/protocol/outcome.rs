@@ -72,7 +72,7 @@ impl Outcome {
         }
     }
 
-    /// Returns whether there is no row.
+    /// Returns `true` for every variant except `Row`, including `Postponed` and `Retained`.
     pub fn is_error(&self) -> bool {
         self.row().is_err()
     }

@@ -70,11 +70,12 @@ pub struct PartsSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TableChange {
-    /// The model, or an option that leaves the columns as they are.
+    /// The job may use another model or other options than the earlier jobs of the table did, as
+    /// long as the columns stay the same.
     Model,
-    /// The DATASET of the command.
+    /// The job may read another dataset than the earlier jobs of the table did.
     Dataset,
-    /// The number of results. Without this value, a run must not reduce it by more than a tenth.
+    /// The job may reduce the number of results in the table by more than a tenth.
     Size,
 }
 
@@ -133,7 +134,8 @@ pub struct Opened {
     pub replaced: Vec<ReplacedRows>,
 }
 
-/// Consecutive inputs whose earlier rows have consecutive serial numbers.
+/// A range of inputs whose new rows replace rows of an earlier run. The replaced rows have
+/// consecutive serial numbers (row ids in the output table).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedRows {
     /// The indexes that the inputs have once the unchanged files are left out.
@@ -189,8 +191,8 @@ pub struct RunSummary {
     /// much. `stale` includes them, beside the results whose inputs could not be examined or read.
     #[serde(default, deserialize_with = "since_v3")]
     pub protected: u64,
-    /// Whether the table keeps the rows of vanished inputs. The removed results are then results
-    /// that newer rows have replaced.
+    /// Whether the table keeps the rows of inputs that are no longer in the dataset (`--append`).
+    /// If so, `removed` counts only results that newer rows have replaced.
     #[serde(default, deserialize_with = "since_v3")]
     pub is_appending: bool,
 }
@@ -204,8 +206,9 @@ impl RunSummary {
 }
 
 impl PartsSummary {
-    /// Returns an error message if a completed run counts as failed, because its dataset is empty
-    /// or none of the inputs of the table's results could be read.
+    /// Returns an error message if a completed run counts as failed, because its dataset is empty,
+    /// or because the table's only results are from earlier runs and their inputs are now
+    /// unreadable.
     pub fn failure(&self) -> Option<String> {
         let run = self.run.as_ref()?;
         let stale = run.stale.total();
@@ -235,8 +238,9 @@ pub struct PartFile {
 }
 
 impl PartFile {
-    /// Identifies a table by its sorted `parts`. A Parquet part is rewritten only to add or remove
-    /// rows, or to change its schema, which changes its size.
+    /// Hashes the names and sizes of a table's sorted `parts`. Their contents need no hashing: a
+    /// Parquet file is rewritten only to add or remove rows or to change its schema, and each of
+    /// these changes its size.
     pub fn fingerprint(parts: &[PartFile]) -> Digest {
         Digest::of(&encode(&parts))
     }
@@ -247,7 +251,7 @@ impl PartFile {
 pub struct PartsProgress {
     /// Whether a table writer has accepted the output directory. No work starts before that.
     pub is_open: bool,
-    /// The number of inputs so far that are not computed, because they have a row.
+    /// The number of inputs skipped so far, because the table has their rows from an earlier run.
     pub unchanged: u64,
     /// The totals of the final table. `None` until the writer has finished, or if it could not
     /// finish.
@@ -294,7 +298,7 @@ pub struct WriterStatus {
     /// What the table writer has found in the output directory. Reported until the log has recorded
     /// it.
     pub opened: Option<Opened>,
-    /// The pending Parquet files that the writer has added to the table.
+    /// The committed Parquet files that the writer was told to add to the table, and has added.
     pub written: Vec<BlobId>,
     /// The committed Parquet files whose temporary copies are gone or unreadable.
     pub lost: Vec<BlobId>,
@@ -305,7 +309,8 @@ pub struct WriterStatus {
     pub activity: WriterActivity,
 }
 
-/// What a table writer is doing. Each reason is a full message, without the name of the node.
+/// What a table writer is doing. A variant's string gives the reason as a full message, without the
+/// name of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriterActivity {
     /// Nothing is wrong.
@@ -384,8 +389,8 @@ pub struct Verdict {
 pub enum InputState {
     /// The row is up to date, so the job leaves the input out.
     Unchanged,
-    /// The result is up to date, and gets the input's new name, true label and copied dataset
-    /// values.
+    /// The model's earlier result is still valid. It is copied into a new row with the input's
+    /// current name, true label and `--keep` values.
     Retained,
     /// The input has no earlier row.
     New,
@@ -393,7 +398,8 @@ pub enum InputState {
     Failed,
     /// The image or its shard has changed in size, modification time, ETag or digest.
     Changed,
-    /// The version of the image is unknown, now or in the earlier run.
+    /// The image may have changed, because its version (such as its size and modification time) is
+    /// unknown, now or in the earlier run.
     Unknown,
     /// The table has rows for some members of this shard, but the shard must be read for the
     /// others.

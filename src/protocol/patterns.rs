@@ -142,7 +142,7 @@ impl<'a> Pattern<'a> {
     }
 }
 
-/// Shows the pattern with all its wildcards.
+/// Shows the pattern with its implicit wildcard written out: `cat.jpg` becomes `cat*.jpg`.
 impl fmt::Display for Pattern<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
         formatter.write_str(&[&[self.prefix], &self.infixes[..], &[self.suffix]].concat().join("*"))

@@ -102,7 +102,8 @@ fn without_parameters(text: &str, kind: Kind) -> String {
     }
 }
 
-/// Returns the offset of the character after which `text` may have parameters.
+/// Returns the offset in `text` of the first delimiter, such as `?`, that URL parameters may
+/// follow. Such parameters can contain secrets.
 fn find_parameters(text: &str, kind: Kind) -> Option<usize> {
     let mark = text.find(PARAMETER_MARKS);
     let mark = mark.filter(|mark| kind == Kind::Url || !is_end_of_path(&text[*mark..]));

@@ -152,7 +152,8 @@ pub enum PartKind {
     Staged {
         /// The number of the table's lease under which the worker has written the file.
         epoch: u32,
-        /// The size of the file's header and index. The header has the digest of the rest.
+        /// The size of the header and the row index that dlc puts at the start of the file. The
+        /// header contains the digest of everything after the index.
         head_bytes: u64,
     },
     /// An SDFS file with [`Row`]s for which no model has run. The job's table writer decides

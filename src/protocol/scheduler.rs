@@ -39,7 +39,8 @@ pub enum LoggedRow {
     /// A row that equals an earlier row of its job, except for its last four bytes, such as the
     /// confidence after the same label.
     Compressed {
-        /// The index of the row's prefix among the job's distinct prefixes, in order of first use.
+        /// The index of the row's prefix (all but its last four bytes) among the job's distinct
+        /// prefixes, in order of first use.
         prefix: u32,
         /// The last bytes of the row.
         suffix: [u8; 4],
@@ -118,13 +119,13 @@ pub enum JobCommand {
     AddPage(Box<LoggedPage>),
     /// Records a Parquet file with rows of a job. Only the coordinator proposes it to the Raft log.
     CommitPart(LoggedPart),
-    /// Removes the rows that are lost with a file of a job, so that their inputs have none. Only
-    /// the coordinator proposes it to the Raft log.
+    /// Removes the rows that depend on a lost file of a job: a Parquet file or a list of inputs.
+    /// Their inputs count as unfinished again. Only the coordinator proposes it to the Raft log.
     DropRows {
         /// The job that has lost the file.
         job: JobId,
-        /// The lost file: a Parquet part, or a page of inputs whose rows are not in committed parts
-        /// yet.
+        /// The lost file: a Parquet file of rows, or an SDFS file that lists inputs whose rows are
+        /// not in committed Parquet files yet.
         file: BlobId,
     },
     /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it to
@@ -168,12 +169,13 @@ pub enum JobCommand {
         /// What has happened.
         event: WriterEvent,
     },
-    /// Removes rows that a worker will never write, so that their inputs have none. Only the
-    /// coordinator proposes it to the Raft log.
+    /// Discards rows that a worker has computed but will never write, so that their inputs count as
+    /// unfinished again. Only the coordinator proposes it to the Raft log.
     DropHeldRows {
         /// The job that has lost the rows.
         job: JobId,
-        /// The worker. Rows that it no longer holds are not affected.
+        /// The worker that will never write the rows. A row is removed only if the job still
+        /// records it as held in this worker's memory.
         node: NodeId,
         /// The inputs of the rows.
         inputs: Vec<Range<u32>>,
@@ -236,7 +238,8 @@ pub struct Assignment {
     /// How many readable inputs the node should report in [`TaskReport::controls`], for later tests
     /// of the source.
     pub controls_wanted: u8,
-    /// The order to keep the rows on the node. `None` if the job's rows go into the log.
+    /// Tells the node to keep the task's rows in memory until it writes them as a Parquet file.
+    /// `None` if the job's rows go into the Raft log.
     pub hold: Option<HoldOrder>,
     /// The jobs that the node will probably serve next, in that order.
     pub upcoming: Vec<UpcomingJob>,
@@ -248,7 +251,7 @@ pub struct Assignment {
 /// A job whose next inputs a node should decode ahead of their tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpcomingJob {
-    /// The job whose lease has the inputs.
+    /// The job. The node decodes ahead from its lease, the job's inputs that are reserved for it.
     pub job: JobId,
     /// The model that the inputs are for.
     pub model: ModelKey,
@@ -258,7 +261,8 @@ pub struct UpcomingJob {
     pub depth: u32,
 }
 
-/// The result of an [`Assignment`]. An input that the report does not name stays in the lease.
+/// The result of an [`Assignment`]. An input that the report does not name stays leased to
+/// (reserved for) the worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TaskReport {
     /// The id of the task's assignment.
@@ -276,7 +280,7 @@ pub struct TaskReport {
     pub unfinished: InputSet,
     /// How many tiles or boxes the unfinished inputs have left.
     pub regions_left: u32,
-    /// What the task shows about the job's source.
+    /// Whether the task could read any input from the job's source, and its last read error.
     pub reads: ReadOutcomes,
     /// Some of the computed inputs, which later tasks can read again to tell an outage from a bad
     /// file.

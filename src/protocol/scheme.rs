@@ -30,10 +30,10 @@ pub enum SchemeError {
          is not AWS"
     )]
     LikeS3(String),
-    /// A local file.
+    /// A `file://` URI was given instead of a plain path.
     #[error("file:// is not supported here: write the path without it")]
     File,
-    /// A web server.
+    /// The address is a web URL, which is supported only as an entry in a list of images.
     #[error(
         "a URL is supported only as the entry of a list of images: download a shard or a list \
          first, and use a local path or s3://BUCKET/PREFIX"
@@ -53,7 +53,8 @@ pub enum SchemeError {
 /// The address has a scheme other than `s3://`.
 pub fn check_scheme(address: &str) -> Result<(), SchemeError> {
     let scheme = address.split_once("://").unwrap_or_default().0;
-    // An error repeats the scheme, so it must not be a password or a parameter before a nested URL.
+    // Errors quote the scheme. In an address such as `host?sig=1&next=gs://b`, the text before
+    // `://` is not a scheme, and may contain a secret.
     let is_scheme =
         scheme.chars().all(|letter| letter.is_alphanumeric() || "+-._".contains(letter));
     if scheme.is_empty() || !is_scheme || is_in_bucket(address) {

@@ -140,7 +140,7 @@ pub struct LoggedPage {
     pub cursor: Cursor,
     /// The indexes of the page's inputs.
     pub inputs: Range<u32>,
-    /// The encoded inputs, unless there are none.
+    /// The SDFS file that lists the page's inputs, or `None` if the page has no inputs.
     pub file: Option<UploadedFile>,
     /// The next cursor, and what the listing has found apart from inputs.
     pub findings: Findings,

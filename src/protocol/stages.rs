@@ -26,7 +26,7 @@ pub enum Stage {
     Reading,
     /// Decoding and resizing, averaged over the compute threads.
     Decoding,
-    /// The model ran, averaged over the subprocesses that run it.
+    /// Running the model. The time is averaged over the model's subprocesses.
     Inference,
     /// The node waited for its next task: for the coordinator, the client, or the job's output.
     Waiting,
@@ -129,7 +129,7 @@ impl StageTimes {
     }
 }
 
-/// The times of a job's tasks.
+/// The time that a job's tasks have spent in each stage, in total and per node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStages {
     /// The time per stage, summed over all nodes.

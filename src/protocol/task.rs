@@ -70,7 +70,7 @@ impl fmt::Debug for EncodedImage {
     }
 }
 
-/// Leased inputs of one job that the node's next tasks will have.
+/// Inputs of one job that the node reads and decodes in advance for its next tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prefetch {
     /// The model that the inputs are for.

@@ -11,7 +11,7 @@ const BOUNDS_MS: [u64; 12] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000,
 /// coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskTimes {
-    /// The number of tasks within each bound.
+    /// For each histogram bound in `BOUNDS_MS`, the number of tasks that took at most that long.
     cumulative: [u64; BOUNDS_MS.len()],
     /// The number of all tasks.
     pub count: u64,

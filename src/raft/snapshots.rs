@@ -179,8 +179,8 @@ impl Raft {
     }
 
     /// Appends `chunk` to the incoming snapshot, and installs the snapshot once it is complete.
-    /// `empty` describes the chunk's snapshot, and replaces an incoming snapshot that differs from
-    /// it. Duplicate and out-of-order chunks are ignored.
+    /// `empty` has the metadata of the chunk's snapshot, but no data. A partly received snapshot
+    /// with other metadata is discarded. Duplicate and out-of-order chunks are ignored.
     fn receive_chunk(
         &mut self,
         empty: PartialSnapshot,

@@ -21,8 +21,9 @@ use dlc_protocol::types::{NodeId, Term, Time};
 
 /// `status` warns about a node only if it has waited longer than this for a job's files.
 const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
-/// Maximum size of a job's rows that are accepted but not yet applied by the log. At this size the
-/// job gets no new task. The limits per worker do not cover these rows.
+/// Maximum size of a job's rows that the leader has accepted from workers, but whose Raft log
+/// entries are not applied yet. At this size the job gets no new task. The limits per worker do not
+/// cover these rows.
 const UNLOGGED_BYTES_MAX: usize = 256 << 20;
 
 /// One node's statistics for one job in this term.
@@ -107,8 +108,8 @@ impl ActiveJob {
         self.has_urls || !self.in_memory.is_empty()
     }
 
-    /// Returns the free inputs that the leader can lease now, because it has their pages of the
-    /// dataset's listing open.
+    /// Returns the unassigned inputs that the leader can lease to a node now, because it has loaded
+    /// the pages of the dataset's listing that describe them.
     pub(crate) fn leasable(&self) -> InputSet {
         self.leases.free.common(&self.described)
     }

@@ -24,15 +24,16 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// An input gets an error row only after failing this many times while a known good input was
 /// readable. Each such failure is a *confirmation*.
 const CONFIRMATIONS_MIN: u32 = 3;
-/// An error row needs this many confirmed read failures once an input of the job has become
-/// readable after such a failure, because the source may then fail at random.
+/// The number of confirmed read failures that an input needs for an error row if the source is
+/// flaky. A source counts as flaky once any input was read successfully after a confirmed failure.
 const CONFIRMATIONS_MIN_IF_FLAKY: u32 = 10;
 /// The number of nodes whose confirmed failures to read an input suffice for an error row, however
 /// large the cluster is.
 pub(crate) const NODES_MAX: usize = 8;
 /// How long a job that has never read an input keeps retrying, counted from its first failure.
 const NEVER_READ_PATIENCE: Duration = Duration::from_secs(45);
-/// How long an input waits for the nodes that are still loading the model or checking the source.
+/// How long an unreadable input's error row is postponed for nodes that are still loading the model
+/// or checking their access to the dataset. Such a node may be able to read the input.
 pub(crate) const STARTUP_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The timing of retries, which depends on where the inputs are.
@@ -125,8 +126,8 @@ impl History {
 pub(crate) struct Blame<K> {
     histories: BTreeMap<K, History>,
     first_failure: Option<Time>,
-    /// The last node that has read an input whose failure was already confirmed. That node may have
-    /// a mount that the others lack.
+    /// The last node that succeeded in reading an input that had been confirmed as unreadable. That
+    /// node may have a mount that the others lack.
     best_reader: Option<NodeId>,
 }
 

@@ -38,7 +38,8 @@ const PREFETCH_TASKS: usize = 2;
 /// on a node that classifies 300 images/s.
 const PREFETCH_OBJECTS_MIN: usize = 48;
 /// The number of inputs that a node may decode ahead for all jobs together, as a multiple of its
-/// parallelism. A larger task overlaps reading and inference by itself.
+/// parallelism. This suffices for larger tasks too, because their later inputs are read while the
+/// model runs on their first inputs.
 const PREFETCH_ROUNDS: usize = 8;
 /// The number of inputs that each job may decode ahead, however many jobs share the node.
 const PREFETCH_INPUTS_MIN: usize = 256;
@@ -77,7 +78,8 @@ impl Scheduler {
         true
     }
 
-    /// Returns a task of the job that is furthest behind, and charges that job for it.
+    /// Returns a task of the job that is furthest behind its fair share, and counts the task's
+    /// inputs toward that share.
     fn next_fair_task(&mut self, jobs: &Jobs, holders: Holders) -> Option<NextTask> {
         let (node, job) = self
             .free_nodes()
@@ -96,8 +98,8 @@ impl Scheduler {
         Some(NextTask { node, job, inputs })
     }
 
-    /// Returns a task that continues the partly computed images of a free node, if such a task is
-    /// due.
+    /// Returns a task in which an idle node resumes the images of which it has computed only some
+    /// tiles or boxes, if such a task is due.
     fn next_continuation(&self, now: Time) -> Option<NextTask> {
         for (name, node) in self.free_nodes() {
             let waiting = self.jobs.values().filter(|active| {
@@ -275,8 +277,8 @@ impl Scheduler {
                 active.leases.revoke(node, &task.inputs);
             }
             self.competition_stale |= active.sync_fairness();
-            // The node may have used up a range of a shard, or have taken inputs from another
-            // lease.
+            // If no inputs are left to lease, request a planning pass: the node may have used up a
+            // range of a shard, or have taken inputs from another lease.
             self.needs_visit |= !active.has_leasable();
         }
         self.nodes.entry(node.clone()).or_default().task = Some(task);

@@ -26,8 +26,9 @@
 //! - A surplus raises `pass(j)` and `surplus(j)` by the same amount.
 //! - A job that enters takes the pass and the credit of the job with the smallest pass.
 
-/// Fixed-point scale: the stride of one query at weight 1. All weights up to 16 divide it. With
-/// other weights, each update of a pass has a rounding error of less than 1.
+/// Fixed-point scale: how far one query advances the virtual time (pass) of a job with weight 1.
+/// All weights up to 16 divide it. With other weights, each update of a pass has a rounding error
+/// of less than 1.
 const SCALE: i128 = 720_720 << 20;
 /// Upper bound of the rounding error accumulated since a job's last dispatch.
 const ROUNDING_MAX: i128 = SCALE / 1_000_000;
@@ -44,9 +45,11 @@ pub(crate) struct StrideState {
     pub(crate) served: u64,
     /// The job's virtual time, in fixed point. The job with the smallest pass is served next.
     pub(crate) pass: i128,
-    /// The number of failed queries that later dispatches have not made up for.
+    /// The number of queries that failed and were refunded to `pass`, less the queries charged
+    /// since then. The fairness bound lets the job lag by this many additional queries.
     credit: u64,
-    /// The number of queries that were charged without a dispatch since the last dispatch.
+    /// The number of late results and failed reads that have advanced `pass` since the job's last
+    /// task was dispatched.
     surplus: u64,
 }
 
@@ -61,7 +64,8 @@ impl StrideState {
         i128::from(queries) * SCALE / i128::from(self.weight)
     }
 
-    /// Charges the job for a dispatch of at most one batch. The job must have the smallest pass.
+    /// Charges the job for a dispatch of at most one batch. The job must have the smallest pass,
+    /// which is its virtual time in stride scheduling.
     pub(crate) fn record_dispatch(&mut self, queries: u64) {
         self.served += queries;
         self.pass += self.stride(queries);

@@ -32,7 +32,8 @@ pub enum JobFileContent {
         files: Vec<ListedFile>,
         /// The number of the job's earlier pages.
         number: u64,
-        /// The log's record of the page, apart from its file.
+        /// The page's record for the Raft log. Its `content` is set once the page is stored in
+        /// SDFS.
         entry: Box<LoggedSplit>,
     },
     /// A Parquet file with rows that came through the Raft log, or that needed no model. There is

@@ -157,7 +157,7 @@ impl Leases {
         self.by_node.entry(node.clone()).or_default()
     }
 
-    /// Leases the `described` inputs to `node`, whoever has them now.
+    /// Makes `node` the owner of the inputs in `described`, taking them from any current owner.
     pub(crate) fn grant(&mut self, node: &NodeId, described: Vec<Arc<Input>>) {
         if described.is_empty() {
             return;
@@ -195,7 +195,7 @@ impl Leases {
         self.free.add(&revoked);
     }
 
-    /// Records that the task of `node` has `inputs`.
+    /// Records that `node` is now running a task on `inputs`.
     pub(crate) fn start(&mut self, node: &NodeId, inputs: &InputSet) {
         // The task of an earlier leader may have inputs that this leader has not leased.
         let adopted = self.free.subtract(inputs);
@@ -222,7 +222,8 @@ impl Leases {
         accepted
     }
 
-    /// Finishes `inputs`, whoever has them. Returns the inputs that had no row yet.
+    /// Marks `inputs` as finished, whether they are free, waiting for a retry, or leased to any
+    /// node. Returns the inputs that had no row yet.
     pub(crate) fn finish_anywhere(&mut self, inputs: &InputSet) -> InputSet {
         let taken = self.take(inputs);
         self.failed.subtract(&taken);
@@ -287,7 +288,8 @@ impl Leases {
         self.revoke(node, &missing);
     }
 
-    /// Catches up with the inputs and the rows that the log has added to `job`, or has dropped.
+    /// Updates which inputs still need to be computed, after the Raft log has added inputs or rows
+    /// to `job`, or has dropped rows.
     pub(crate) fn handle_applied(&mut self, job: &Job) {
         let total = job.total as u32;
         self.free.insert(self.total..total);

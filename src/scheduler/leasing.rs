@@ -43,8 +43,8 @@ const LOCALITY_WINDOW_MIN: usize = 256;
 /// Maximum number of a job's URLs that are leased to one node. It is large, so that the node finds
 /// URLs of other hosts to download while one host is slow.
 const URLS_MAX: usize = 20_000;
-/// A node may own this many URLs even if that exceeds its fair share, because some servers never
-/// respond.
+/// A node may lease this many URLs even if that exceeds its fair share, so that it has other URLs
+/// to download while some servers do not respond.
 const URLS_MIN: usize = 96;
 /// A node gets this many URLs at most with one update of its lease.
 const URLS_PER_UPDATE: usize = 1_024;
@@ -248,7 +248,8 @@ impl Scheduler {
     }
 }
 
-/// Returns how long `node`, which gets no task of `active` now, may keep its lease.
+/// Returns how long `node` may keep its leased inputs while it cannot be given a task of the job
+/// `active`.
 fn patience(active: &ActiveJob, node: &WorkerRecord) -> Duration {
     // A node loses its leases when its task becomes late, but a shard read that it finished just
     // before can give it a new lease. That lease ends at once.
@@ -262,12 +263,14 @@ fn patience(active: &ActiveJob, node: &WorkerRecord) -> Duration {
     if node.is_starting(active) { RELOADING_TIME_MAX } else { Duration::ZERO }
 }
 
-/// Returns a lease update that names `inputs`, without any descriptions or shard reads.
+/// Returns a lease update that has only the indexes `inputs`: it has neither the inputs' names and
+/// locations, nor the shard ranges that the node has read.
 fn update(job: JobId, version: LeaseVersion, inputs: &InputSet) -> LeaseUpdate {
     LeaseUpdate { job, version, inputs: inputs.clone(), described: Vec::new(), reads: Vec::new() }
 }
 
-/// Chooses `count` of the first `free` inputs, and prefers the files of which `node` has a replica.
+/// Chooses up to `count` inputs from a window at the start of `free`, and prefers the files of
+/// which `node` has a replica.
 fn prefer_local(
     job: &Job,
     node: &NodeId,

@@ -130,7 +130,8 @@ const REPORT_GRACE: Duration = Duration::from_millis(200);
 const DEADLINE_MIN: Duration = Duration::from_secs(10);
 /// Deadline of a task until a task of its job has been timed.
 const DEADLINE_UNMEASURED: Duration = Duration::from_secs(120);
-/// A task is late once it takes this multiple of its duration at the job's slowest query time.
+/// A task is late once it takes this multiple of its estimated duration. The estimate uses the
+/// longest time per image among the job's finished tasks.
 const DEADLINE_FACTOR: u32 = 8;
 
 /// A function that returns the live nodes that have a replica of a blob.
@@ -227,7 +228,8 @@ struct WorkerRecord {
     failed_reads: BTreeMap<JobId, FailedReads>,
     /// The jobs for which the node has successfully read at least one input.
     has_read: BTreeSet<JobId>,
-    /// The time until which other jobs have priority over the node's partly computed images.
+    /// When the node continues with the images whose tiles or crops a task has left unfinished.
+    /// Until then, other jobs have priority.
     continue_at: Time,
 }
 
@@ -284,8 +286,8 @@ struct ActiveJob {
     /// The inputs whose names and locations the leader can send to a node, because it has their
     /// [pages] of the dataset's listing open.
     described: InputSet,
-    /// The inputs that no page lists, so that a node can find them only by reading their shards,
-    /// such as tar archives.
+    /// The inputs that the dataset's listing does not name individually, so that a node can find
+    /// them only by reading their shards, such as tar archives.
     in_shards: InputSet,
     /// The inputs whose images are in the memory of the node that first read their shard. This
     /// is a superset of `in_shards`: it also has the inputs from shards whose names and locations
@@ -320,8 +322,8 @@ struct ActiveJob {
     is_ahead_of_writer: bool,
     /// Whether the job has waiting inputs, and at least one node could start a task with them.
     runnable: bool,
-    /// Whether the job is runnable on every node that works on a job with waiting inputs. The
-    /// fairness bound holds only between such jobs.
+    /// Whether the job is runnable on every node, not counting nodes whose task is overdue or that
+    /// can run no job with waiting inputs. Fair query rates are guaranteed only between such jobs.
     competing: bool,
 }
 

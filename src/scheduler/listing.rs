@@ -87,8 +87,8 @@ impl Scheduler {
 }
 
 impl Lister {
-    /// Asks a node to list a page of files again whose stored copy is lost, or fails a job that no
-    /// node can list.
+    /// If a stored page of the job's listing is lost, asks a node to list that page's files again.
+    /// Fails the job if no node can list its dataset, unless the cause is an outage.
     fn remedy(
         &mut self,
         now: Time,
@@ -273,7 +273,8 @@ impl Scheduler {
         Some(is_shared)
     }
 
-    /// Returns whether all members have reported to this leader, or [`SHARES_GRACE`] has passed.
+    /// Returns whether all members have told this leader which directories they may read
+    /// (`--share`), or [`SHARES_GRACE`] has passed since its election.
     pub(crate) fn knows_all_shares(&self, now: Time) -> bool {
         let have_all_reported = self.grace_end().is_none();
         have_all_reported || self.elected_at + SHARES_GRACE <= now
@@ -341,7 +342,8 @@ fn request(job: JobId, listing: &Listing, id: CursorId, cursor: &Cursor) -> List
     }
 }
 
-/// Returns the request for the lost page that begins with input `first`.
+/// Returns the request to recreate a page of the job's input listing that could not be loaded from
+/// SDFS. The page begins with input `first`.
 fn lost_page_request(job: &Job, listing: &Listing, first: u32) -> ListRequest {
     let split = listing.split_of(first);
     ListRequest {

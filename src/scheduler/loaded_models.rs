@@ -48,7 +48,8 @@ pub struct LoadedModels {
     failed: BTreeMap<ModelKey, Failure>,
     /// The model being loaded. Only one loads at a time.
     loading: Option<ModelKey>,
-    /// Models that clients will publish if they load, and when each client last polled.
+    /// The models that clients have asked this node to load as a test before publishing them, and
+    /// when each client last polled.
     trials: Vec<(ModelFiles, Time)>,
     /// The loaded and failed models that no job needs and no client is testing, and since when.
     idle: BTreeMap<ModelKey, Time>,

@@ -71,7 +71,9 @@ impl Lookup {
         }
     }
 
-    /// Removes the unchanged inputs and shards from `page`, and counts their rows in its findings.
+    /// Removes from `page` the inputs and shards that are unchanged since an earlier run, and
+    /// counts their rows in `page.findings`. `root_index` identifies the dataset's directory in the
+    /// table.
     pub(crate) fn apply(self, root_index: u64, page: &mut ListedPage) {
         let verdicts = self.verdicts.unwrap_or_default();
         apply_verdicts(self.request.job, root_index, &verdicts, page);

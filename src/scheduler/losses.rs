@@ -26,7 +26,8 @@ use crate::timer::Timer;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long all replicas of a Parquet file may be away before its rows are computed again.
 const PART_PATIENCE: Duration = Duration::from_secs(15);
-/// How long a job waits for a file that it cannot replace.
+/// How long a file of a job's model or a list of its inputs may have no live replica, before the
+/// job gives up on that file.
 const FAILURE_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The files of one job that have no live replica.
@@ -44,7 +45,8 @@ pub(crate) struct Losses {
 }
 
 impl Losses {
-    /// Counts the replicas if that is due, and returns the commands that make up for the losses.
+    /// Periodically checks which of the job's SDFS files have lost all replicas. If a loss lasts,
+    /// returns commands that drop the affected rows or fail the job.
     /// `needed_page` is the first input of the listing's page that the leader has to load next.
     pub(crate) fn plan(
         &mut self,

@@ -86,8 +86,8 @@ impl NewSplit {
 /// The ranges of one job's inputs that nodes have found, and that the log has not applied yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NewSplits {
-    /// The pending split of the root and of each shard. Each has at most one, because the next
-    /// split begins where the pending split ends.
+    /// The pending split (run of consecutive inputs) of the input directory and of each shard. Each
+    /// has at most one, because the next split begins where the pending split ends.
     splits: BTreeMap<CursorId, NewSplit>,
     /// In a rerun, the pending query for which inputs of the listing's next page have rows already.
     lookup: Option<Lookup>,
@@ -108,7 +108,8 @@ pub(crate) fn keeps_order(job: &Job, readers: &Readers) -> bool {
 }
 
 impl NewSplits {
-    /// Adds the next split of the root or the shard `id`, unless the split is malformed.
+    /// Queues `split`, the next range of inputs in the directory or shard `id`, to be proposed to
+    /// the Raft log. A malformed split is ignored.
     pub(crate) fn add(&mut self, job: &Job, id: CursorId, split: NewSplit) {
         assert!(!self.has(id), "{id:?} was listed twice");
         if job.inputs.listing().is_some_and(|listing| split.is_valid(listing)) {
@@ -165,7 +166,8 @@ impl NewSplits {
         self.lookup.take_if(|lookup| !self.splits.contains_key(&lookup.id));
     }
 
-    /// Returns the cursors whose splits can be proposed without overtaking an earlier shard.
+    /// Returns the listing cursors whose newly listed inputs can be proposed to the Raft log
+    /// without overtaking the inputs of an earlier shard.
     fn in_order(&self, listing: &Listing, reads: &ShardReads) -> Vec<CursorId> {
         let mut ids = Vec::new();
         // A shard that cannot be read is skipped, so that it does not hold up the others.
@@ -186,7 +188,8 @@ impl NewSplits {
         ids
     }
 
-    /// Takes the next step in committing one of the pages among `ids`.
+    /// Takes the next step in committing one page of listed inputs from the cursors `ids`: looks up
+    /// the inputs' earlier rows if necessary, and then stores and logs the page.
     fn commit_page(
         &mut self,
         now: Time,
@@ -240,8 +243,8 @@ impl NewSplits {
 }
 
 impl ActiveJob {
-    /// Catches up with the splits from input `from` on, which the log has added. Each split with
-    /// images is leased to the node that has read them, unless that node is gone.
+    /// Handles the ranges of inputs (splits) that the Raft log has added, starting at input `from`.
+    /// If a live node has read a split's images while listing it, the split is leased to that node.
     pub(crate) fn handle_new_splits(
         &mut self,
         job: &Job,

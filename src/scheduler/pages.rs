@@ -24,8 +24,9 @@ use crate::jobs::{Inputs, Job, StoredInputs};
 /// The leader opens no further page of a dataset's listing once its open pages have this many
 /// inputs. [`OPEN_TASKS_PER_NODE`] raises this limit in a large cluster.
 const OPEN_INPUTS: usize = 8 * PAGE_INPUTS_MAX;
-/// The pages of a dataset's listing that the leader has open may have inputs for this many tasks
-/// per node. That covers the node's lease, and the rows that wait for the rest of their pages.
+/// In a large cluster, the leader keeps enough pages of a dataset's listing open for this many
+/// tasks per node. That covers the inputs that are leased to the node, and the finished inputs of
+/// pages that are still open.
 const OPEN_TASKS_PER_NODE: usize = 6;
 
 /// The pages of one job's input listing that the leader has in memory.
@@ -99,7 +100,8 @@ impl Pages {
         }
     }
 
-    /// Returns the inputs of the listing's open pages, which are loaded and within the window.
+    /// Returns the inputs of the listing's open pages: the loaded pages whose inputs may currently
+    /// be given to nodes.
     pub(crate) fn open_inputs(&self, job: &Job) -> InputSet {
         self.window.iter().filter(|page| self.has(job, page)).cloned().collect()
     }
@@ -121,7 +123,8 @@ impl Pages {
         self.window.iter().find(|page| !self.has(job, page)).map(|page| page.start)
     }
 
-    /// Returns the inputs that need no task, as far as their pages are loaded.
+    /// Returns the inputs that need no task, because the dataset's listing already determines their
+    /// outcome. Pages of the listing that are not loaded are left out.
     pub(crate) fn settled<'a>(&'a self, job: &'a Job) -> &'a InputSet {
         job.inputs.stored().map_or(&self.settled, |list| &list.retained)
     }

@@ -241,7 +241,8 @@ impl Scheduler {
         orders.next = NextAttempt::after(now, result.is_ok());
         orders.is_staging = false;
         match result {
-            // The job may have refused the part. The worker then still holds rows, which are due.
+            // `Ok` does not mean that the job has accepted the part. If it has not, the worker
+            // still holds the rows, and gets another order to write them.
             Ok(id) => {
                 orders.last_part = Some(id);
                 orders.failing_since = None;

@@ -10,11 +10,13 @@ use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::scheduler::LoggedRow;
 use serde::{Deserialize, Serialize};
 
-/// A job records no further prefix once it has this many bytes of them.
+/// The size at which a job's dictionary of row prefixes, which compresses the rows in the Raft log,
+/// stops growing.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The compression dictionary of one job: the prefixes of its logged rows. The dictionary only
-/// grows, so an index into it stays valid.
+/// The compression dictionary for one job's rows in the Raft log. Each entry is an encoded row
+/// without its last four bytes, such as a label without its confidence. The dictionary only grows,
+/// so an index into it stays valid.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Prefixes {
     prefixes: Vec<Vec<u8>>,
@@ -29,7 +31,8 @@ fn split(outcome: &Outcome) -> Option<(&[u8], &[u8; 4])> {
 }
 
 impl Prefixes {
-    /// Encodes `outcome` for the log. A prefix that is in the dictionary is replaced by its index.
+    /// Encodes `outcome` for the Raft log. If the row's prefix (all but its last four bytes) is in
+    /// the dictionary, the prefix is replaced by its index.
     pub(crate) fn compress(&self, outcome: &Outcome) -> LoggedRow {
         match split(outcome) {
             Some((prefix, &suffix)) if let Some(&prefix) = self.indexes.get(prefix) => {

@@ -52,7 +52,7 @@ impl Scheduler {
         Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
     }
 
-    /// Describes the work on the images of which only some tiles or boxes are computed.
+    /// Returns a message that says how many tiles or boxes are left in the job's unfinished images.
     fn describe_regions(&self, active: &ActiveJob) -> String {
         let stats = self.nodes.keys().filter_map(|node| active.node_stats.get(node));
         let left: u64 = stats.map(|stats| u64::from(stats.regions_left)).sum();

@@ -338,8 +338,8 @@ fn may_have_result(job: &Job, head: &RowHead) -> bool {
     identity.serial() != Identity::new_serial(run.first_epoch, head.index)
 }
 
-/// Returns whether `status` predates the node's last known status. For a given token, a node is
-/// first idle and then running.
+/// Returns whether `status` predates the node's last known status. The node's fencing token
+/// increases with each task result. For a given token, the node is first idle and then running.
 fn is_stale(record: &WorkerRecord, status: &WorkerStatus) -> bool {
     let Some(previous) = &record.status else { return false };
     if status.token < previous.token {

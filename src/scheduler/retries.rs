@@ -30,7 +30,8 @@ struct Retry {
     first_failure: Time,
     /// The last node on which the input was read, but then failed in the decoder or the model.
     error_on: Option<NodeId>,
-    /// The nodes that cannot reach the host of this URL, or lack its decoder.
+    /// If the input is a URL, the nodes that cannot reach its host, or lack a decoder for its image
+    /// format.
     out_of_reach: BTreeSet<NodeId>,
 }
 

@@ -23,8 +23,8 @@ use crate::jobs::{Job, Jobs};
 
 /// How often the rows are compared with the Raft log, to free those that are no longer needed.
 const PRUNING_INTERVAL: Duration = Duration::from_secs(1);
-/// An output directory counts as hanging if writing a Parquet file takes this long, and a second
-/// more for each MiB. The same holds for an upload once its job is cancelled.
+/// The time limit for writing a Parquet file to the output directory, to which one second per MiB
+/// is added. The same limit applies to an upload to SDFS once its job is cancelled.
 const STAGING_TIME_MAX: Duration = Duration::from_secs(45);
 /// An upload for a job that is not cancelled gets this multiple of the time limit for a write to
 /// the output directory. Giving up the upload loses its rows, and the link may only be slow.
@@ -215,7 +215,8 @@ impl JobRows {
         }
     }
 
-    /// Records that the node carries out `order`, and returns the rows of its part.
+    /// Records that this node begins to write the Parquet file that `order` asks for, and returns
+    /// the rows for that file.
     fn begin_part(&mut self, now: Time, order: &PartOrder) -> Result<Vec<Row>, PartFailure> {
         let errors = RangeSet::from_iter(order.errors.iter().cloned());
         let mut rows = Vec::new();
@@ -249,9 +250,12 @@ impl JobRows {
         }
     }
 
-    /// Frees the rows of the previous order that `order` does not name again. This bounds the
-    /// memory even if `prune` frees nothing, as when a hanging disk stops this node's Raft log.
+    /// Frees the rows of the previously ordered Parquet file, unless the new `order` includes them
+    /// too. This bounds the memory even if `prune` frees nothing, as when a hanging disk stops this
+    /// node's Raft log.
     fn free_previous_part(&mut self, order: &PartOrder) {
+        // An order names all accepted rows that the node still has to store, up to a cap. So the
+        // rows that it no longer names have normally been committed or given up.
         let named = RangeSet::from_iter(order.inputs.iter().cloned());
         for inputs in std::mem::replace(&mut self.ordered, order.inputs.clone()) {
             self.rows.extract_if(inputs, |input, _| !named.contains(input)).for_each(drop);

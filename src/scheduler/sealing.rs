@@ -139,7 +139,8 @@ impl Scheduler {
         self.refresh(jobs);
     }
 
-    /// Completes a [`SchedulerOutput::Store`]: its command is applied, or else it has failed.
+    /// Completes a [`SchedulerOutput::Store`]. `Ok` means that `file` is replicated, and that the
+    /// log commands that record it have been applied.
     pub fn handle_stored(&mut self, now: Time, file: &JobFile, result: Result<(), Refusal>) {
         let Some(files) = self.files.get_mut(&file.job) else { return };
         let next = NextAttempt::after(now, result.is_ok());
@@ -205,8 +206,8 @@ fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
     taken
 }
 
-/// Returns a file with rows from the Raft log: those of the first loaded page of the dataset's
-/// listing that will get no further rows.
+/// Returns a result file with the rows that the Raft log holds for one page of the dataset's
+/// listing. Chooses the first loaded page whose inputs will get no further rows.
 fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     let is_complete = |page: &Range<u32>| job.next_without_row(page.start) >= page.end;
     // A cancelled job keeps the rows that it has, although their pages will never be complete.
@@ -216,7 +217,8 @@ fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     Some(file_of_rows(job, rows))
 }
 
-/// Returns a file with the rows that needed no model and must be stored now, if there are any.
+/// Returns a file with the rows that the leader has made itself, such as error rows for unreadable
+/// inputs, or `None` if no such row must be stored now.
 fn settled_part(
     now: Time,
     job: &Job,

@@ -12,7 +12,8 @@
 //! has two runs at first, so that it reads one while it computes the other. Its *window* grows by a
 //! run each time that it runs out of inputs, so it has as many reads in flight as its rate needs.
 //!
-//! A shard that cannot be read is [judged](crate::blame) like an input.
+//! A shard that cannot be read is retried like an input, to [tell](crate::blame) a bad shard from
+//! an outage.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -75,7 +76,8 @@ struct PendingRead {
     stolen: InputSet,
 }
 
-/// The reads of one job whose replies the leader awaits.
+/// The ranges of one job's shards that the leader has asked nodes to read, and whose replies it
+/// awaits.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardReads {
     term: Term,
@@ -166,7 +168,7 @@ impl ShardReads {
         }
     }
 
-    /// Decides which of the `readers` should take each of `targets`.
+    /// Decides which node among `readers` should read each of the shard ranges `targets`.
     fn group_by_reader(
         &self,
         now: Time,
@@ -197,7 +199,7 @@ impl ShardReads {
         unread
     }
 
-    /// Asks `node` to read the next `unread` targets, up to one run ([`RUN_BYTES`]).
+    /// Asks `node` to read the next `unread` ranges of shards, up to [`RUN_BYTES`] in total.
     fn request_run(
         &mut self,
         job: &Job,
@@ -241,7 +243,7 @@ struct UnreadTargets {
 }
 
 impl UnreadTargets {
-    /// Returns the first queue that has a target for `node`.
+    /// Returns the queue from which `node` should take the next range of a shard to read.
     fn queue_for(&mut self, node: &NodeId, reads: &ShardReads) -> Option<&mut VecDeque<Target>> {
         if let Some(retries) = self.retries.get_mut(node).filter(|queue| !queue.is_empty()) {
             return Some(retries);
@@ -290,7 +292,8 @@ fn weight(listing: &Listing, readers: &Readers, cursor: &Cursor) -> u64 {
 }
 
 impl ActiveJob {
-    /// Returns what needs a reader: the splits that have lost their owner, and then the shards.
+    /// Returns the ranges of shards that a node should read: first the listed ranges (splits) with
+    /// inputs that no node owns any more, and then the next unlisted range of each shard.
     fn unread_targets(&self, job: &Job, listing: &Listing, readers: &Readers) -> Vec<Target> {
         let reads = &self.shard_reads;
         let pending = BTreeSet::from_iter(reads.pending.values().map(|read| read.target));
@@ -355,8 +358,8 @@ impl ActiveJob {
         self.new_splits.add(attempt.job, shard, split);
     }
 
-    /// Handles the reply to a second read of the range `split`, by which a node takes over its
-    /// inputs.
+    /// Handles the reply of a node that has read `split`, an already listed range of a shard, in
+    /// order to take over inputs of that range.
     fn handle_known_range(
         &mut self,
         attempt: &Attempt,
@@ -390,7 +393,8 @@ impl ActiveJob {
 }
 
 impl ShardReads {
-    /// Pauses the reads of `target`, whose last read has given this `page`.
+    /// Delays the next read of `target` after a failed read, and records the cause. `page` is the
+    /// result of the failed read.
     fn back_off(&mut self, attempt: &Attempt, target: Target, page: &ListedPage) {
         self.backoff_until.insert(target, attempt.now + RETRY_INTERVAL);
         let (shard, cause) = describe_failure(attempt.job, page);
@@ -427,8 +431,8 @@ fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>) -> Eviden
     if failure.is_none_or(|failure| failure.has_reached_store) {
         return Evidence::SourceWorks;
     }
-    // A rerun into an existing table has not read its witnesses, so they may never have been
-    // readable.
+    // A rerun skips unchanged files, so its witnesses may never have been readable. `controls`
+    // holds the inputs that the job has read recently.
     let is_unproven = source.selection.is_repeated() && job.controls.is_empty();
     if is_unproven || source.witnesses.iter().all(Vec::is_empty) {
         return Evidence::NeverRead;

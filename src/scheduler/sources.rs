@@ -67,7 +67,8 @@ impl Sources {
         None
     }
 
-    /// Keeps one record for each job that needs its directory.
+    /// Updates the records of this node's access to dataset directories, so that there is one for
+    /// each job that still needs its directory.
     fn follow(&mut self, jobs: &Jobs) {
         // A job with all its rows may still need its directory, to list a lost page of its listing
         // again.

@@ -40,13 +40,15 @@ const DOWNLOAD_BACKLOG_MIN: Duration = Duration::from_secs(10);
 const MEASURING_TIME: Duration = Duration::from_secs(2);
 
 impl ActiveJob {
-    /// Returns whether a node without inputs can take some from another node at no cost.
+    /// Returns whether an idle node can take over inputs from another node without repeating a
+    /// download or a read of a shard.
     pub(crate) fn has_stealable_files(&self) -> bool {
         let mut leases = self.leases.by_node.values();
         !self.reads_ahead() && leases.any(|lease| self.movable(lease).intersects(&self.described))
     }
 
-    /// Returns up to `count` inputs that `thief` can take from the longest lease at no cost.
+    /// Returns up to `count` inputs that `thief` can steal from the node with the most stealable
+    /// inputs. Empty if nodes read their inputs in advance, because stealing could repeat a read.
     pub(crate) fn stealable_files(&self, thief: &NodeId, count: usize) -> InputSet {
         if self.reads_ahead() {
             return InputSet::default();
@@ -57,7 +59,8 @@ impl ActiveJob {
         movable.max_by_key(InputSet::count).unwrap_or_default().highest(count)
     }
 
-    /// Returns the ready inputs of `lease`, apart from retries, which need their particular node.
+    /// Returns the ready inputs of `lease` that another node may steal. An input that has failed
+    /// before stays on the node that was chosen for its retry.
     fn movable(&self, lease: &Lease) -> InputSet {
         lease.ready.without(&self.leases.failed)
     }
@@ -92,7 +95,8 @@ impl ActiveJob {
         stolen
     }
 
-    /// Returns the URLs that a node with `owned` inputs takes from a much longer lease.
+    /// Returns the URLs that a node with `owned` inputs may steal from a node that has at least
+    /// four times as many inputs, and has not begun to download these URLs.
     fn spare_urls(&self, owned: usize) -> InputSet {
         let leases = self.leases.by_node.values().filter(|lease| !lease.spare.is_empty());
         let Some(longest) = leases.max_by_key(|lease| lease.inputs.count()) else {
@@ -168,7 +172,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns the members of shards that are leased to a straggler, for `thief` to read again.
+    /// Finds a node whose task on images in shards is overdue (a straggler). Marks its inputs as
+    /// duplicated, and returns them for the node `thief` to read and compute too.
     fn lease_of_straggler(&mut self, now: Time, job: JobId, thief: &NodeId) -> InputSet {
         let active = self.jobs.get_mut(&job).expect("the job is active");
         let Some(query_time) = active.query_time(thief) else { return InputSet::default() };

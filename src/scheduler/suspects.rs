@@ -17,8 +17,8 @@ use crate::{ActiveJob, Scheduler};
 /// previous leader. The leases of that node are unknown, but files are leased in order, so the node
 /// was decoding inputs before the last row or shortly after it.
 const INPUTS_AFTER_TAKEOVER: u32 = 10_000;
-/// The number of later inputs that become suspect when a suspect input fails. A dataset with one
-/// input that crashes the decoder often has more.
+/// When an input that is suspected of crashing a node fails, this many later inputs are also
+/// decoded in subprocesses. A dataset with one input that crashes the decoder often has more.
 const INPUTS_AFTER_ERROR: u32 = 100_000;
 
 impl ActiveJob {

@@ -82,7 +82,8 @@ pub enum WorkerOutput {
 pub struct Worker {
     term: Term,
     leader: Option<NodeId>,
-    /// The value that the next assignment must carry. Each result increments the token.
+    /// A counter that the next assignment must match. Each result increments the counter, so a
+    /// retransmitted assignment of a finished task does not run again.
     token: u64,
     running: Option<AcceptedTask>,
     leases: BTreeMap<JobId, OwnLease>,
@@ -127,8 +128,9 @@ impl Worker {
 
     /// Sets the node's incarnation. Idempotent.
     ///
-    /// Call it before the first leader is known. The tokens of this process then exceed those of
-    /// earlier ones, so a leader that missed the restart sees that the old task has ended.
+    /// Call it before the first leader is known. The worker's fencing token, which increases with
+    /// each finished task, then exceeds all tokens from before the node's restart. So a leader that
+    /// missed the restart sees that the old task has ended.
     pub fn handle_incarnation(&mut self, incarnation: Incarnation) {
         self.token = self.token.max(incarnation.0 << INCARNATION_SHIFT);
     }
@@ -378,7 +380,7 @@ impl Worker {
         WorkerReport { status: self.status(now), result: self.result.take(), leases }
     }
 
-    /// Returns when the next output, or the next check of a directory, is due.
+    /// Returns when the next output, or the next check of access to a job's dataset, is due.
     pub fn poll_timeout(&self) -> Option<Time> {
         let report_at = self.leader.as_ref().map(|_| self.report_at);
         let downloads = self.leases.values().map(OwnLease::poll_timeout);

@@ -23,8 +23,8 @@ use crate::{Nodes, Scheduler, WorkerRecord};
 
 /// How long the leader waits before it proposes the same command to the Raft log again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the node that writes a job's table may keep failing before the next node tries. It
-/// doubles with each such change, so that a fault of the storage itself causes few.
+/// How long the node that writes a job's table may keep failing before another node replaces it.
+/// The time doubles with each replacement, so that a storage outage causes few replacements.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Maximum number of times that [`PATIENCE`] doubles.
 const PATIENCE_DOUBLINGS_MAX: u32 = 7;
@@ -270,7 +270,8 @@ impl Scheduler {
         Some(StagingArea { root: parts.root.clone(), run: parts.run, epoch })
     }
 
-    /// Explains the fault that the writer of `job` has reported, or that no node can be the writer.
+    /// Explains why the output table of `job` is not being written: the node that manages the table
+    /// has reported a problem, or no node may write to the table.
     pub(crate) fn explain_writer_fault(&self, job: &Job) -> Option<String> {
         let view = WriterView::new(job, &self.nodes)?;
         let Some(writer) = view.writer else {
@@ -290,7 +291,8 @@ impl Scheduler {
         }
     }
 
-    /// Names the writer of a stalled `job`, if the job has nothing else to wait for.
+    /// Returns a message for the user if a stalled `job` is waiting for the node that manages its
+    /// output table.
     pub(crate) fn explain_slow_writer(&self, job: &Job) -> Option<String> {
         let writer = WriterView::new(job, &self.nodes)?.writer?;
         let root = &job.spec.parts()?.root;

@@ -35,7 +35,8 @@ pub struct Dataset {
     /// The blob of each file version in the dataset. The dataset pins each blob, which keeps it
     /// even if its file is deleted.
     pub blobs: Vec<BlobId>,
-    /// The number of files with a label, plus the labelled files that the upload did not find.
+    /// The number of files with a label, including files that `labels.csv` lists but that the
+    /// uploaded directory lacked.
     pub labelled_files: u64,
     /// For each file, the index of its ground-truth label in `classes`.
     truths: Vec<Option<u32>>,
@@ -343,8 +344,9 @@ impl Datasets {
         }
     }
 
-    /// Deletes the `obsolete` versions that belong to no dataset or unfinished upload, unless an
-    /// older version of their file stays. Returns the number of files that have none left.
+    /// Deletes the `obsolete` versions that belong to no dataset or unfinished upload. A version
+    /// stays if an older version of its file stays, because version numbers must be consecutive.
+    /// Returns the number of files that have no version left.
     fn delete_files(&self, catalog: &mut Catalog, mut obsolete: BTreeSet<BlobId>) -> usize {
         for blob in self.all().flat_map(|(_, dataset)| &dataset.blobs) {
             if obsolete.is_empty() {

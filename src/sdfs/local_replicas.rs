@@ -51,7 +51,8 @@ pub struct LocalReplicas {
     held: BTreeSet<BlobId>,
     /// The subset of `held` that the catalog does not list.
     orphaned: BTreeSet<BlobId>,
-    /// The id of the latest request for the leader's permission to delete unlisted replicas.
+    /// The id of the latest request for the leader's permission to delete replicas that the catalog
+    /// does not list.
     release_id: u64,
     /// The blobs that this node last asked to delete, except those that it has since stored or been
     /// told to fetch.
@@ -209,8 +210,8 @@ impl LocalReplicas {
         was_held
     }
 
-    /// Returns up to [`MISSING_MAX`] listed replicas that are neither on disk nor being fetched.
-    /// Successive calls cycle through all of them.
+    /// Returns up to [`MISSING_MAX`] replicas that the catalog lists for this node, but that are
+    /// neither on disk nor being fetched. Successive calls cycle through all of them.
     #[must_use]
     pub fn next_missing(&mut self) -> Vec<BlobId> {
         let absent =

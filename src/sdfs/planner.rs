@@ -42,9 +42,9 @@ pub(crate) const TARGET_BYTES_MAX: u64 = 64 << 20;
 const CHECKS_PER_PLAN_MAX: usize = 1_000;
 /// Maximum number of queued blobs for which one call to [`Planner::plan`] issues pulls.
 const DEQUEUES_PER_PLAN_MAX: usize = 512;
-/// Base timeout of a pull, extended by the time that the member's in-flight bytes take at
-/// [`BYTES_PER_SECOND_MIN`]. By then the leader has detected a dead or unreachable member, or a
-/// stalled disk.
+/// Base timeout for a member to pull a replica, extended by the time that the member's in-flight
+/// bytes take at [`BYTES_PER_SECOND_MIN`]. It is long enough for the leader to detect a dead or
+/// unreachable member, or a stalled disk, before the pull times out.
 const PULL_TIMEOUT: Duration = Duration::from_secs(7);
 /// The lowest transfer rate that the timeout of a pull allows for.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
@@ -189,8 +189,8 @@ impl Planner {
 
     /// Handles a report that `from` has stored `blobs`.
     ///
-    /// For a committed file, the report counts only if a pull is outstanding, which proves that it
-    /// is fresh, or if no other replica is readable.
+    /// A delayed report could name a replica that no longer exists. So for a committed file, the
+    /// report counts only if `from` has an outstanding pull of it, or no other replica is readable.
     pub fn handle_stored(
         &mut self,
         from: &ServerId,
@@ -633,8 +633,9 @@ impl Planner {
         )
     }
 
-    /// Returns how many more pulls to issue, or 0 if no replica is readable. With enough replicas,
-    /// this is the number to move to machines that have none.
+    /// Returns how many more nodes should copy this file version, or 0 if no replica is readable.
+    /// If there are enough replicas but some share a machine, this is the number of replicas to
+    /// move to machines without a replica.
     fn pulls_needed(&self, record: &VersionRecord, view: &View, ring: &Ring) -> usize {
         // `used` has one entry per replica at first, and one per machine after `dedup`.
         let mut used = ring.machines_of(

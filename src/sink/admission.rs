@@ -31,7 +31,7 @@ pub(crate) struct Admission {
 
 /// The result of one [`Admission::step`].
 pub(crate) enum Decision {
-    /// Step again.
+    /// The table's lease is neither acquired nor refused yet. Call `Admission::step` again.
     Undecided,
     /// The job with this id, which belongs to another run, holds a lease that has not expired yet.
     Wait(u64),

@@ -135,8 +135,9 @@ fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), Wri
     Ok(())
 }
 
-/// Queues the writing of rows for which no model has run. The rows that may keep an earlier result
-/// go into a file that is set aside until the job ends. The others enter the table as error rows.
+/// Queues the writing of rows for which no model has run, as for unreadable inputs. If an input may
+/// keep its result from an earlier job, its row goes into a file that is set aside until this job
+/// ends. The other rows enter the table as error rows.
 fn write_deferred(
     editor: &mut Editor,
     earlier: &EarlierRows,

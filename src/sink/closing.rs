@@ -63,8 +63,8 @@ impl Closing {
 }
 
 /// Records in the lease file that the table now matches the dataset. This must precede the merging
-/// of small files, which mixes the rows of this run with earlier rows, so that a successor could
-/// not reconcile them.
+/// of small files: merging mixes this run's rows with earlier rows, and a node that took over the
+/// job could then no longer tell which rows to remove.
 fn record_summary(editor: &mut Editor, summary: RunSummary) {
     let Destination { lease, table, .. } = editor.destination;
     // Later runs read the dataset in the recorded format (such as image files or tar shards), so it

@@ -33,8 +33,8 @@ pub(crate) struct Contents {
     /// The temporary files that wait for a rename, each with the number of the lease under which it
     /// was written.
     pub(crate) staged: Vec<(u32, DestinationFile)>,
-    /// The files of rows that are set aside until their job ends, each with the number of that
-    /// job's first lease of the table.
+    /// The files of rows that are set aside until their job ends, because their inputs may keep an
+    /// earlier result. Each file comes with the number (epoch) of that job's first lock file.
     pub(crate) deferred: Vec<(u32, DestinationFile)>,
     pub(crate) has_manifest: bool,
     /// The name of a file that dlc has not written, if the listing has found any.

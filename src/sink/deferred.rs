@@ -6,8 +6,8 @@
 //! number that identifies a row in the table. *Kept* columns and values are copied from the dataset
 //! into the rows (`--keep`).
 //!
-//! In a part, such a row would replace the earlier result. So deferred rows wait in files of their
-//! own until the run completes. A run that does not complete drops them.
+//! If a deferred row were written to a part, it would replace the earlier result. So deferred rows
+//! wait in files of their own until the run completes. A run that does not complete drops them.
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::outcome::Outcome;
@@ -40,8 +40,8 @@ impl DeferredRows {
         self.carried.iter().map(|(_, row)| row).chain(&self.unread_paths)
     }
 
-    /// Stores `row` if its input may keep an earlier result. Otherwise returns it as an error row
-    /// that belongs in a Parquet file.
+    /// Defers `row` if its input may keep the result of an earlier run, because the image is
+    /// unchanged or could not be read. Otherwise returns the row to write to a Parquet file.
     pub(crate) fn defer_or_return(&mut self, row: Row, earlier: &EarlierRows) -> Option<Row> {
         let identity = identity_of(&row);
         let is_retained = row.outcome == Outcome::Retained;
@@ -81,9 +81,9 @@ pub(crate) fn into_table_row(row: Row) -> Row {
     }
 }
 
-/// Copies the result of the earlier row `source` into `deferred`, a row for which no model has run.
-/// Returns `None` if `source` needs no replacement: the input could not be read, and its name, true
-/// label and copied dataset values are unchanged.
+/// Copies the result of an earlier run's row `source` into `deferred`, a row for which no model has
+/// run because its image is unchanged or unreadable. Returns `None` if `source` can stay as it is:
+/// the image is unreadable, and both rows have the same name, true label and `--keep` values.
 pub(crate) fn carry(source: &Row, deferred: Row) -> Option<Row> {
     let mut identity = identity_of(&deferred);
     if deferred.outcome != Outcome::Retained {

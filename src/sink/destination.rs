@@ -216,8 +216,8 @@ impl Editor<'_> {
         Ok((index, content))
     }
 
-    /// Returns the job's output specification with the copied dataset columns of `columns`.
-    /// `self.orders` has the types of those columns only once the table is open.
+    /// Returns the job's output specification, with its `--keep` columns replaced by
+    /// `columns.kept`. `self.orders` has the types of those columns only once the table is open.
     fn output(&self, columns: &SourceColumns) -> OutputSpec {
         OutputSpec { kept: columns.kept.clone(), ..self.orders.spec.output.clone() }
     }

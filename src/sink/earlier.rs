@@ -25,7 +25,8 @@ use crate::table::{Table, covers, range_set, result_serials};
 
 /// The average number of rows per hash bucket.
 const BUCKET_ROWS: usize = 4;
-/// The maximum number of rows with a list entry's address that are searched for a result to copy.
+/// The maximum number of earlier rows with the same image path or URL that are searched for a
+/// reusable result. A list of images may repeat an address many times.
 const REUSE_CANDIDATES_MAX: usize = 64;
 
 /// An in-memory index of the rows that a table had when a run began.
@@ -46,7 +47,8 @@ pub struct EarlierRows {
     errors: RangeSet<u64>,
     /// For each shard, the hashes of those of its versions that have rows.
     shards: BTreeMap<ShardId, BTreeSet<u64>>,
-    /// The serial numbers of the last members of shards.
+    /// The serial numbers of the rows whose input is the last in its shard. They mark where each
+    /// shard's rows end.
     last_members: BTreeSet<u64>,
     is_appending: bool,
     roots: Roots,
@@ -63,8 +65,8 @@ fn bucket_of(key: [u64; 2], buckets: usize) -> usize {
     ((u128::from(key[0]) * buckets as u128) >> u64::BITS) as usize
 }
 
-/// Returns the sort key among rows with the same identity key, which puts results before errors.
-/// Rows with the same key and class are interchangeable.
+/// Returns the row's *class*, a secondary sort key that puts results before errors. Rows with the
+/// same identity key and the same class are interchangeable.
 fn class(row: &Span) -> (bool, u64, u64) {
     (row.is_error, row.first.variant, row.first.revision)
 }
@@ -215,8 +217,9 @@ impl EarlierRows {
         equal_range(bucket, key, |row| row.first.key)
     }
 
-    /// Reserves and returns an earlier result with the address and the copied dataset values of a
-    /// list entry, preferably with the same revision too. Returns `None` for other kinds of input.
+    /// Reserves and returns an earlier result that has the same address and `--keep` values as
+    /// `entry`, preferably a result whose input is unchanged. Returns `None` if there is no such
+    /// result, or if `entry` is not from a list of images.
     fn claim_own_result(&self, entry: &Identity, claims: &mut Claims) -> Option<&Span> {
         if entry.kind != IdentityKind::Entry {
             return None;
@@ -330,8 +333,8 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
     Verdict { state, claimed: row.serials(), known_as: None }
 }
 
-/// Compares a file or an entry with the `row` that another dataset has left for it. While the image
-/// is the same, the row keeps the name and the true label that it has from that dataset.
+/// Compares an image file, or an entry of a list of images, with its `row` from an earlier run over
+/// another dataset. As long as the image is unchanged, the row keeps its name and its true label.
 fn compare_image(input: &Identity, row: &Span) -> Verdict {
     let verdict = compare(input, row);
     match verdict.state {

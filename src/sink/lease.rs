@@ -41,8 +41,8 @@ use crate::environment::{Rename, Storage, StorageError};
 use crate::error::WriteError;
 use crate::settings::Settings;
 
-/// How often the lease is renewed. A second job is refused as soon as it sees the renewal of a
-/// lease that the holder's Raft log has recorded.
+/// How often the lease is renewed. A second job that waits for the lease to expire fails as soon as
+/// it sees a renewal, provided that the lease has `is_confirmed` set.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 /// Another run may take over a lease that it has seen unchanged for this long.
 pub(crate) const LEASE_TIME: Duration = Duration::from_secs(30);
@@ -59,8 +59,8 @@ pub(crate) struct LeaseRecord {
     /// numbers.
     pub(crate) first_epoch: u32,
     pub(crate) renewals: u64,
-    /// Whether the Raft log has this lease. Otherwise the job may have ended without its writer
-    /// knowing.
+    /// Whether the writer has seen in the Raft log that its job has opened the table. Until then,
+    /// the writer may be cut off from the log, and working for a job that has already ended.
     pub(crate) is_confirmed: bool,
     pub(crate) is_released: bool,
     /// The totals of the final table. Set once the run has ended, so that none of its writers
@@ -81,9 +81,9 @@ pub(crate) struct Removals {
     pub(crate) files: u32,
     /// The Parquet file whose results were most recently copied to `_removed/`.
     pub(crate) last_part: Option<PartName>,
-    /// The number of rows that `last_part` had when its results were copied. This tells two copies
-    /// from one Parquet file apart: with `--append`, a run first copies what a killed run has
-    /// replaced, and later what it has replaced itself.
+    /// The number of rows that `last_part` had when its removed results were backed up to
+    /// `_removed/`. While the number is unchanged, a writer does not repeat that backup. The file's
+    /// name is not enough, because a run with `--append` may remove results from one file twice.
     #[serde(default)]
     pub(crate) last_part_rows: u64,
 }
@@ -129,7 +129,8 @@ enum Action {
     /// Queues the deletion of the Parquet files that workers have left under temporary names, and
     /// that the Raft log has never committed.
     SweepUncommitted,
-    /// Takes over the progress in the lease files with these numbers, and queues their deletion.
+    /// Reads the older lease files with these numbers, and queues their deletion. If a file records
+    /// more progress of this run, such as its final summary, copies that progress into this lease.
     Inherit(Vec<u32>),
 }
 

@@ -61,9 +61,9 @@ impl Opening {
     }
 }
 
-/// Lists the Parquet parts, newest first, and queues the deletion of the rows that earlier jobs
-/// have set aside and left behind. Earlier holders of the table's lease are locked out by now, and
-/// cannot add a part.
+/// Lists the Parquet parts, newest first, and queues the deletion of the temporary row files
+/// (`DestinationFile::Deferred`) that earlier jobs have left behind. Earlier holders of the table's
+/// lease are locked out by now, and cannot add a part.
 fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<PartFile>, WriteError> {
     let mut contents = Contents::list(environment.storage(), "", IfForeign::Continue)?;
     check_tags(&contents.parts, &destination.lease.record.settings)?;

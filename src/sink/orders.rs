@@ -74,7 +74,8 @@ pub enum Goal {
 /// What a completed job has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Completion {
-    /// The number of the job's rows, including the rows that only keep an earlier result.
+    /// The number of the job's rows, including the rows that reuse a result of an earlier run, for
+    /// example because the input is now unreadable.
     pub rows: u64,
     /// The serial numbers of the earlier rows whose inputs are still in the dataset.
     pub claimed: RangeSet<u64>,

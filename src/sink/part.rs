@@ -255,7 +255,7 @@ impl PartIndex {
         header.parse_index(&read(INDEX_START as u64, header.index_bytes)?).map_err(damaged)
     }
 
-    /// Encodes the file with this index and its `rows`.
+    /// Encodes `rows` as a Parquet file, and embeds this index before the rows.
     pub(crate) fn encode_file(
         &mut self,
         encoder: &dyn Encoder,

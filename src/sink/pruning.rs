@@ -49,8 +49,8 @@ struct Candidate {
     /// The newer Parquet parts that have other revisions of this part's shards, and whose record
     /// names are not compared with this part's yet.
     newer_parts: BTreeSet<PartName>,
-    /// The Parquet part's shard records, by the hash of their names. Only one part at a time loads
-    /// them.
+    /// The Parquet part's rows that come from shards, keyed by a hash of the shard's id and the
+    /// row's column `file`. Only one part at a time loads them.
     records: BTreeMap<u64, Vec<ShardRecord>>,
 }
 
@@ -114,8 +114,8 @@ impl Pruning {
 }
 
 impl Candidate {
-    /// Marks as replaced the shard records that the Parquet file `newer` has from another version
-    /// of the same shard.
+    /// Marks each of this file's rows from a shard as replaced if the Parquet file `newer` has a
+    /// row with the same name from another version of that shard.
     fn compare(&mut self, editor: &Editor, newer: PartName) -> Result<(), WriteError> {
         let storage = editor.environment.storage();
         if self.records.is_empty() {
@@ -132,8 +132,9 @@ impl Candidate {
         Ok(())
     }
 
-    /// Returns the serial numbers of the replaced results for whose image no newer Parquet file has
-    /// a result. A row that has only got a new name or label, or was written twice, loses nothing.
+    /// Returns the serial numbers of the results that would be lost if this file's replaced rows
+    /// were deleted. A result is not lost if a newer Parquet file has a result for the same image,
+    /// as when a row has only got a new name or label, or was written twice.
     fn overwritten_results(&self, table: &Table) -> RangeSet<u64> {
         let part = table.part(self.file.name);
         if self.replaced.is_empty() {

@@ -35,9 +35,9 @@ enum Stage {
     /// Loads the rows that were set aside because they may keep an earlier result. Holds the files
     /// that are not read yet.
     ReadingDeferred(Vec<DestinationFile>),
-    /// Appends earlier results with their new names, true labels and copied dataset values. Holds
-    /// the Parquet parts that are not searched yet. This run's parts come first, because their rows
-    /// are newer.
+    /// Copies the earlier results that inputs keep into new rows, which have the inputs' current
+    /// names, true labels and `--keep` values. Holds the Parquet parts that remain to be searched
+    /// for these results. This run's parts come first, because their rows are newer.
     Carrying(VecDeque<PartName>),
     /// Removes the rows that are replaced, and those whose inputs have vanished.
     Removing(Pruning, Box<Unclaimed>),
@@ -56,17 +56,19 @@ pub(crate) struct Reconciling {
     claimed: RangeSet<u64>,
     /// The serial numbers of the rows that the run has written.
     written: RangeSet<u64>,
-    /// The serial numbers of the rows that were set aside because they may keep an earlier result.
-    /// After a failover, an input may have several rows, both written and set aside.
+    /// The serial numbers of the rows that were set aside because their inputs may keep a result
+    /// from an earlier job. After a failover, an input may have several rows, both written and set
+    /// aside.
     deferred_serials: RangeSet<u64>,
-    /// The number of inputs that must have a row from this job, either in the table or set aside.
+    /// The number of inputs that must have a row from this job. Each row is either in the table, or
+    /// was set aside because its input may keep an earlier result.
     input_count: u64,
     /// The rows that wait for a copy of an earlier result, by the serial number of that result.
     carried: BTreeMap<u64, Vec<Row>>,
     /// One row for each path that the job could not examine or read. These rows were set aside,
     /// because they become error rows only if the path has no earlier result.
     unread_paths: Vec<Row>,
-    /// Rows to append before the next step of the stage.
+    /// The rows that must be appended to the output table before the work of `stage` continues.
     unwritten: VecDeque<Row>,
     summary: RunSummary,
 }
@@ -121,8 +123,9 @@ impl Reconciling {
                 None => self.begin_removing(editor, VanishedResults::Remove),
             },
             Stage::Removing(pruning, unclaimed) if pruning.is_done() => {
-                // The first count left out the results that stay because their paths were unread.
-                // With those, the table may be large enough to remove the protected results.
+                // The size check at the end of `Carrying` did not count the results that stay
+                // because their paths were unread. With these results, the table may be large
+                // enough to remove the results of vanished inputs (`protected`) after all.
                 let others = count_results(parts).saturating_sub(unclaimed.protected);
                 if unclaimed.protected > 0 && !is_too_few(editor, others) {
                     self.begin_removing(editor, VanishedResults::Remove);
@@ -220,8 +223,8 @@ impl Reconciling {
         self.summary.computed = self.summary.computed.saturating_sub(1);
     }
 
-    /// Fails if someone has deleted a Parquet part or a file of set-aside rows. Without this check,
-    /// the inputs of the lost rows could be mistaken for vanished inputs.
+    /// Fails if someone has deleted a Parquet file of the table, or a file of `DeferredRows`.
+    /// Otherwise the inputs of the lost rows could appear to have been removed from the dataset.
     fn check_rows(&self, destination: &Destination) -> Result<(), WriteError> {
         let all = serials_of(&destination.table.parts);
         let is_intact = count(&(&self.written | &self.deferred_serials)) >= self.input_count

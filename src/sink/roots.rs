@@ -15,9 +15,11 @@ const SHARD_DEPTH_MAX: usize = 64;
 
 /// The dataset directories (*roots*) to which the column `file` of a table is relative.
 pub(crate) struct Roots {
-    /// Each root with its final slash, by its index. The root of SDFS patterns is empty.
+    /// The path of each dataset directory, with a trailing slash. A dataset that is a pattern of
+    /// SDFS file names has no directory, so its path is empty.
     prefixes: Vec<String>,
-    /// The inverse of `prefixes`. Several roots of release 0.2 may have become the same root.
+    /// The inverse of `prefixes`. A directory can have several indexes, because dlc 0.2 recorded
+    /// roots with their globs, which later releases strip.
     indexes: BTreeMap<String, Vec<u64>>,
     /// The index of the running job's dataset directory in `prefixes`.
     pub(crate) current: u64,
@@ -26,9 +28,9 @@ pub(crate) struct Roots {
 /// The name of a file or a shard relative to one of the dataset directories that the table has rows
 /// from.
 pub(crate) struct Alias {
-    /// The [`Identity::key`] of the name.
+    /// The hash ([`Identity::key`]) of the file's path relative to the dataset directory `root`.
     pub(crate) key: [u64; 2],
-    /// The index of the root below which the file has this name.
+    /// The index of the dataset directory to which the file's path is relative.
     pub(crate) root: u64,
 }
 
@@ -50,7 +52,8 @@ impl Roots {
         format!("{}{file}", self.prefix(root))
     }
 
-    /// Returns the name that a `file` of the running job has below the root of `alias`.
+    /// Converts `file`, a path relative to the running job's dataset directory, to a path relative
+    /// to the dataset directory of `alias`.
     pub(crate) fn rename(&self, file: &str, alias: &Alias) -> String {
         let address = self.address(self.current, file);
         let renamed = address.strip_prefix(self.prefix(alias.root));
@@ -74,8 +77,9 @@ impl Roots {
         aliases
     }
 
-    /// Returns all names of an input of the running job, or of the shard that contains the input.
-    /// `file` is the name of the input's row. Empty if the table has only one dataset directory.
+    /// Returns the hashed path of an input of the running job, or of its shard, relative to each of
+    /// the table's dataset directories that contains it. `file` is the row's `file` column. The
+    /// result is empty if the table has only one dataset directory.
     pub(crate) fn aliases(&self, input: &Identity, file: &str) -> Vec<Alias> {
         // Most tables have one root, and searching for the path takes several hashes.
         if self.prefixes.len() < 2 {
@@ -96,8 +100,8 @@ fn key_of(path: &[u8]) -> [u64; 2] {
     Identity::new(IdentityKind::File, path).key
 }
 
-/// Returns the path whose hash is the key of `input`. That is the `file` of its row, or for a
-/// member of a shard the start of that `file`.
+/// Recovers the path whose hash is `input.key` from `file`, the input's name in its row. The path
+/// is all of `file`, or, for a member of a shard, the prefix that names the shard.
 fn find_path(input: &Identity, file: &str) -> Option<Vec<u8>> {
     // Only the hash shows whether `\xe9` is part of the name, or stands for a byte.
     for name in [file.as_bytes().to_vec(), unescape(file)] {

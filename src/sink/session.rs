@@ -63,8 +63,8 @@ impl Session {
         }
     }
 
-    /// Returns the number of the table's lease, if the session is ready to rename the Parquet files
-    /// of workers.
+    /// Returns the sequence number (epoch) of this session's write lease on the table. Returns
+    /// `None` while the table is being opened or closed, and so takes no files from workers.
     pub(crate) fn staging_epoch(&self) -> Option<u32> {
         match self.phase {
             Phase::Appending(_) => Some(self.destination.lease.epoch),

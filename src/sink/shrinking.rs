@@ -16,7 +16,8 @@ use rangemap::RangeSet;
 use crate::destination::Editor;
 use crate::table::{count, result_serials, serials_of};
 
-/// Any table may lose this many results, so that a small table needs no option for a few deletions.
+/// Any table may lose this many results without `--allow-change size`, so that a few deletions from
+/// a small dataset do not count as an accident.
 const FREE_LOSS: u64 = 10;
 
 /// Returns whether a table with only this many `results` would have shrunk too much: by more than a

@@ -32,8 +32,8 @@ impl StoredIndex {
         StoredIndex(entries.collect())
     }
 
-    /// Restores the indexed fields of the Parquet file's decoded `rows`. Returns `None` if the
-    /// index has a different number of rows.
+    /// Fills in the input index, the true label and the `--keep` values of the Parquet file's
+    /// decoded `rows`. Returns `None` if this index has a different number of rows.
     pub(crate) fn complete(self, mut rows: Vec<Row>) -> Option<Vec<Row>> {
         if rows.len() != self.0.len() {
             return None;

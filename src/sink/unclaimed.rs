@@ -40,7 +40,7 @@ pub(crate) enum VanishedResults {
     Protect,
 }
 
-/// What becomes of a row.
+/// Whether a row of an earlier run stays in the output table when a new run completes.
 pub(crate) enum Fate {
     Stays,
     /// The row moves to `_removed/`.
@@ -67,15 +67,18 @@ pub(crate) struct Unclaimed {
     /// The positions in `unread_paths`, by absolute address. For a glob that matches nothing, the
     /// key is the glob's literal prefix.
     by_address: BTreeMap<String, usize>,
-    /// The position in `unread_paths` of a path that may be or contain a list. A row does not
-    /// record its list, so this path keeps the results of all list entries.
+    /// The position in `unread_paths` of a path that may be or contain a list of images. A row does
+    /// not record which list it came from, so if there is such a path, the earlier results of all
+    /// list entries stay in the table.
     unread_list: Option<usize>,
-    /// The unread paths that have kept an earlier result, and so get no error row.
+    /// The paths that this job could not read, but for which an earlier job's result stays in the
+    /// table. These paths get no error row.
     used: BTreeSet<String>,
-    /// The results that stay although the run has not confirmed them, by reason.
+    /// Counts, by reason, the earlier results that stay in the table although this job could not
+    /// find or read their inputs.
     pub(crate) stale: Tally,
-    /// The number of results of vanished inputs that stay only because the table would shrink too
-    /// much.
+    /// The number of results whose inputs have left the dataset, but which are kept because the
+    /// table would otherwise lose more than a tenth of its results.
     pub(crate) protected: u64,
 }
 
@@ -127,8 +130,8 @@ impl Unclaimed {
         }
     }
 
-    /// Returns whether `part` may have rows, apart from the `replaced` rows, that need
-    /// [`Unclaimed::judge`].
+    /// Returns whether the Parquet file `part` may have earlier rows that no input of this run has
+    /// matched or `replaced`, and for which [`Unclaimed::judge`] must decide whether they stay.
     pub(crate) fn concerns(&self, part: &Part, replaced: &RangeSet<u64>) -> bool {
         if part.file.name.epoch >= self.first_epoch {
             return false;
@@ -141,8 +144,8 @@ impl Unclaimed {
         unclaimed.any(|serials| !covers(replaced, &serials))
     }
 
-    /// Decides what becomes of an earlier row that no newer row replaces, and counts it if it stays
-    /// although its input could not be confirmed.
+    /// Decides what becomes of an earlier row that no newer row replaces. Counts the row as stale
+    /// if it stays only as a precaution, for example because its directory could not be read.
     pub(crate) fn judge(&mut self, row: &Row) -> Fate {
         let identity = identity_of(row);
         if self.claimed.contains(&identity.serial()) {
@@ -184,7 +187,8 @@ impl Unclaimed {
         }
     }
 
-    /// Returns the position in `unread_paths` of the longest path that covers the input of `row`.
+    /// Finds the longest path that the job could not read and that may contain the input of `row`.
+    /// Returns the position of that path in `unread_paths`.
     fn find_unread_path(&self, row: &Row) -> Option<usize> {
         let identity = identity_of(row);
         if identity.kind == IdentityKind::Entry {

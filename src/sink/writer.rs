@@ -60,7 +60,7 @@ pub struct Writer {
     /// that workers must use SDFS instead. See
     /// [`Adopted::is_staging_broken`](crate::adoption::Adopted::is_staging_broken).
     is_staging_broken: bool,
-    /// The index of the rows of earlier runs, until a report takes it.
+    /// The lookup index of the rows of earlier runs, until it is moved into a `WriterReport`.
     earlier: Option<Arc<EarlierRows>>,
     /// The end of the pause after a failure. No step is made before then, even with new orders.
     retry_at: Time,

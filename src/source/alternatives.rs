@@ -16,18 +16,19 @@ use crate::progress::record_progress;
 use crate::source::Source;
 use crate::store::{Entry, EntryKind};
 
-/// [`scan`] compares the first inputs of a dataset with all alternatives at once: this many inputs,
-/// plus two per alternative. A glob that names many files thus needs only a single listing.
+/// [`scan`] compares the first inputs of a dataset with all `{a,b}` alternatives of its glob: this
+/// many inputs, plus two per alternative. A glob that names many files thus needs only a single
+/// listing.
 const SCANNED_INPUTS_MIN: usize = 200;
-/// The globs of all alternatives have at most this many bytes together.
+/// The maximum total size in bytes of the globs that result from expanding braces such as `{a,b}`.
 const GLOB_BYTES_MAX: usize = 64 << 20;
 
 /// The dataset's glob with one pair of braces replaced by one of its alternatives, such as
 /// `valid/*.tar` for `{train,valid}/*.tar`.
 struct Alternative {
     glob: String,
-    /// The glob, without its extension if the alternatives name files. Alternatives with the same
-    /// key count as one.
+    /// The glob, without its extension if the alternatives name files. Only one of the alternatives
+    /// with the same key needs a match, as in `*.{jpg,png}`.
     key: String,
 }
 
@@ -109,7 +110,8 @@ fn has_known_extension(glob: &str) -> bool {
         || without_extension(glob) != without_last_extension(glob)
 }
 
-/// Removes both extensions of `.tar.gz`, and otherwise the last one.
+/// Removes the last extension, and also a shard's extension before it, as in `.tar.gz`.
+/// `Format::of` returns `Images` for a name without a shard's extension.
 fn without_extension(glob: &str) -> &str {
     let stem = without_last_extension(glob);
     if Format::of(stem) == Format::Images { stem } else { without_last_extension(stem) }
@@ -122,7 +124,8 @@ fn without_last_extension(glob: &str) -> &str {
     }
 }
 
-/// The result of comparing the first inputs of a dataset with the alternatives.
+/// Which alternatives of a glob, such as `valid` in `{train,valid}`, match any of the first inputs
+/// of a dataset.
 struct Scan<'a> {
     /// The keys of the alternatives that match a scanned input.
     matched: BTreeSet<&'a str>,
@@ -155,8 +158,8 @@ impl Candidate<'_> {
     }
 }
 
-/// Compares the first inputs of `source` with all `alternatives`. Returns `None` if `source` has no
-/// input.
+/// Finds which of a glob's `alternatives`, such as `a` and `b` in `{a,b}/*`, match any of the first
+/// inputs of `source`. Returns `None` if `source` has no input.
 fn scan<'a>(
     source: &Source,
     alternatives: &'a [Alternative],

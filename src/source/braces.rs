@@ -18,7 +18,7 @@ pub(crate) struct Choice {
 }
 
 impl Group {
-    /// Returns one choice for each alternative of this group of `glob`.
+    /// Expands this brace group of `glob`: `{a,b}/*` gives `a/*` and `b/*`.
     pub(crate) fn choices<'a>(&'a self, glob: &'a str) -> impl Iterator<Item = Choice> + 'a {
         let before = &glob[..self.span.start];
         let after = &glob[self.span.end..];

@@ -75,7 +75,7 @@ pub enum ContentError {
     /// The first line of a CSV file has an image's path or URL instead of column names.
     #[error("it has no header: add a line with the names of its columns")]
     NoHeader,
-    /// The first line of a CSV file looks neither like a name nor like an address.
+    /// The first line of a CSV file looks neither like a column name nor like a path or URL.
     #[error(
         "its first line may be a header or an entry: name the column with --column, or add the \
          header `path`"

@@ -39,7 +39,8 @@ use crate::shards::{FIRST_SECTION_BYTES, first_cursor, list_shard};
 use crate::source::Source;
 use crate::store::{Entry, EntryKind, Skip};
 
-/// A directory with more images is a directory of images, whatever else it has.
+/// Format detection stops counting images beyond this number. It then takes the images for the
+/// dataset and ignores any shards, unless an earlier run has read shards.
 const COUNTED_IMAGES_MAX: usize = 100;
 /// A directory with up to this many loose images can be read as shards, however few shards it has.
 const STRAY_IMAGES_MAX: usize = 10;
@@ -129,7 +130,8 @@ impl Source {
         Ok(false)
     }
 
-    /// Keeps the source as a dataset of images. Fails if the job selects columns.
+    /// Returns the source unchanged, for a dataset of plain image files. Such files have no
+    /// columns, so this fails if the job selects any with `--column` or `--keep`.
     fn with_images(self) -> Result<Source, RootError> {
         // In a rerun, the input column may be inherited from the table's earlier dataset, so it is
         // no error.
@@ -160,7 +162,8 @@ impl Source {
         self.with_format(format)
     }
 
-    /// Lists the directory until further files cannot change the decision.
+    /// Counts the directory's images and shards, until further files cannot change which format is
+    /// detected for the dataset.
     fn take_census(&self) -> Result<Census, RootError> {
         let glob = self.glob()?;
         let earlier_shards = self.earlier_format().filter(|format| *format != Format::Images);
@@ -224,9 +227,9 @@ impl Source {
         Ok(None)
     }
 
-    /// Returns whether `shards` have far more inputs than there are `images`, apart from the inputs
-    /// that are only copies or descriptions of the images. At least `shards_min` shards must have
-    /// such inputs. Reads the start of a few shards.
+    /// Estimates from the start of a few `shards` whether they have far more inputs than there are
+    /// loose `images`. An input does not count if it has the name of a loose image, or is a path
+    /// into the dataset's directory. At least `shards_min` shards must have inputs that count.
     fn shards_outweigh(
         &self,
         format: Format,
@@ -256,8 +259,9 @@ impl Source {
         Ok(shards_with_inputs >= shards_min && inputs > INPUTS_PER_IMAGE_MIN * images.len() as u64)
     }
 
-    /// Counts the inputs at the start of `shard`. Inputs that point into the dataset's directory do
-    /// not count, nor do inputs with one of the `names` of its loose images.
+    /// Counts the inputs at the start of `shard`, except inputs that may repeat the dataset's plain
+    /// image files: paths into the dataset's directory, and inputs with one of those files'
+    /// `names`.
     fn sample(&self, shard: &FilePart, names: &BTreeSet<OsString>) -> Result<Sampled, RootError> {
         record_progress();
         let listed = list_shard(self, &first_cursor(shard), &[])?;

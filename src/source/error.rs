@@ -138,7 +138,7 @@ pub enum FileError {
 
 impl FileError {
     /// Returns whether the error is a property of the file, and not a transient fault of its
-    /// storage.
+    /// storage. A file that is too large for this node's memory counts too.
     pub(crate) fn is_lasting(&self) -> bool {
         use FileError::{Changed, LeavesShares, Missing, NotRegular, TooLarge, Unreadable};
         const CAUSES: [Errno; 4] = [Errno::ACCESS, Errno::PERM, Errno::NAMETOOLONG, Errno::INVAL];

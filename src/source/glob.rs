@@ -52,8 +52,8 @@ pub struct Glob {
     has_fixed_depth: bool,
     /// The literal prefix of all matching paths.
     start: String,
-    /// The literal prefix of each alternative, if `names` ends at alternatives with a slash. Every
-    /// match then begins with one of these prefixes.
+    /// The glob's literal prefix for each alternative in its first braces. Every match begins with
+    /// one of these prefixes. Set only if `names` stops at braces with a slash, such as `{a/b,c}`.
     choice_starts: Option<Vec<String>>,
     /// Whether the glob has the extension of a shard format.
     has_shards: bool,
@@ -131,7 +131,8 @@ impl Glob {
     }
 }
 
-/// Compiles the `names` of a glob, and their alternatives, that begin with a dot or an underscore.
+/// Compiles a matcher for each path component in `names` that begins with a dot or an underscore.
+/// The alternatives in a component such as `{a,_b}` count separately.
 fn hidden_names(names: &[&str]) -> Vec<GlobMatcher> {
     let each_choice = |name: &&str| first_choices(name).unwrap_or_else(|| vec![name.to_string()]);
     let hidden = names.iter().flat_map(each_choice).filter(|name| name.starts_with(['.', '_']));
@@ -226,7 +227,8 @@ pub(crate) fn each_series(glob: &str) -> Result<Vec<String>, GlobError> {
     Ok(series)
 }
 
-/// Expands the first alternatives of `glob`. Returns `None` if it has none.
+/// Expands the first brace group of `glob`, so that `{a,b}/*` gives `a/*` and `b/*`. Returns `None`
+/// if there is no brace group.
 fn first_choices(glob: &str) -> Option<Vec<String>> {
     Some(braces::groups(glob).first()?.choices(glob).map(|choice| choice.glob).collect())
 }

@@ -23,8 +23,8 @@ const IDLE_CONNECTIONS_MAX: usize = 4_096;
 /// Looks up an environment variable.
 pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Configures an agent that uses a proxy only for requests that name one. `ca_bundle` is a PEM file
-/// that replaces the system's root certificates.
+/// Configures an HTTP client without a default proxy, so a request that needs a proxy must set it.
+/// `ca_bundle` is a PEM file that replaces the system's root certificates.
 pub(crate) fn config(
     ca_bundle: Option<&Path>,
 ) -> Result<ConfigBuilder<AgentScope>, HttpConfigError> {

@@ -236,9 +236,9 @@ impl Split {
     }
 }
 
-/// Returns whether the first images of `store` are all in the root or in subdirectories with the
-/// names of splits. If there is also a directory such as `bus`, then `train` is a class. Errors are
-/// ignored here, because the listing of the inputs reports them.
+/// Returns whether the first images of `store` are all in the root or in subdirectories named after
+/// dataset splits, such as `train` and `test`. Beside a directory such as `bus`, `train` is a class
+/// instead. Errors are ignored here, because the listing of the inputs reports them.
 fn has_only_splits(store: Arc<dyn Store>) -> bool {
     let entries = store.list(None, None).into_iter().flatten().map_while(Result::ok);
     let paths = entries.take(EXAMINED_ENTRIES).map(|entry| entry.path);

@@ -195,7 +195,8 @@ impl Listing {
         if page.findings.next.is_none() {
             page.files.append(&mut self.missing_paths);
         }
-        // The directories of a root that has vanished are empty, and would be left out.
+        // If the root has vanished during the listing, its subdirectories have looked empty. Fail
+        // instead of returning a page that silently lacks their files.
         self.store().check()?;
         Ok((page, files))
     }
@@ -211,8 +212,9 @@ impl Listing {
     }
 }
 
-/// Returns whether the `missing` path is listed before `path`. Missing paths come first, unless the
-/// job has a limit. They are then listed in order, so that paths beyond the limit get no row.
+/// Returns whether `missing`, a path that the glob names but that does not exist, is listed before
+/// `path`. Missing paths normally come first. With `--limit` they are sorted among the other paths,
+/// so that missing paths beyond the limit get no error row.
 fn precedes(source: &Source, missing: &ListedFile, path: &RelativePath) -> bool {
     if source.selection.limit.is_none() {
         return true;

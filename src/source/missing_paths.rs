@@ -33,8 +33,9 @@ struct MissingPath {
     kind: IdentityKind,
 }
 
-/// Returns a failed input for each missing path of `source`. Lists the source once for each path
-/// component with a number range.
+/// Returns a failed input for each path that the glob of `source` names in braces, as in
+/// `{0..9}.tar`, but that does not exist. Lists the source once for each path component with a
+/// number range.
 pub(crate) fn find(source: &Source) -> Result<Vec<ListedFile>, RootError> {
     let glob = source.selection.glob.as_deref().unwrap_or_default();
     if braces::groups(glob).is_empty() {

@@ -43,7 +43,7 @@ pub fn revise_entries(shares: &Shares, page: &mut ListedPage) {
         // A request has timeouts of its own, so waiting for it must not count as a hang of the
         // storage that holds the list.
         let stamps = without_stalling(|| store.stamp_all(&paths));
-        // The next page tries the store again.
+        // An outage is recorded only for this page, so the next page tries the store again.
         if let Some(outage) = stamps.outage {
             page.outage = Some(outage.to_string());
         }

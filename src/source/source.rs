@@ -58,7 +58,8 @@ impl Source {
         Ok(Source { shares: Some(shares.clone()), ..Source::new(store, selection) })
     }
 
-    /// Opens the `selection` of the files below a `directory` of the user's own.
+    /// Opens the `selection` of the files below a local `directory`. Reads are not confined to the
+    /// directories of `--share`, so symbolic links may lead anywhere.
     ///
     /// # Errors
     /// The directory cannot be opened.

@@ -117,7 +117,8 @@ pub struct Stamps {
 pub struct RootId {
     pub(crate) device: u64,
     pub(crate) inode: u64,
-    /// The directory's creation time, because a new directory or mount can reuse both numbers.
+    /// The directory's creation time, because a new directory or mount can reuse the device and
+    /// inode numbers.
     pub(crate) created: Option<SystemTime>,
 }
 
@@ -138,7 +139,7 @@ pub struct Entry {
 pub enum EntryKind {
     /// A regular file.
     File(FileStamp),
-    /// The entry cannot be examined, and inputs may be lost with it. It gets an error row.
+    /// The entry cannot be examined, but may be an input or contain inputs. It gets an error row.
     Failed(FileError),
     /// The entry is left out, and gets no row.
     Skipped(Skip),
@@ -180,7 +181,8 @@ pub enum Skip {
 }
 
 impl Skip {
-    /// Returns whether the entry could be the symptom of a missing mount that has inputs.
+    /// Returns whether inputs may be missing behind this skipped entry. For example, an empty
+    /// directory or a broken link may mean that a disk is not mounted.
     pub(crate) fn may_hide_inputs(&self) -> bool {
         matches!(self, Skip::EmptyDirectory | Skip::BrokenLink | Skip::Unusable(_))
     }

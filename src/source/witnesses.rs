@@ -61,8 +61,9 @@ pub(crate) fn choose(source: &Source, files: &[FilePart]) -> Vec<Witness> {
     parts.filter_map(|part| first_witness(source, part)).collect()
 }
 
-/// Returns a witness for the first of `files` that is readable and not empty. A job that updates an
-/// existing table does not read the file, so its witness has no digest.
+/// Returns the first of `files` that is readable and not empty as a witness: a sample file by which
+/// nodes check that they see the same directory. A job that updates an existing table does not read
+/// the file, so its witness has no digest.
 fn first_witness(source: &Source, files: &[FilePart]) -> Option<Witness> {
     for FilePart { path, stamp, .. } in files.iter().take(CANDIDATES_MAX) {
         if stamp.bytes == 0 {

@@ -33,7 +33,8 @@ const BATCH_ROWS: usize = 1024;
 /// Buffered rows are converted to Arrow arrays once they have this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 /// Buffered rows are converted to Arrow arrays once their values for `--keep` take this many array
-/// elements, or [`Slots`]. Nulls have few bytes and many slots.
+/// elements ([`Slots`]). `BATCH_BYTES` is not enough, because a null is tiny in a buffered row, but
+/// can take many array elements.
 const BATCH_SLOTS: usize = 1 << 20;
 
 pub(crate) struct ParquetEncoder {

@@ -128,7 +128,8 @@ impl Value {
         if let Value::List(elements) = self { elements } else { &[] }
     }
 
-    /// Returns the field of a struct that has this `index` and `name` in its type.
+    /// Returns a field of this struct value: by `index` from a `Struct`, or by `name` from
+    /// `Fields`.
     pub(crate) fn field(&self, index: usize, name: &str) -> Option<&Value> {
         match self {
             Value::Struct(values) => values.get(index),

@@ -105,7 +105,8 @@ impl Column {
 pub struct Schema {
     /// The columns of the model's results.
     pub columns: Vec<Column>,
-    /// The columns that are copied from the dataset. Their values are in a record of their own.
+    /// The columns that are copied from the dataset. A row stores their values separately from the
+    /// model's results.
     pub kept: Vec<KeptColumn>,
 }
 
@@ -132,6 +133,7 @@ impl Schema {
         let names = self.fields().map(|field| field.name().into()).chain(self.csv_header());
         let mut taken = BTreeSet::from_iter(names.map(|name| name.to_lowercase()));
         for column in kept {
+            // For tar shards, `--keep` names file extensions, which may have a leading dot.
             let mut name = column.name.trim_start_matches('.').to_string();
             while !taken.insert(name.to_lowercase()) {
                 name.insert_str(0, "input_");
@@ -170,7 +172,8 @@ impl Schema {
         self
     }
 
-    /// Returns the names of the CSV columns, where a ranking has numbered columns.
+    /// Returns the names of the CSV columns. A top-k ranking becomes numbered columns, such as
+    /// `label2` and `confidence2`.
     pub(crate) fn csv_header(&self) -> Vec<String> {
         let names = |field: Field| match field {
             Field::Column(column) if column.ranks.is_some() => {

@@ -204,6 +204,7 @@ fn a_table_is_recognized_by_its_schema() {
     }
 }
 
+/// The schema declares vectors of length 3, but the rows have vectors of length 2.
 #[test]
 fn vectors_of_another_length_are_not_lost() {
     let mut wrong = classifier(4);

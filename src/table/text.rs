@@ -1,8 +1,8 @@
 //! Encodes rows as CSV and as JSON.
 //!
 //! *Kept* columns are the columns that `--keep` copies from the dataset to the output. A *ranking*
-//! is a list of the best classes. CSV gives numbered columns to all ranks but the first, which has
-//! scalar columns of its own.
+//! is a list of the best classes. CSV flattens it into numbered columns from the second rank on,
+//! because the best class is already in the columns `label` and `confidence`.
 
 use std::borrow::Cow;
 

@@ -109,7 +109,8 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Creates the dialer of a client, which falls back to the node at `relay_addr`.
+    /// Creates the dialer of a client. If a node cannot be reached directly, the dialer connects to
+    /// it through the node at `relay_addr`.
     pub fn for_client(keyring: Keyring, relay_addr: SocketAddr) -> Dialer {
         Dialer { keyring, relay_addr: Some(relay_addr), relayed_since: Arc::default() }
     }

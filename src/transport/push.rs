@@ -286,8 +286,8 @@ fn aborted() -> WireError {
     std::io::Error::from(ErrorKind::ConnectionAborted).into()
 }
 
-/// Reads the replies of the targets in this chain. Fails if the connection is silent for `timeout`
-/// after all data was acknowledged.
+/// Reads the replies of the targets in this replication chain. Fails if the connection is silent
+/// for `timeout` after TCP has acknowledged all sent data.
 fn receive(
     channel: &mut Channel,
     timeout: Duration,

@@ -164,8 +164,8 @@ pub(crate) fn resolve(
     Ok(Dataset { name: name?, unshared: None })
 }
 
-/// Returns the format of the local `dataset`, which is `selection` below `directory`. Fails if its
-/// job would be refused.
+/// Detects the format of the files that `selection` selects in `directory`. Fails if there are no
+/// inputs, unless `selection` has a glob. `dataset` is the name for the error message.
 fn examine(
     dataset: &str,
     directory: &str,
@@ -259,8 +259,8 @@ fn read_entries(file: impl Read, selection: &Selection) -> io::Result<Vec<u8>> {
     Ok(list)
 }
 
-/// Returns a dataset whose `list` will be uploaded with the job, and which is named like the file
-/// `name` in `directory`.
+/// Returns a dataset whose `list` of images will be uploaded with the job. The dataset's name is
+/// the absolute path of `directory`, joined with `name` if given.
 fn uploaded(
     directory: &str,
     name: Option<&str>,

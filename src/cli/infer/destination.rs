@@ -139,7 +139,7 @@ pub(super) fn wait_for_parts(
     wait::finish(verdict.map(|()| text), json, caller)
 }
 
-/// Cancels the job of a node that ends with this command, and waits until its rows are written.
+/// Cancels a job on this command's temporary node, and waits until the rows so far are written.
 /// Errors are ignored, because the next run computes any missing rows.
 fn cancel(client: &mut Client, job: JobId) {
     let _ = client.change(JobCommand::Control { job, control: JobControl::Cancel });

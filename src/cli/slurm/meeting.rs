@@ -46,8 +46,8 @@ const ATTEMPTS_MAX: usize = 10;
 pub(super) enum State {
     /// Nobody leads yet.
     Open,
-    /// A task has become the leader of `term`, the latest term, and listens at `lifeline`. That
-    /// task may have died since.
+    /// A Slurm task has become the leader of `term`, the latest term, but may have died since. The
+    /// other tasks keep a TCP connection to its address `lifeline` to notice when it exits.
     Led {
         term: u32,
         lifeline: SocketAddr,
@@ -147,7 +147,8 @@ impl Meeting {
         self.leave();
     }
 
-    /// Removes what no task needs any more, if the command has ended.
+    /// If the command has ended, removes the leaders' files from the meeting directory. Removes the
+    /// directory too if all Slurm tasks have registered.
     pub(super) fn leave(&self) {
         let names = names(&self.directory).unwrap_or_default();
         if !names.contains(ENDED) {

@@ -33,7 +33,8 @@ use crate::temporary_node::{Cluster, Invitation, TemporaryNode, TemporaryNodeErr
 const CLOSING_GRACE: Duration = Duration::from_secs(5);
 /// How long the other tasks wait for task 0 to become the leader. Users expect the output there.
 const FIRST_TASK_GRACE: Duration = Duration::from_secs(2);
-/// Interval between looks at the meeting directory, and between checks for a signal.
+/// Interval between polls of the directory through which the Slurm tasks find each other, and
+/// between checks for a signal.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The TCP keepalive interval of the connection to the leader. If the leader's machine loses power,
@@ -70,7 +71,8 @@ pub enum SlurmError {
     /// The leader's node did not start.
     #[error(transparent)]
     Node(#[from] TemporaryNodeError),
-    /// The leader has died, and a successor would repeat the rows on standard output.
+    /// The Slurm task that ran the command has died. No other task takes over, because it would
+    /// print the same rows to standard output again.
     #[error(
         "the task that ran the command was killed: run it again to continue. With --out FILE, \
          another task would take over"
@@ -94,14 +96,15 @@ pub struct Task {
     job: u64,
     /// How often Slurm has restarted or requeued the job.
     restarts: u32,
-    /// Identifies the step, the working directory and the arguments.
+    /// A hash of the Slurm cluster and job step, the working directory and the arguments.
     command: Digest,
     rank: u32,
     /// The number of tasks in the step. Some may run other commands.
     count: u32,
 }
 
-/// The right to run the command. Dropping it ends the other Slurm tasks of the command.
+/// A guard held by the leader, the one Slurm task that runs the user's `dlc` command. Dropping it
+/// ends the other Slurm tasks of the command.
 pub struct Leadership {
     _lifelines: TcpListener,
 }
@@ -114,7 +117,8 @@ impl Drop for Leadership {
 
 /// The resources of the Slurm task that runs the command.
 pub struct Leader {
-    /// The right to run the command. Must be dropped before the node.
+    /// A guard that ends the command's other Slurm tasks when it is dropped. Must be dropped before
+    /// `node`.
     pub leadership: Leadership,
     /// This task's node.
     pub node: TemporaryNode,

@@ -88,7 +88,8 @@ impl LocalDataset {
     }
 
     /// Selects the first `limit` files in `directory` that match `pattern`, in natural order. They
-    /// keep their names in SDFS, below `name` if there is one. The default name is `pattern`.
+    /// keep their names in SDFS, with the prefix `name/` if `name` is given. The dataset is called
+    /// `name`, or else `pattern`.
     ///
     /// # Errors
     /// As for [`LocalDataset::from_tree`].

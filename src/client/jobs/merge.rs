@@ -19,7 +19,8 @@ const MEMORY_BYTES: usize = 128 << 20;
 pub(super) struct Merge {
     /// The next row of each run, with the rest of that run, by the index of the row.
     runs: BTreeMap<u32, (Row, Run)>,
-    /// The size of the runs in memory, apart from their next rows.
+    /// The size in bytes of the sorted runs that were not spilled to disk, not counting the next
+    /// row of each run.
     bytes: usize,
     bytes_max: usize,
 }

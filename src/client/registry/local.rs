@@ -40,8 +40,8 @@ pub(crate) fn publish(
     if let Some(problem) = model.problem {
         return Err(LocalModelError::IncompleteModel { name: name.clone(), problem }.into());
     }
-    // Discard the model's recorded fingerprints, because the manifest may be a copy from another
-    // model.
+    // Discard `source`, the digests of the checkpoint or ONNX file that the model came from,
+    // because the manifest may have been copied from another model.
     let manifest = Manifest { source: Default::default(), ..read_manifest(client, name)? };
     let weights = read_local(client, &manifest.weights)?;
     let weights = ModelContent::new(weights, manifest.architecture.extension());

@@ -404,7 +404,7 @@ fn warm_up(client: &mut Client, files: &ModelFiles) -> Result<(), ClientError> {
 /// Why a model cannot be found, used as requested, or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// A bare name stands for two models.
+    /// The name refers both to a local directory and to a different model in the cluster.
     #[error(
         "the name {directory} is ambiguous, because it is a local directory and also a model of \
          the cluster (source: {origin}): write ./{directory} for the directory, or run the command \

@@ -12,7 +12,7 @@ const BATCH_GAP: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct InferenceActivity {
     is_running: AtomicBool,
-    /// When the last batch ended, in nanoseconds; 0 before the first batch.
+    /// The `Time` at which the last batch ended, as its raw nanoseconds; 0 before the first batch.
     last_batch_end: AtomicU64,
 }
 

@@ -46,7 +46,8 @@ pub(crate) enum DiskCommand {
     SaveMembers(Vec<SocketAddr>),
 }
 
-/// The outcome of a write that did not lose data.
+/// The outcome of a write without a fatal error: it is durable, or must be retried because the disk
+/// is full.
 #[derive(PartialEq, Eq)]
 enum WriteOutcome {
     Durable,

@@ -41,7 +41,8 @@ pub(crate) struct InferenceTask {
     /// How long the task waited for files from other nodes. The `preprocess` thread sets this value
     /// before it closes the queue of decoded images.
     pub(crate) waited: Arc<OnceLock<Duration>>,
-    /// What a later task must match to continue this task's images. `None` without tiles or crops.
+    /// The model, output settings and inputs that a later task must share to resume the tiles or
+    /// crops that this task leaves unfinished. `None` without tiles or crops.
     pub(crate) resumption: Option<Resumption>,
 }
 
@@ -61,9 +62,9 @@ impl InferenceTask {
         shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
 
         for batch in failed_batches {
-            // A batch is excused if its runner has died, but its images are not blamed. Its inputs
-            // get no outcome, so the coordinator assigns them again. An input with an error is
-            // retried on its own, and only its second error is final.
+            // A batch is excused if its runner has died and that death does not count against its
+            // images. The batch's inputs then get no outcome, so the coordinator assigns them
+            // again. An input with an error is retried alone, and only its second error is final.
             if !deaths.excuse(self.job.0, &batch) {
                 outcomes
                     .extend(batch.indices.iter().map(|index| (*index, error_row(&batch.error))));

@@ -109,8 +109,8 @@ impl JobSources {
         })
     }
 
-    /// Records why a listing of `job` failed, for its next check. Returns the event that reports
-    /// the fault.
+    /// Records why listing the inputs of `job` failed, so that the next check of this node's access
+    /// to the dataset can retry that listing. Returns the event that reports the fault.
     fn record_fault(&self, job: JobId, fault: NodeFault) -> NodeEvent {
         let access = fault.access();
         if let Some(source) = self.jobs.lock().get(&job) {
@@ -289,8 +289,8 @@ impl JobSource {
         let witnesses = request.source.witnesses.as_deref().unwrap_or_default();
         let source = source.resuming(&self.state.lock().decompressors);
         let mut listed = list_shard(&source, &request.cursor, witnesses)?;
-        // If no retry can help, clear `failure`, so that the coordinator accepts the shard's error
-        // row without further evidence.
+        // With `failure` set, the coordinator accepts the shard's error row only with evidence that
+        // the shard itself is at fault. Skip that check if no retry can help.
         if listed.error.as_ref().is_some_and(|error| self.shares.is_final(error)) {
             listed.page.failure = None;
         }

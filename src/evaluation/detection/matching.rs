@@ -23,7 +23,7 @@ pub struct Rectangle {
     pub y: f64,
     /// The distance to the right edge.
     pub width: f64,
-    /// The distance to the bottom edge.
+    /// The distance from the rectangle's top edge to its bottom edge.
     pub height: f64,
 }
 

@@ -111,7 +111,8 @@ pub struct Comparison {
     pub metrics: Metrics,
     /// The results of each class that has true boxes, sorted by name.
     pub classes: Vec<ClassPrecision>,
-    /// The rows, images and labels on which the job and the annotations disagree.
+    /// The problems in matching the job's rows with the annotations, such as images without a row,
+    /// or labels that the annotations lack.
     pub mismatches: Mismatches,
     /// The images with the most mistakes.
     pub gallery: Gallery,

@@ -19,7 +19,7 @@ use crate::{classification, detection};
 /// alone.
 ///
 /// # Errors
-/// The rows cannot be read, or have too many true labels.
+/// The rows cannot be read, or have too many distinct ground-truth labels.
 pub fn render<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<String, J::Error> {
     if summary.spec.output.kind == OutputKind::Detection {
         let overview = detection::survey(job, summary)?;

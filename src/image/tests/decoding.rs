@@ -286,6 +286,7 @@ fn other_files_are_not_taken_for_pnm_or_tga() {
     for file in [&b"P1 is the first priority"[..], b"P3,P4\n1,2", b"P7 notes", &[0; 64], cursor] {
         assert_eq!(Format::detect(file), Err(ImageError::NotAnImage), "{file:?}");
     }
+    // A real TGA file with one pixel begins with the same bytes as the cursor, and is decoded.
     assert_flat(b"\0\0\x02\0\0\0\0\0\0\0\0\0\x01\0\x01\0\x20\0\x03\x02\x01\0", &[1, 2, 3]);
 }
 

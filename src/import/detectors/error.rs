@@ -18,7 +18,8 @@ pub enum DetectorError {
     /// assignment, as pairs of a role and an output name.
     #[error("Several of them could have the same role in a detector, so name each role: {}", how_to_declare(.0))]
     Roles(Vec<(&'static str, String)>),
-    /// Nothing shows how the logits become confidences.
+    /// It is unclear whether the last class of the logits means "no object", is an ordinary class,
+    /// or is unused.
     #[error(
         "They are a detector's, but the labels and a test image do not clearly show what the last \
          class in {logits:?} means. The layout is \"detr\" if that class is \"no object\" in a softmax, \
@@ -53,10 +54,11 @@ pub enum DetectorError {
     AxisOrder {
         /// The name of the output.
         boxes: String,
-        /// The value of the setting `layout` that is right if x comes first.
+        /// The `layout` that the user should declare if each box is `[x0, y0, x1, y1]`.
         layout: &'static str,
     },
-    /// A YOLO model without metadata and labels may predict rotated boxes.
+    /// A YOLO model has no metadata or labels that tell whether the last value of each box is a
+    /// rotation angle or a class score.
     #[error(
         "The graph seems to rotate its boxes, but the file does not record its task. If the last \
          value of each box is an angle, {}. If that value is a class, set `layout` to \"yolov8\" \

@@ -15,15 +15,17 @@ use super::evidence::{Evidence, Found, ObservedOutput};
 use crate::exporters::ExportMetadata;
 use crate::roles::prefer;
 
-/// Each `model_type` that is decoded like RT-DETR, but keeps fewer pairs of query and class.
+/// Each `model_type` that is decoded like RT-DETR, but returns fewer boxes per image. A box is one
+/// of the highest-scoring pairs of an object query and a class.
 const FEWER_PAIRS: [&str; 3] = ["conditional_detr", "deformable_detr", "dab-detr"];
 /// The maximum number of boxes per image for the model types in `FEWER_PAIRS`.
 const FEWER_PAIRS_MAX: u32 = 100;
 /// The minimum number of DETR queries that is needed to infer anything from their values for the
 /// test image.
 const QUERIES_MIN: usize = 5;
-/// The margin by which a logit must exceed the other logits, or lie below zero, to show how a DETR
-/// query reports that it has found nothing.
+/// The smallest difference in logits that counts as evidence for a variant of DETR. A query
+/// suggests a softmax with a "no object" class if its last logit is positive and leads by this
+/// margin, and sigmoids if all its logits are this far below zero.
 const LOGIT_MARGIN: f32 = 1.0;
 /// The normalized position beyond which a box that fits in the image has a size smaller than its
 /// center coordinate. Boxes there distinguish the center-and-size format from corners.
@@ -35,7 +37,7 @@ struct Pair<'a> {
     logits: &'a ObservedOutput,
 }
 
-/// How the queries of a model say that they have found nothing.
+/// How the class logits of a DETR-like model show that an object query has found no object.
 #[derive(Clone, Copy, PartialEq)]
 enum Behavior {
     LastClassWins,
@@ -126,7 +128,7 @@ fn find_pairs<'a>(evidence: &'a Evidence) -> Vec<Pair<'a>> {
     pairs
 }
 
-/// Returns whether `output` may have centers and sizes, as fractions of the image.
+/// Returns whether `output` may hold boxes, each as a center and a size in fractions of the image.
 fn may_be_boxes(output: &ObservedOutput) -> bool {
     if !matches!(output.shape[..], [_, 4 | -1]) || output.is_integer || !output.may_be_fractions() {
         return false;
@@ -195,8 +197,8 @@ impl Pair<'_> {
     }
 
     /// Returns whether the last class has clearly lower logits than the first class, which suggests
-    /// that the last logit is the one without a label. In datasets that number their classes from 1
-    /// it is the first, and a wrong guess would shift every label.
+    /// that the last class is unused and has no label. In datasets that number their classes from
+    /// 1, the first class is unused instead, and a wrong guess would shift every label.
     fn has_unused_last_class(&self) -> bool {
         let queries = self.queries();
         let mut lead_of_first = 0.0;

@@ -110,8 +110,8 @@ fn find_head(evidence: &Evidence, shape: [i64; 2]) -> Result<Option<YoloHead>, D
     }
 }
 
-/// Returns whether the model has prototypes, and a matrix of `shape` has room for their
-/// coefficients.
+/// Returns whether the model outputs prototype masks, and its detection output of this `shape` has
+/// room for one mask coefficient per prototype in each box.
 fn has_masks(evidence: &Evidence, shape: [i64; 2]) -> bool {
     let Some(prototypes) = find_prototypes(evidence) else { return false };
     let input_height = evidence.graph.input_shape.get(2).copied().flatten();

@@ -37,7 +37,8 @@ pub(super) fn file(kind: &str, name: &str) -> Result<PathBuf, ExportError> {
     Ok(directory.join(name))
 }
 
-/// Records that the model with this `digest` is used. Returns whether that may be its first use.
+/// Creates a marker file in the cache to record that the model with this `digest` has been used.
+/// Returns `true` if this is the model's first use, or if the marker cannot be written.
 pub(crate) fn record_use(digest: Digest) -> bool {
     let Ok(marker) = file("uses", &digest.to_string()) else { return true };
     !File::create_new(marker).is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists)

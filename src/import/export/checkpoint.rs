@@ -129,7 +129,8 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Creates the Hugging Face cache `directory`, which has only what this checkpoint refers to.
+    /// Creates a Hugging Face cache in `directory`. It holds only the configurations of the other
+    /// models that this checkpoint refers to, such as a backbone.
     pub(super) fn create_hub_cache(&self, directory: &Path) -> Result<(), ExportError> {
         fs::create_dir_all(directory).map_err(ExportError::io(directory))?;
         for tower in &self.towers {

@@ -213,7 +213,8 @@ fn distance(one: &Prediction, other: &Prediction) -> Option<(f64, f64)> {
     is_same.then(|| (differences.into_iter().fold(0.0, f64::max), confidence))
 }
 
-/// Compares all boxes that a detector computes from the same input.
+/// Compares dlc's boxes (`actual`) with the original model's boxes (`expected`) for the same input,
+/// without a confidence threshold.
 pub(super) fn all_boxes(
     actual: &[Prediction],
     expected: &[Prediction],

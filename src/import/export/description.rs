@@ -323,7 +323,8 @@ impl Description {
     }
 }
 
-/// Returns whether `output` may have scores, and its library has not named their activation.
+/// Returns whether dlc must choose an activation, such as softmax, for `output`: the output may
+/// hold class scores, and the model's Python library has specified no activation.
 fn needs_activation(output: &Output) -> bool {
     let may_be_scores =
         !output.is_integer && output.may_be_vector() && output.role != Some(Role::Map);

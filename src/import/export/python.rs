@@ -221,7 +221,8 @@ fn read_lines(mut file: &File, prefix: &str) -> Vec<String> {
     lines.filter_map(|line| line.strip_prefix(prefix)).map(String::from).collect()
 }
 
-/// Returns the file for the output of a program, which stays if the program fails.
+/// Returns the path of a subprocess's log file, which is named after `subject`. The log is kept if
+/// the subprocess fails.
 pub(super) fn log_path(subject: &str) -> Result<PathBuf, ExportError> {
     let name = Path::new(subject).file_name().unwrap_or_default().to_string_lossy();
     cache::file("logs", &format!("{name}.log"))

@@ -211,7 +211,8 @@ impl ExpectedTensor {
     }
 }
 
-/// Reads a tensor whose type and shape a graph has accepted.
+/// Reads a tensor of a checkpoint. Its type and shape must already have been checked against one of
+/// the ONNX graphs that dlc ships.
 fn read_weights(name: &str, tensor: &StoredTensor) -> Result<FloatTensor, ExportError> {
     assert_eq!(tensor.dtype, "F32", "`make graphs` accepts only weights in float32");
     let subject = format!("the tensor {name}");

@@ -90,7 +90,8 @@ pub(super) struct Agreement {
     images: usize,
     /// The mean difference of an input tensor, in 8-bit levels.
     pixels: f64,
-    /// The mean difference of an input tensor without `--full-decode`, in 8-bit levels.
+    /// The mean difference between dlc's input tensor and the original model's, in 8-bit levels,
+    /// when large JPEGs are decoded at a reduced size (without `--full-decode`).
     reduced_pixels: f64,
     /// The relative error of an output.
     outputs: Option<f64>,
@@ -300,8 +301,8 @@ impl Verifier<'_> {
     }
 
     /// Makes the later comparison of result rows expect only the class token, if the model's
-    /// embedding consists of tokens. Python may have stored only some values, so the token comes
-    /// from our verified `outputs`.
+    /// embedding consists of tokens. The exporter subsamples large outputs, so the expected token
+    /// comes from dlc's `outputs`, which have already been compared with Python's.
     fn expect_class_tokens(&mut self, outputs: &[NamedTensors]) {
         let Some(embedding) = self.manifest.output(Role::Embedding) else { return };
         for (original, tensors) in self.originals.iter_mut().zip(outputs) {

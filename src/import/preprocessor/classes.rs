@@ -41,7 +41,7 @@ pub(super) enum Family {
     Dpt,
     /// Subtracts 1 with `rescale_offset`, and divides by `image_std` again with `include_top`.
     EfficientNet,
-    /// Enlarges the shorter side by 256 / 224.
+    /// Resizes the shorter side to 256 / 224 times the configured size.
     Levit,
     /// Never normalizes, and takes BGR.
     MobileVit,
@@ -69,7 +69,8 @@ impl Family {
         }
     }
 
-    /// Returns whether the family reads `size` as DETR does.
+    /// Returns whether the family resizes as DETR does: an integer `size` is the image's shorter
+    /// side, `max_size` limits the longer side, and there is no center crop.
     pub(super) fn is_detr(self) -> bool {
         matches!(self, Family::Detr | Family::RfDetr | Family::Yolos)
     }

@@ -18,8 +18,9 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Resizes an image, and crops it to the `configured` sides. If the graph has other sides, the
-    /// resize is scaled with them.
+    /// Returns a layout that resizes an image, and crops it to the `configured` height and width.
+    /// If the ONNX graph fixes another input size, the crop has that size, and `resize` is scaled
+    /// in proportion.
     pub(super) fn crop(resize: Resize, configured: [u32; 2], graph: GraphSides) -> Layout {
         let stretched = Layout::stretch(configured, graph);
         let scale =
@@ -38,6 +39,7 @@ impl Layout {
         let sides = [graph[0].unwrap_or(configured[0]), graph[1].unwrap_or(configured[1])];
         Layout {
             sides,
+            // The crop removes nothing, because the resized image already has the tensor's size.
             fit: Fit::Crop,
             resize: Some(Resize::Exact(sides)),
             multiple_of: None,

@@ -56,7 +56,8 @@ const COLOR_KEYS: [&str; 8] = [
 /// The prefix of [`Sourced::source`] for settings that are guessed instead of read from the model's
 /// files.
 const GUESS: &str = "a guess";
-/// The fallback for a group of settings that no source has.
+/// An empty preprocessing configuration, which yields the ImageNet defaults. It is used for the
+/// settings that none of the model's configurations specifies.
 static NO_SETTINGS: Sourced<Value> =
     Sourced { value: Value::Null, source: "a guess, as for ImageNet" };
 

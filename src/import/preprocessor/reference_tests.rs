@@ -16,7 +16,8 @@ use super::*;
 
 /// An input shape with three channels, and any batch size, height and width.
 const DYNAMIC: [Option<u64>; 4] = [None, Some(3), None, None];
-/// Limits of the absolute error in 8-bit levels. The resizers round differently.
+/// The maximum difference between a pixel value from dlc and from Python, on a scale of 0 to 255.
+/// The two round differently when they resize.
 const ERROR_MAX: f32 = 2.1;
 const MEAN_ERROR_MAX: f32 = 0.35;
 

@@ -101,7 +101,8 @@ fn an_explicit_task_wins_over_a_guess_that_the_warm_up_could_refute() {
     map().task(OutputKind::Raw).gives("=raw");
     model(&[("y", &[9])]).labels(5).task(OutputKind::Raw).gives("=raw");
     model(&[("y", &[-1, 6])]).task(OutputKind::Detection).labels(80).gives("=EndToEnd");
-    // Any job can choose another task of a model that works.
+    // The labels fit the output, so the imported model keeps the inferred task. Each job can still
+    // request `raw`.
     model(&[("y", &[9])]).labels(9).task(OutputKind::Raw).gives("=classification");
     let tagger = json!({ "problem_type": "multi_label_classification" });
     model(&[("y", &[9])]).config(tagger).gives("=multi-label y -");

@@ -120,7 +120,8 @@ impl Signature {
         beside(&pale).is_some_and(|outputs| beside(&vivid) == Some(outputs))
     }
 
-    /// Returns the names of the outputs that a run of this many `images` can have.
+    /// Returns the names of the outputs whose first dimension is the batch, or of all outputs if
+    /// `images` is 1.
     pub(super) fn batched_outputs(&self, images: usize) -> Vec<&str> {
         let outputs = self.is_batched.iter().filter(|(_, is_batched)| **is_batched || images == 1);
         outputs.map(|(name, _)| name.as_str()).collect()

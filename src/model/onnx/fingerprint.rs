@@ -53,7 +53,8 @@ pub fn fingerprint(file: &[u8]) -> Result<Fingerprint, OnnxError> {
 struct GraphWalk<'a> {
     /// The index that replaces each value's name in the hash, assigned in the order of first use.
     indices: BTreeMap<&'a [u8], u64>,
-    /// The digest of each tensor, with the index of its name unless it is an attribute.
+    /// For each tensor, the number that `indices` gives its name, and its digest. A tensor in a
+    /// node's attribute has no number.
     tensors: Vec<(Option<u64>, Digest)>,
 }
 

@@ -70,8 +70,8 @@ impl Budget<'_> {
         Ok(())
     }
 
-    /// Deducts the memory of `count` items of `item_bytes` each from the budget, and one step per
-    /// item.
+    /// Deducts the memory of `count` items of `item_bytes` each from the budget, and one unit of
+    /// computation (a step) per item.
     ///
     /// # Errors
     /// Too little memory is left, or the task should stop.

@@ -64,7 +64,7 @@ impl<'a> Embedding<'a> {
         finite_values(name, vector)
     }
 
-    /// Returns the value of the column for a result of [`Embedding::extract`].
+    /// Encodes `embedding` for a row, after scaling it to length 1 if the job asks for that.
     pub(super) fn to_value(&self, mut embedding: Vec<f32>) -> Floats {
         if self.is_normalized {
             normalize(&mut embedding);

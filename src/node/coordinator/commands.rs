@@ -337,8 +337,8 @@ impl Coordinator {
         }
     }
 
-    /// Tells the senders of the reads of `id` to retry, because the leadership could not be
-    /// confirmed.
+    /// Tells the senders of all requests that wait for the Raft read `id` to retry, because this
+    /// node could not confirm that it is still the leader.
     pub(crate) fn handle_read_failed(&mut self, ctx: &mut Context, id: ReadId) {
         for (to, _) in self.pending.take_reads(id) {
             send_retry(ctx, to);

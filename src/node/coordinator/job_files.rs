@@ -88,7 +88,7 @@ impl Coordinator {
         Ok(placement)
     }
 
-    /// Handles a finished upload, and has the missing replicas created.
+    /// Handles the finished upload of a job's file, and schedules the file's remaining replicas.
     pub(crate) fn handle_pushed(
         &mut self,
         ctx: &mut Context,

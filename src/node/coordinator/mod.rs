@@ -81,7 +81,8 @@ pub(crate) struct Coordinator {
     unreachable: BTreeSet<ServerId>,
     /// The index of the last proposed replica set change.
     replicas_changed: Index,
-    /// When the members' disks were last checked for an upload.
+    /// When a no-op Raft entry was last proposed to detect hanging disks, which would stall
+    /// uploads.
     disks_checked_at: Time,
     /// The entry that a prospective voter must persist first, to prove that its disk works.
     voter_barrier: Option<Index>,

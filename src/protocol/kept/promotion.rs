@@ -18,9 +18,11 @@ const DECIMAL_DIGITS: [(u16, u8); 4] = [(32, 9), (64, 18), (128, 38), (256, 76)]
 pub struct Extent {
     /// The number of bits that the column's integers need in two's complement, without the sign.
     integer_bits: u8,
-    /// The significant bits of the largest time, in nanoseconds.
+    /// The number of bits that the column's timestamps or durations need as nanoseconds, without
+    /// the sign.
     time_bits: u8,
-    /// The significant bits of the largest number of list elements in one value, at any depth.
+    /// The bit length of the largest element count of any value. A value's count is the total over
+    /// all its nested lists.
     #[serde(deserialize_with = "since_v3")]
     element_bits: u8,
 }
@@ -36,7 +38,7 @@ impl Extent {
         Extent { time_bits: significant_bits(nanoseconds), ..Extent::default() }
     }
 
-    /// Returns the extent of one value whose lists have `count` elements together.
+    /// Measures the size of one value of a column, whose lists have `count` elements in total.
     pub fn of_elements(count: usize) -> Extent {
         Extent { element_bits: significant_bits(count as i128), ..Extent::default() }
     }
@@ -79,8 +81,8 @@ impl KeptType {
             .or_else(|| promote_scalars(other, self, extent))
     }
 
-    /// Returns the extent of the values that release 0.1 may have copied from a dataset with this
-    /// type.
+    /// Returns the extent to assume for a column of this type that has no recorded extent, as in a
+    /// table of release 0.1. Integers are assumed to use the type's full range.
     pub(super) fn legacy_extent(&self) -> Extent {
         Extent { integer_bits: self.integer_bits().unwrap_or(0), ..Extent::default() }
     }
@@ -96,7 +98,8 @@ impl KeptType {
     }
 }
 
-/// Promotes nulls, nested types, and types with a [`Representation`].
+/// Returns a common type for the values of `first` and `second`, if there is any. Handles nulls,
+/// nested types, and types with a [`Representation`].
 fn promote_containers(first: &KeptType, second: &KeptType, extent: Extent) -> Option<KeptType> {
     use KeptType::{List, Map, Null, Represented, Struct};
     use Representation::{Extension, Large};
@@ -175,7 +178,8 @@ fn promote_scalars(first: &KeptType, second: &KeptType, extent: Extent) -> Optio
     })
 }
 
-/// Returns a float of at least `bits_min` that holds the integers of a type with `integer_bits`.
+/// Returns the smallest float type of at least `bits_min` bits that represents all integers of
+/// `integer_bits` bits exactly, or else a double if the column's actual values (`extent`) fit.
 fn float_for(bits_min: u8, integer_bits: u8, extent: Extent) -> Option<KeptType> {
     match FLOAT_BITS.iter().find(|(bits, exact)| *bits >= bits_min && *exact >= integer_bits) {
         Some((64, _)) => Some(KeptType::Double),

@@ -74,7 +74,7 @@ pub enum KeptType {
 pub struct Slots {
     /// The number of 16-byte slots that a value takes if all its lists are empty.
     per_value: usize,
-    /// The maximum number of slots that one element of any list in the value takes.
+    /// The maximum memory of one element of any list in the value, in slots of about 16 bytes.
     per_element: usize,
 }
 
@@ -141,15 +141,15 @@ impl KeptType {
         )
     }
 
-    /// Returns the room that values of this type take in the arrays of Arrow.
+    /// Estimates the memory that a value of this type takes in an Arrow array, in 16-byte slots.
     pub fn slots(&self) -> Slots {
         let mut per_element = 0;
         let per_value = self.count_slots(&mut per_element);
         Slots { per_value, per_element }
     }
 
-    /// Returns the slots of a value without the elements of its lists, and raises `widest` to the
-    /// slots of each such element.
+    /// Estimates a value's size in an Arrow array, in 16-byte slots, without the elements of its
+    /// lists and maps. Raises `widest` to the size of the largest such element.
     fn count_slots(&self, widest: &mut usize) -> usize {
         let mut element_slots = 0;
         let mut slots = 1;

@@ -28,15 +28,15 @@ pub struct Identity {
     pub key: [u64; 2],
     /// The kind of input, which determines the meaning of `number` and `variant`.
     pub kind: IdentityKind,
-    /// The stored form of [`Identity::serial`]. A member of a shard stores its position
-    /// ([`Identity::member`]). Any other input stores the serial number itself
-    /// ([`Identity::with_serial`]), or [`Identity::NO_SERIAL`] until it has a serial.
+    /// The value from which [`Identity::serial`] computes the row's id in the table. For an image
+    /// in a shard, it is the image's position in the shard. For any other input, it is the id
+    /// itself, or [`Identity::NO_SERIAL`] until an id is assigned.
     pub number: u64,
     /// A hash of everything that the row is made from: the image, its name, its true label and its
     /// copied dataset values.
     pub revision: u64,
-    /// For a file or an entry, a hash of the image's version alone. While that is the same, the
-    /// model need not run again.
+    /// For an image file or an entry of a list, a hash of only the file's version, such as its size
+    /// and modification time. While this hash is unchanged, the model need not run again.
     pub content: u64,
     /// The stored form of [`Identity::kept_hash`] for an entry of a list, and of
     /// [`Identity::root_index`] for all other kinds. It tells apart rows with the same key.
@@ -61,8 +61,8 @@ pub enum IdentityKind {
     /// A path that the listing could not examine. The earlier results at and below it stay in the
     /// table.
     Unread,
-    /// A glob that matches no file, made for one number of a numeric range in the dataset's
-    /// pattern. The earlier results that the glob may match stay.
+    /// An expansion of the dataset's pattern that matches no file, such as `7-*.tar` from
+    /// `{0..9}-*.tar`. Earlier results whose paths start with its literal prefix stay in the table.
     Missing,
 }
 
@@ -147,8 +147,8 @@ impl Identity {
         self.variant
     }
 
-    /// Returns the hash of the values that a list entry copies into its row. The value has this
-    /// meaning only for an [`IdentityKind::Entry`].
+    /// Returns the hash of the values that an entry of a list of images copies into its row, as
+    /// with `--keep`. The result has this meaning only for an [`IdentityKind::Entry`].
     pub fn kept_hash(&self) -> u64 {
         self.variant
     }
@@ -180,8 +180,8 @@ impl Identity {
         Identity { number: serial, ..self }
     }
 
-    /// Returns an unused serial number for the input with this index, in the job whose first lease
-    /// of the table has the number `first_epoch`.
+    /// Returns an unused row id (serial number) for the input with this index. `first_epoch`
+    /// identifies the job: it is the number of the job's first lock (lease) on the output table.
     pub fn new_serial(first_epoch: u32, index: u32) -> u64 {
         u64::from(first_epoch) << u32::BITS | u64::from(index)
     }

@@ -59,8 +59,8 @@ pub enum DestinationFile {
         /// The id of the coordinator's request to write the file.
         id: BlobId,
     },
-    /// Rows that are set aside until their job ends, because they may keep the result of an earlier
-    /// job.
+    /// Rows that are set aside until their job ends. Their images are unchanged or unreadable, so
+    /// an earlier job's results may be reused for them.
     Deferred {
         /// The number of the job's first lease (the table's lock file).
         epoch: u32,
@@ -69,7 +69,7 @@ pub enum DestinationFile {
     },
     /// Results that have left the table. Only these files are in a subdirectory, `_removed/`.
     Removed {
-        /// The number of the first lease of the run that has removed the results.
+        /// The number of the lease (the table's lock file) with which the removing run began.
         epoch: u32,
         /// The number of the file among the run's files in `_removed/`.
         sequence: u32,
@@ -79,7 +79,7 @@ pub enum DestinationFile {
 }
 
 impl DestinationFile {
-    /// The start of the names of all leases.
+    /// The name prefix of the table's lock files (leases).
     pub const LEASE_PREFIX: &str = "_lease-";
     /// The subdirectory of [`DestinationFile::Removed`].
     pub const REMOVED_DIRECTORY: &str = "_removed";

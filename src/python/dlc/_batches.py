@@ -191,7 +191,8 @@ def _to_image_column(name: str, values: list[Any]) -> tuple[pa.Array, dict[int, 
     cells = [to_cell(value) for value in values]
     kinds = [_kind_in_arrow(cell) for cell in cells]
     counts = Counter(kinds)
-    # The first kind wins a tie. Paths can be read beside images, but not the other way round.
+    # The first kind wins a tie. A path in a column of images can still be read, whereas an image in
+    # a column of paths may get an error row.
     order = [str, dict, bytes] if name.lower() in PATH_NAMES else [dict, bytes, str]
     commonest = max(order, key=lambda kind: counts[kind])
     fitting = [cell if kind is commonest else None for cell, kind in zip(cells, kinds)]

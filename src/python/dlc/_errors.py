@@ -1,4 +1,4 @@
-"""The exceptions and the warnings. Their messages come from the command line."""
+"""The exceptions and the warnings. Their messages come from the `dlc` program."""
 
 from __future__ import annotations
 

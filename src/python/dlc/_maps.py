@@ -17,7 +17,8 @@ _CHECKER_SIDE = 12
 def draw_map(image: Any, row: dict[str, Any]) -> Any:
     """Returns the RGB Pillow `image` with the mask or the depth map of `row`, if it has one."""
     png = row.get("depth" if "depth_min" in row else "mask")
-    # The rows of another task may have a column of that name, copied from the inputs.
+    # The rows of another task may have a column of that name, copied from the inputs. The tasks
+    # that produce a map have a column `width`, and no column `boxes`.
     if not isinstance(png, dict) or "width" not in row or "boxes" in row:
         return image
     pillow = import_pillow()

@@ -76,7 +76,8 @@ def write(graph, pipeline, out, report, exporters=None):
     with torch.no_grad():
         reference = Reference(pipeline, out, report)
     if pipeline.check_outputs:
-        # A wrong argument should not cost the minutes of a conversion.
+        # Check that the outputs suit the task before the conversion, which takes minutes. The check
+        # reads description.json, so write that file with a provisional batch size.
         reference.write(1, reference.form())
         pipeline.check_outputs(out)
     report("converting the model to ONNX, which can take a few minutes")

@@ -17,7 +17,7 @@ BOX_OUTPUTS = ("boxes", "scores", "labels")
 def write(module, pipeline, out):
     """Exports a copy of `module` to ONNX, with its description, into the directory `out`.
 
-    `pipeline` has all that the user has declared, and no `run` yet.
+    `pipeline` holds the user's settings. This function supplies its field `run`.
     """
     method = None
     if inspect.ismethod(module):

@@ -71,7 +71,8 @@ def find_interpreter_files():
 
 def find_linked_packages(directory):
     """Returns where the links to modules and packages in a directory of the search path lead."""
-    # Any other directory, such as a project, also has links to data.
+    # Outside these two directories, as in a project, a link may lead to the user's data, so only
+    # links to importable targets count there.
     has_only_packages = directory.name in ("site-packages", "dist-packages")
     targets = []
     for entry in directory.iterdir():
@@ -93,7 +94,7 @@ def find_editable_packages(search_path):
     """Returns the packages that an import hook finds, as after `pip install --editable`."""
     locations = []
     for distribution in metadata.distributions(path=search_path):
-        # A broken package need not be one that the exporter uses.
+        # Skip a broken package, because the exporter may not need it.
         with suppress(Exception):
             origin = json.loads(distribution.read_text("direct_url.json") or "{}")
             if not origin.get("dir_info", {}).get("editable"):

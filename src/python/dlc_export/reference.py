@@ -45,7 +45,9 @@ class Sample(NamedTuple):
     array: np.ndarray
     mask: np.ndarray
     outputs: dict
+    # The labels or boxes that the model's library computes from the outputs, or None.
     predictions: list
+    # The class or depth of each pixel according to the model's library, or None.
     map: np.ndarray
 
 

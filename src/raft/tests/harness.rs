@@ -185,9 +185,10 @@ pub(crate) struct Cluster {
     /// After a rebuild, both sides of a partition commit their own entries. Raft's safety
     /// properties do not hold then, so most checks are disabled.
     pub(crate) has_divergent_logs: bool,
-    /// The slot and the start count of each term's leader.
+    /// Each term's leader: its index in `hosts`, and how many times it had been started.
     leaders: BTreeMap<Term, (usize, u64)>,
-    /// The pending reads, each with the number of entries that were committed when it began.
+    /// For each pending read, the number of entries that were committed when it began. The key is
+    /// the server's slot, its start count, and the read's id.
     reads: BTreeMap<(usize, u64, ReadId), usize>,
     pub(crate) counts: Counts,
     /// How many more `AppendRejected` messages from servers with an empty log the network drops.

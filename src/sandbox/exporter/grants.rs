@@ -55,8 +55,8 @@ impl Grants {
         }
     }
 
-    /// Makes `directory` listable, and adds its entries except for hidden entries and symbolic
-    /// links.
+    /// Lets the sandboxed exporter list `directory` and read its entries, except for hidden entries
+    /// and symbolic links.
     fn add_entries(&mut self, directory: PathBuf) {
         // A link could lead anywhere. It works if its target is readable for another reason.
         let is_harmless = |name: &str, entry: &DirEntry| {

@@ -43,7 +43,8 @@ pub struct StoredInputs {
     pub retained: InputSet,
     /// The serials (row ids in the table) of earlier runs' rows whose inputs the dataset still has.
     pub claimed: RangeSet<u64>,
-    /// The client's local files that some of `files` stand in for, by the id of the uploaded blob.
+    /// The client's local files that are unreadable or whose names SDFS cannot hold, by the blob id
+    /// of the substitute that was uploaded for each.
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that the upload of the dataset has skipped.
     pub skipped: Skipped,

@@ -40,7 +40,7 @@ pub struct Job {
     pub spec: JobSpec,
     /// The model that the job runs.
     pub model: Model,
-    /// When the job was submitted, by that leader's wall clock.
+    /// When the job was submitted, by the wall clock of the leader at that time.
     pub submitted: WallTime,
     /// When the result file was committed.
     pub completed: Option<WallTime>,
@@ -83,11 +83,12 @@ pub struct Job {
     pub row_count: u64,
     /// Number of error rows.
     pub(crate) errors: u64,
-    /// The causes of the error rows whose files have been removed from `parts`.
+    /// The error rows, counted by cause, of the Parquet files that have left `parts` for the output
+    /// table. Each file that is still in `parts` has its own counts.
     pub(super) error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
     submitted_uptime: Duration,
-    /// The cluster's uptime at the newest row.
+    /// The cluster's uptime when the job got its newest row.
     pub(super) last_row_uptime: Duration,
     /// The cluster's uptime when the job last listed inputs, got a row or stored a file, or when a
     /// user last resumed the job.
@@ -204,12 +205,12 @@ impl Job {
         until.saturating_sub(self.submitted_uptime)
     }
 
-    /// Returns the time from the job's submission to `uptime`.
+    /// Returns the time since the job's submission, given the cluster's current `uptime`.
     pub(crate) fn age(&self, uptime: Duration) -> Duration {
         uptime.saturating_sub(self.submitted_uptime)
     }
 
-    /// Returns for how long the job has made no progress at `uptime`.
+    /// Returns the time since the job's last progress. `uptime` is the cluster's current run time.
     pub(crate) fn idle_time(&self, uptime: Duration) -> Duration {
         uptime.saturating_sub(self.progress_uptime)
     }
@@ -236,8 +237,9 @@ impl Job {
 
     /// Returns the job's statistics at `uptime`.
     ///
-    /// `assigned` has the nodes that this leader gave a task of the job in the last 10 s. The
-    /// result adds those that the log knows, and has none once the job accepts no more rows.
+    /// `assigned` has the nodes that this leader gave a task of the job in the last 10 s.
+    /// `assigned_nodes` in the result also has the nodes that finished a task in that time. It is
+    /// empty once the job accepts no more rows.
     pub(crate) fn stats(&self, uptime: Duration, mut assigned: BTreeSet<NodeId>) -> JobStats {
         let recent = self.allocated.iter().filter(|(_, at)| uptime < **at + ASSIGNED_WINDOW);
         assigned.extend(recent.map(|(node, _)| node.clone()));

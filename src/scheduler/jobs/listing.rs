@@ -55,7 +55,7 @@ pub struct Split {
     pub page: Option<BlobId>,
     /// The digest of the file that lists the inputs, or of the inputs in the shard.
     pub(crate) digest: Digest,
-    /// The root or the shard that the split is from.
+    /// Where the inputs were listed: in the dataset's root directory, or in one of its shards.
     pub(crate) id: CursorId,
     /// The position in the directory or shard at which these inputs begin.
     pub(crate) cursor: Cursor,
@@ -122,9 +122,10 @@ impl Listing {
             || self.shards().next().is_none_or(|(first, _)| first == id)
     }
 
-    /// Returns whether `split` begins at the current cursor and, if it is a page, is the next page.
-    /// This rejects splits after the job has reached its `--limit`, which removes all cursors. It
-    /// also rejects the duplicate pages that a Raft log written by dlc 0.2 may contain.
+    /// Returns whether the range of inputs `split` begins at the listing's current cursor and, if
+    /// it has a page number, whether that number is the next in sequence. This rejects splits after
+    /// the job has reached its `--limit`, which removes all cursors. It also rejects the duplicate
+    /// pages that a Raft log written by dlc 0.2 may contain.
     pub(super) fn is_continued_by(&self, split: &LoggedSplit) -> bool {
         let is_in_order = match split.content {
             SplitContent::Page { number, .. } => number == self.page_count,
@@ -151,8 +152,8 @@ impl Listing {
         }
     }
 
-    /// Moves the cursor of `split` past it, and records what else was found there, such as shards
-    /// and skipped files.
+    /// Advances the cursor of a directory or shard past a newly listed range of inputs (a split).
+    /// Also records what else was found in that range, such as shards and skipped files.
     fn advance(&mut self, LoggedSplit { id, cursor, findings, .. }: &LoggedSplit) {
         self.cursors.remove(id);
         if let Some(next) = &findings.next {

@@ -49,7 +49,8 @@ impl From<Pages> for BTreeMap<u32, Split> {
 }
 
 impl Job {
-    /// Makes the last page of a job of release 0.2 end with the job's last input.
+    /// For a job of release 0.2, ends the input range of the last page of the dataset's listing at
+    /// the job's total number of inputs.
     pub(super) fn end_last_page(&mut self) {
         if self.spec.is_from_v2
             && let Inputs::Listed(listing) = &mut self.inputs

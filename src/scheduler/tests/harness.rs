@@ -464,7 +464,7 @@ impl Simulation {
         self.schedule_after(time, Event::Computed(name.clone(), incarnation, result.into()));
     }
 
-    /// Whether a job has more untouched inputs than all nodes take in two rounds.
+    /// Returns whether some job has more than two batches per node of inputs that have never run.
     fn has_many_inputs_left(&self) -> bool {
         self.jobs.jobs().any(|job| {
             let all = (job.id, 0)..=(job.id, u32::MAX);

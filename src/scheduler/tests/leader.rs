@@ -41,6 +41,7 @@ pub(super) struct Leader {
     pub(super) file_outputs: Vec<SchedulerOutput>,
     /// The number of images that each worker reports it can compute at once.
     pub(super) parallelism: u16,
+    /// How long each finished task reports that it has waited for files from other nodes.
     pub(super) waited: Duration,
     /// Every node has replicas of the inputs from this index on.
     pub(super) held_from: u64,
@@ -156,6 +157,7 @@ impl Leader {
         self.inputs(name)
     }
 
+    /// Returns whether the node's task tells it to decode images in subprocesses.
     pub(super) fn isolates(&self, name: char) -> bool {
         self.tasks[&node_id(name)].isolates_decoder
     }

@@ -120,7 +120,7 @@ pub(super) struct Lockstep {
     pub(super) read_time: Duration,
     /// The time that each node takes for one image.
     pub(super) query_times: BTreeMap<NodeId, Duration>,
-    /// Changes what a read finds.
+    /// A hook with which a test alters the result of each shard read before the worker gets it.
     pub(super) tamper: fn(&mut ListedPage),
     scheduler: Scheduler,
     term: Term,

@@ -4,7 +4,7 @@
 
 use super::lockstep::{Lockstep, Shards, table_job};
 
-/// Runs the job to its end, and compares its messages with the script `name`.
+/// Runs the job to its end, and compares its messages with the golden file `scripts/{name}.txt`.
 fn finish_as_scripted(mut cluster: Lockstep, name: &str) {
     cluster.finish();
     let path = format!("{}/tests/scripts/{name}.txt", env!("CARGO_MANIFEST_DIR"));

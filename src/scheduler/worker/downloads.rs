@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The downloader holds at most this many URLs of a job, counting both pending and ended downloads.
 const STARTED_MAX: usize = 4_096;
-/// At most this many started URLs wait for one host.
+/// The downloader has at most this many unfinished downloads of a job per host.
 const PENDING_PER_HOST_MAX: usize = 96;
 /// No further URL starts while this many finished or failed downloads wait for the model.
 const SETTLED_MAX: usize = 512;

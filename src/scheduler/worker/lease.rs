@@ -60,7 +60,7 @@ pub(super) struct OwnLease {
     ready: InputSet,
     /// The inputs that a task on this node has already begun. They are not decoded ahead.
     tried: InputSet,
-    /// The untried inputs that the driver was told to decode ahead.
+    /// The inputs that no task has taken yet, and that the driver was told to decode ahead.
     prefetched: InputSet,
     /// The images of which the node has computed only some tiles or boxes.
     unfinished: InputSet,

@@ -26,7 +26,8 @@ const FINISHED_BYTES_MAX: usize = 256 << 20;
 /// The reply about a finished read waits this long for the node's other reads, so that they share a
 /// log entry.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(250);
-/// A reply counts as lost if the leader still wants it after this long.
+/// If the leader still asks for a range of a shard this long after the node has replied, the reply
+/// counts as lost, and is sent again.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 #[derive(Clone, Debug)]
@@ -128,7 +129,8 @@ impl ShardReader {
         self.reply_at
     }
 
-    /// Returns the replies for one message, if they are due.
+    /// Returns the unsent replies about finished shard reads, as many as fit into one message to
+    /// the leader. Returns `None` if no reply is due.
     pub(super) fn poll_replies(&mut self, now: Time) -> Option<Vec<ReadReply>> {
         if now < self.reply_at? {
             return None;
@@ -159,7 +161,8 @@ impl FinishedRead {
         if self.summary.is_none() {
             return ReadReply { id, page: page.clone(), summary: None };
         }
-        // One input tells the leader the name of the shard, in case the shard has changed.
+        // Send one input, so that the leader can name the shard in its error message if the summary
+        // shows that the shard has changed.
         let member = page.files.iter().find(|file| file.locator.is_ok());
         let files =
             Vec::from_iter(member.map(|file| ListedFile::new(String::new(), file.locator.clone())));

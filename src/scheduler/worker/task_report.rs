@@ -35,7 +35,8 @@ pub(super) struct AcceptedTask {
     /// Whether the rows stay in this node's memory, instead of going to the leader for the Raft
     /// log.
     holds_rows: bool,
-    /// How many readable inputs the report should name, for later tests of the source.
+    /// How many readable inputs the report should name. A retry reads such an input again, to tell
+    /// a broken input from an outage of the dataset's storage.
     controls_wanted: usize,
 }
 

@@ -49,7 +49,7 @@ impl State {
         self.commit(&upload, files.len()).unwrap()
     }
 
-    /// Checks all invariants, and returns the blob counters of the files in `dataset`.
+    /// Checks all invariants, and returns the `counter` of the blob id of each file in `dataset`.
     fn dataset(&self, dataset: &str) -> Vec<u64> {
         self.catalog.check_invariants();
         self.datasets.check_invariants(&self.catalog);

@@ -11,8 +11,8 @@ use crate::parallel::in_parallel;
 const REQUESTS_MAX: u64 = 8;
 /// The number of bytes that justifies another parallel request.
 const REQUEST_BYTES_MIN: u64 = 1 << 20;
-/// The largest range that is split. A larger range is one huge image. It takes a single request,
-/// because joining its parts would need twice its memory.
+/// The largest byte range that is downloaded with parallel requests. A larger range is one huge
+/// image. It takes a single request, because joining its parts would need twice its memory.
 const JOINED_BYTES_MAX: u64 = 96 << 20;
 
 impl Prefix {

@@ -13,7 +13,8 @@ use crate::s3::{ListFrom, S3Error};
 use crate::store::Stamps;
 
 const KEYS_PER_LIST: usize = 1_000;
-/// One more LIST request is allowed whenever the listing has found this many wanted objects.
+/// The number of wanted objects that a LIST request must find on average. Below that, listing
+/// stops, and each remaining object gets a HEAD request.
 const OBJECTS_PER_LIST: usize = 16;
 /// This many LIST requests are tried in any case, because the first wanted keys may lie far from
 /// all others.

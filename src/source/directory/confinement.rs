@@ -61,8 +61,8 @@ struct OpenShare {
 /// replaces directories with links.
 pub(super) struct Confinement {
     pub(super) shares: SharedDirectories,
-    /// The shared directory that contains the dataset or the output table. Links mostly stay within
-    /// it.
+    /// The shared directory that contains the dataset or the output table. It is kept open, because
+    /// most symbolic links point into it rather than into another shared directory.
     share: OpenShare,
 }
 

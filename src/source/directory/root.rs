@@ -127,6 +127,7 @@ impl Root {
             Some(error) => error.into(),
             None => SourceError::File(match cause {
                 Errno::NOENT | Errno::NOTDIR | Errno::LOOP => FileError::Missing,
+                // `Confinement::open` returns `EXDEV` for a path that leads outside the shares.
                 Errno::XDEV => FileError::LeavesShares,
                 _ => FileError::Unreadable(cause),
             }),

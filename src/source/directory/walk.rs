@@ -319,8 +319,8 @@ fn visit_file(stat: &Stat) -> Result<Visit, SourceError> {
     Ok(Visit::Entry(EntryKind::File(stamp_of(stat))))
 }
 
-/// Returns whether a walk of `walked` lists `target`, whatever the dataset's format. Both are real
-/// paths.
+/// Returns whether `target` is in the directory tree `walked`, with no component below `walked`
+/// that a listing may skip as hidden. Both paths are canonical.
 fn is_listed_below(target: &Path, walked: &Path) -> bool {
     let is_hidden = |name| is_ignored_name(name) || is_hidden_by_spark(name);
     target.strip_prefix(walked).is_ok_and(|rest| !rest.iter().any(is_hidden))

@@ -58,7 +58,8 @@ pub(crate) struct Download {
     /// The bytes since the last recorded progress.
     unrecorded_bytes: usize,
     speed: SpeedCheck,
-    /// Whether reading fails as soon as the download trickles.
+    /// Whether reading times out as soon as `speed` finds the download too slow. False if an
+    /// earlier attempt was too slow already.
     is_impatient: bool,
 }
 

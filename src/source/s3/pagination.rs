@@ -23,7 +23,8 @@ pub(crate) const FIRST_KEYS: usize = 32;
 const KEYS_PER_REQUEST: usize = 1_000;
 /// The number of keys in each of the two generations of recent keys in [`SeenKeys`].
 const GENERATION_KEYS: usize = 50_000;
-/// The number of pages whose last key is remembered, to detect loops beyond the recent keys.
+/// The maximum number of pages of an S3 listing whose last key is remembered. These keys reveal a
+/// listing that loops back further than the cache of recent keys reaches.
 const PAGE_ENDS_MAX: usize = 500_000;
 /// The most pages in a row without a new key. AWS sends empty pages while it passes delete markers.
 const IDLE_PAGES_MAX: usize = 10_000;
@@ -42,7 +43,7 @@ pub(crate) enum ListFrom {
 struct SeenKeys {
     current: HashSet<u128>,
     previous: HashSet<u128>,
-    /// The last key of each page.
+    /// The hash of the last new key of each page, to detect a listing that loops.
     page_ends: HashSet<u128>,
 }
 
@@ -186,13 +187,14 @@ impl Pagination {
 /// Why a listing cannot be completed, although the store answers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PaginationError {
-    /// The store's pages bring no new keys, or keys from long ago.
+    /// The store keeps sending pages without new keys, or has jumped back to a much earlier page.
     #[error(
         "the store's pagination is faulty, as it repeats its pages instead of continuing: update \
          the store or its gateway, or run jobs over smaller prefixes"
     )]
     Loop,
-    /// The key after which the listing resumes is gone, and the order does not show its place.
+    /// The last listed key was deleted. The store does not list in sorted order, so the position at
+    /// which to resume cannot be found without that key.
     #[error(
         "the store cannot resume the listing, because the last listed object was deleted: submit \
          the job again"

@@ -103,8 +103,9 @@ impl Attempt {
         now.duration_since(self.ended_at).map_or(true, |age| age >= pause.max(PAUSE_MIN))
     }
 
-    /// Returns the credentials, or this attempt's error if the older credentials are unusable. New
-    /// credentials are used even if this node's clock says that they have expired.
+    /// Returns the credentials. If this renewal has failed, returns the previous credentials while
+    /// they are usable, and otherwise the error. New credentials are used even if this node's clock
+    /// says that they have expired.
     fn outcome(&self, now: SystemTime) -> Outcome {
         match &self.error {
             Some(error) if !self.is_usable(now) => Err(error.clone()),

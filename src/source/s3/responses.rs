@@ -159,8 +159,8 @@ impl Refusal<'_> {
         advice.into()
     }
 
-    /// Returns the advice for a failed download, which must fit whether one object or all objects
-    /// fail.
+    /// Returns the advice for a failed download. Its wording must make sense both if only this
+    /// object fails and if all objects fail.
     fn advice_on_object(&self) -> &'static str {
         match (self.status, self.code) {
             (_, "InvalidObjectState") => "the object is archived, so restore it first",

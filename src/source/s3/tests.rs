@@ -73,7 +73,8 @@ fn list(client: &Arc<Client>) -> Result<Vec<Entry>, RootError> {
     Arc::new(Prefix::new(client.clone(), "s3://b/set")).list(None, None)?.collect()
 }
 
-/// Lists twice, with a proxy that only the store is exempt from. Returns the last request.
+/// Lists a mock S3 server twice with these environment `variables`, and returns its last request.
+/// `HTTP_PROXY` names a dead proxy, and `NO_PROXY` names only that server.
 fn request_with(variables: &[(&str, &str)]) -> Result<String, RootError> {
     let store = serve(|_| page(&[], ""));
     let proxy = [("HTTP_PROXY", DEAD_PROXY), ("NO_PROXY", &store.url["http://".len()..])];

@@ -42,8 +42,8 @@ pub(super) enum Likeness {
 }
 
 impl Likeness {
-    /// Classifies a column by the median likeness of its non-empty `values`. If most values agree,
-    /// that is their likeness.
+    /// Classifies each of a column's non-empty `values` as an image, an address or neither, and
+    /// returns the median class. If one class has a majority, it is the median.
     pub(super) fn of<'a>(values: impl Iterator<Item = &'a [u8]>) -> Likeness {
         let values = values.filter(|value| !value.is_empty());
         let mut judged = Vec::from_iter(values.map(Likeness::of_value));
@@ -126,7 +126,8 @@ pub(super) fn choose_addresses(columns: &[(String, Likeness)]) -> Result<usize, 
     }
 }
 
-/// Returns whether a column of images with this `name` is preferred to columns of addresses.
+/// Returns whether every word of the column's `name` suggests the main image, as in `image_bytes`,
+/// rather than a mask or a thumbnail.
 fn is_name_of_images(name: &str) -> bool {
     let name = name.to_lowercase();
     name.split(['_', '-', '.', '/', ' '])

@@ -90,8 +90,8 @@ pub(super) fn read_section(
     Ok((section, found))
 }
 
-/// Gives an error row to each sample whose value at `position` is too large in the type `kind`.
-/// Otherwise that value would fail all inputs that were read with it.
+/// Gives an error row to each sample whose value in the `--keep` column with index `position` is
+/// too large to store as `kind`. Otherwise that value would fail all inputs that were read with it.
 fn reject_large_values(
     known: &KeptColumn,
     kind: &KeptType,

@@ -111,8 +111,8 @@ pub fn list_shard(
     Ok(ShardPage { page: ListedPage { failure, ..page }, images, error: Some(error.into()) })
 }
 
-/// Returns whether `store` answers for one of the `witnesses`, which are sample files of the
-/// dataset. A file that has changed is an answer too.
+/// Returns whether `store` is reachable, by reading a byte from any of the `witnesses`, which are
+/// sample files of the dataset. The error that a file has changed also counts as success.
 fn reaches(store: &dyn Store, witnesses: &[Witness]) -> bool {
     witnesses.iter().any(|Witness { path, stamp, .. }| {
         let first_byte = store.read(&FilePart::whole(path.clone(), *stamp).part(0, 1));

@@ -76,8 +76,8 @@ impl ShardPage {
             let locator = Err(format!("cannot read {loss}: {cause}"));
             files.push(ListedFile { identity: unread_identity, ..ListedFile::new(shard, locator) });
         }
-        // An error row takes a position too. That leaves a gap among the shard's results, so that a
-        // repeated run does not take the shard for complete.
+        // The error row for damage counts as a record too. That leaves a gap in the record numbers
+        // that have results, which makes a repeated run read the shard again.
         let records = start.records + files.len() as u64;
         let next = section
             .next
@@ -107,8 +107,8 @@ fn identify(inputs: &mut [ListedFile], shard: &FilePart, start: Position, is_las
     }
 }
 
-/// Returns where an input of `file` is, and its image if that was read. `path` is the absolute path
-/// or the address of `file`, and `member` locates a range of its content.
+/// Returns where an input of the shard `file` is, and its image if that was read. `path` is the
+/// absolute path or the address of `file`. `member` turns a tar member's byte range into a locator.
 fn locate(
     file: &FilePart,
     path: &str,

@@ -10,7 +10,7 @@ use crate::store::Store;
 /// The value that stands for null in a directory's name.
 const NULL: &str = "__HIVE_DEFAULT_PARTITION__";
 
-/// The value of a partition column, as it is written.
+/// The percent-decoded text of `VALUE` in the name of a Hive partition directory, `COLUMN=VALUE`.
 pub(super) struct Partition(String);
 
 impl Partition {
@@ -30,8 +30,8 @@ impl Partition {
         self.0 != NULL && self.integer().is_none()
     }
 
-    /// Returns the partition's type and value, given the type that is `known` for its column so
-    /// far.
+    /// Parses the `VALUE` of a `COLUMN=VALUE` directory as an integer, null or text. A number stays
+    /// text if `known`, the column's type so far, is text.
     pub(super) fn into_typed(self, known: &KeptType) -> (KeptType, Value) {
         match self.integer() {
             Some(number) if *known.plain() != KeptType::Text => {

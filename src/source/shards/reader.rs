@@ -84,7 +84,8 @@ impl<'a> SectionReader<'a> {
         self.fill(0)
     }
 
-    /// Extends `bytes` to `length`, with a single request if possible.
+    /// Appends the shard's next bytes to `bytes` until it has `length` bytes, with a single read
+    /// from the store if possible.
     pub(super) fn extend(
         &mut self,
         mut bytes: Vec<u8>,

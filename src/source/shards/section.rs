@@ -27,8 +27,8 @@ pub(super) const NAME_BYTES_MAX: usize = 8 << 10;
 /// soon.
 pub(crate) const FIRST_SECTION_BYTES: u64 = 4 << 20;
 const SECTION_BYTES_MIN: u64 = 64 << 10;
-/// The number of inputs for which a page of the dataset's listing leaves room, so that a last
-/// record with several inputs still fits.
+/// The maximum number of inputs in one line of JSON Lines. A page of the dataset's listing counts
+/// as full while it still has room for this many inputs, so that its last line always fits.
 pub(super) const SAMPLE_INPUTS_MAX: usize = 64;
 
 /// Where a section begins. A section is a range of a shard that is read at once.
@@ -100,7 +100,7 @@ pub(super) enum Content {
 pub(super) enum Name {
     Member(String),
     Row(u64),
-    /// A row, and an index in its list.
+    /// The number of a row that holds a list of images, and the image's index in that list.
     Element(u64, u32),
     Address(String),
 }
@@ -159,7 +159,8 @@ impl Section {
         self.samples.push(sample);
     }
 
-    /// Returns whether the section must end, even if its successor has to read some bytes again.
+    /// Returns whether this range of the shard has reached its limit on inputs, text or image
+    /// bytes. It must then end, even if the next range has to read some bytes again.
     pub(super) fn is_full(&self) -> bool {
         self.samples.len() + SAMPLE_INPUTS_MAX + 1 >= PAGE_INPUTS_MAX
             || self.text_bytes >= PAGE_BYTES_MAX
@@ -182,8 +183,8 @@ impl Section {
         Ok(self)
     }
 
-    /// Ends a section that began at `start`, before the byte `end`. The next section gets a budget
-    /// for [`SECTION_INPUTS`] similar inputs.
+    /// Ends this section of the shard, which began at `start`, before the byte `end`. Estimates how
+    /// many bytes the next section must read to get [`SECTION_INPUTS`] inputs of similar size.
     fn continue_at(&mut self, start: Position, end: u64) {
         let scaled = |wanted: usize, had: usize| {
             (end - start.offset).saturating_mul(wanted as u64) / had.max(1) as u64
@@ -216,7 +217,8 @@ impl Content {
         }
     }
 
-    /// Interprets the entry in this `row` of a list.
+    /// Parses `entry`, the path or URL in this `row` of a list of images. A malformed entry gives
+    /// `Content::Invalid`.
     pub(super) fn of_entry(entry: &[u8], row: u64) -> Content {
         let cause = match str::from_utf8(entry) {
             Ok(text) if text.trim().is_empty() => "the entry is empty".into(),

@@ -11,7 +11,8 @@ use ureq::http::Response;
 use super::error::WebError;
 use crate::http;
 
-/// A large download is aborted once all bodies of its job take this many bytes together.
+/// The memory limit for all response bodies of one job together, in bytes. While it is exceeded,
+/// downloads larger than `SMALL_BYTES` are aborted.
 const JOB_BYTES_MAX: usize = 320 << 20;
 /// A body up to this size is exempt from [`JOB_BYTES_MAX`], so that endless responses do not crowd
 /// out ordinary images.

@@ -140,6 +140,8 @@ impl WebClient {
             {
                 let request = self.forwarding_agent.get(&proxy, &uri);
                 let response = call(request, target, deadline).map_err(WebError::of_request)?;
+                // These statuses may come from this node's proxy, so another node may succeed. A
+                // response with `Retry-After` is treated as the server's own response.
                 match response.status().as_u16() {
                     _ if response.headers().contains_key("retry-after") => Ok(response),
                     status @ (403 | 405 | 407 | 500..) => Err(WebError::ProxyStatus(status)),

@@ -33,8 +33,8 @@ const RESOLVED_TIME: Duration = CACHE_TIME.saturating_sub(Duration::from_secs(10
 
 /// A queued or running DNS lookup.
 pub(super) struct NameLookup {
-    /// A URL of the host. The `--share` that covers it and its proxy decide whether this node needs
-    /// the addresses.
+    /// A URL of the host to look up. The lookup is skipped if this URL goes through a proxy, unless
+    /// `--share` restricts the URL to public IP addresses.
     pub(super) target: Target,
     pub(super) origin: String,
     failures: u32,
@@ -60,7 +60,7 @@ struct Slot {
 pub(super) struct Lookups {
     names: HashMap<String, Name>,
     queue: VecDeque<NameLookup>,
-    /// The running look-ups that hold a slot, oldest first.
+    /// The running DNS look-ups that count toward the concurrency limit, oldest first.
     slots: VecDeque<Slot>,
     next_release: Option<Instant>,
 }
@@ -75,7 +75,8 @@ impl Lookups {
         }
     }
 
-    /// Returns the error of all URLs of a host whose name was given up.
+    /// Returns the error with which all URLs of `origin` fail, if the DNS look-up of its host has
+    /// failed and is no longer retried.
     pub(super) fn refusal(&self, origin: &str) -> Option<WebError> {
         match self.names.get(origin)? {
             Name::Failed(_, error) => Some(error.clone()),
@@ -99,7 +100,8 @@ impl Lookups {
         }
     }
 
-    /// Starts a look-up, if one may start. The caller must pass it to [`Lookups::finish`].
+    /// Takes the next DNS look-up that is due from the queue, if the concurrency limit allows. The
+    /// caller must perform the look-up, and pass it to [`Lookups::finish`].
     pub(super) fn start(&mut self, now: Instant) -> Option<NameLookup> {
         if self.slots.len() == SLOTS && !self.release_oldest_slot(now) {
             return None;
@@ -110,8 +112,8 @@ impl Lookups {
         Some(lookup)
     }
 
-    /// Takes the slot from the oldest look-up, if a release is due. Returns whether a slot was
-    /// freed.
+    /// Stops counting the oldest DNS look-up toward the concurrency limit, if it is slow and the
+    /// rate limit on such releases allows it. Returns whether a slot was freed.
     fn release_oldest_slot(&mut self, now: Instant) -> bool {
         let due = self.next_release.unwrap_or(now);
         if now < due || now < self.slots[0].taken + SLOT_TIME_MIN {

@@ -24,11 +24,12 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// A host that asks for a longer pause is given up.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
-/// How long back-off lasts for a host that throttles requests.
+/// How long a host that keeps throttling requests is retried with back-off before it is given up.
 const THROTTLED_BACKOFF_TIME: Duration = Duration::from_secs(90);
 /// How long back-off lasts for a host that was never reached.
 const UNREACHED_BACKOFF_TIME: Duration = Duration::from_secs(6);
-/// How long back-off lasts for a host with other transient errors.
+/// The total time for which requests are retried with back-off after transient errors, unless the
+/// host throttles requests or was never reached.
 pub(super) const BACKOFF_TIME: Duration = Duration::from_secs(45);
 /// For this long, the URLs of a host that was given up fail without a request.
 pub(super) const GIVEN_UP_TIME: Duration = Duration::from_secs(60);
@@ -41,8 +42,8 @@ struct FailureStreak {
     last_error: Option<WebError>,
     /// When the back-off began.
     since: Option<Instant>,
-    /// Whether the back-off has ended without an answer. Each URL then gets one request, without
-    /// retries.
+    /// Whether the host was still failing when the back-off ended. Each of its URLs then gets one
+    /// request, without retries.
     is_lasting: bool,
     given_up_at: Option<Instant>,
 }

@@ -147,7 +147,8 @@ impl Schedule {
         DownloadReport { job, states, delay: self.explain(job) }
     }
 
-    /// Drops all entries of `job` but `inputs`, which are sorted. Their running requests go on.
+    /// Forgets the downloads of `job` whose indexes are not in the sorted `inputs`. Requests that
+    /// have already started are not aborted.
     pub(super) fn retain(&mut self, job: JobId, inputs: &[u32]) {
         let is_kept = |index: &u32| inputs.binary_search(index).is_ok();
         let Some(JobEntries { entries, .. }) = self.jobs.get_mut(&job) else { return };
@@ -278,7 +279,7 @@ impl Schedule {
         Some(Request { download, started: now, is_probe })
     }
 
-    /// Returns the position of the download that a host gets now, if any.
+    /// Returns the index in one host's `queue` of the download to start now, if any.
     fn choose(&self, now: Instant, pacing: &Pacing, queue: &[Download]) -> Option<usize> {
         // The last quarter of the window is reserved for hosts without a running request, so that a
         // few slow hosts cannot occupy all threads.

@@ -68,7 +68,8 @@ impl Target {
     }
 }
 
-/// Encodes an international host name. `url` is built without the Unicode tables for that.
+/// Encodes an international host name as Punycode. The crate `url` is compiled without the Unicode
+/// tables for that.
 fn with_ascii_host(address: &str) -> String {
     let server = authority(address).rsplit('@').next().unwrap_or_default();
     let host = server.split(':').next().unwrap_or_default();

@@ -199,7 +199,8 @@ impl Keyring {
         self.keys().iter().map(sign).collect()
     }
 
-    /// Writes the first token for `scope` to a file that only this user and group can read.
+    /// Writes the HTTP access token for `scope`, derived from the current cluster key, to a file
+    /// that only this user and group can read.
     ///
     /// # Errors
     ///

@@ -130,8 +130,8 @@ pub fn watch(path: &Path) -> WatchGuard {
     WatchGuard(id)
 }
 
-/// Blocks until a file access under [`watch`] has taken a second. Cooperative cancellation cannot
-/// end a command that is stuck there.
+/// Blocks until a file access under [`watch`] has taken a second. After Ctrl-C, the caller then
+/// exits the process, because a command that is stuck in a file access cannot stop by itself.
 pub fn wait_for_stall() {
     while !ACCESSES.lock().values().any(|access| access.started.elapsed() >= TICK) {
         std::thread::sleep(TICK / 10);

@@ -64,8 +64,8 @@ fn find_cached(name: &str) -> Option<Tower> {
     snapshot.has(CONFIG_FILES[0]).then_some(Tower::Cached(snapshot))
 }
 
-/// Returns the `config.json` in the directory `path`, if it describes a model. The check matters
-/// because other programs keep credentials in files of that name.
+/// Returns the `config.json` in the directory `path`, if it describes a model. Other programs keep
+/// credentials in files of that name, which the sandboxed exporter must not get to read.
 fn open_local(path: &Path) -> Result<Option<Tower>, ExportError> {
     let name = CONFIG_FILES[0];
     let directory = open_directory(path)?;

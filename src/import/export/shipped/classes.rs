@@ -98,6 +98,7 @@ fn read_transformers_labels(config: &Value, classes: u64) -> Option<Vec<String>>
     Some((0..classes).map(|index| format!("LABEL_{index}")).collect())
 }
 
+/// `imagenet` has the shipped graph's labels, the default for a head with that many classes.
 fn read_timm_labels(config: &Value, classes: u64, imagenet: &[String]) -> Option<Vec<String>> {
     // A top-level key of the configuration overrides the same key in `pretrained_cfg`.
     let pretrained = &config["pretrained_cfg"];

@@ -28,7 +28,7 @@ pub(super) enum Rule {
     Fixed {
         /// Whether the setting may be absent, because the library's default is equivalent.
         is_optional: bool,
-        /// The values that are equivalent to the exported value.
+        /// The allowed values, which are equivalent to the value with which the graph was exported.
         values: Vec<Value>,
         /// The rules for the nested settings, if this setting's value is a JSON object.
         settings: Option<Rules>,

@@ -269,6 +269,7 @@ fn best(scores: ArrayView1<f32>) -> (usize, f32) {
 }
 
 /// Converts the first four values of `row` to `[x0, y0, x1, y1]` in pixels of the input tensor.
+/// `unit_square` is the box in pixels that the relative coordinates `[0, 0, 1, 1]` stand for.
 fn read_bounds(row: ArrayView1<f32>, detector: &Detector, unit_square: [f32; 4]) -> [f32; 4] {
     let values = [row[0], row[1], row[2], row[3]];
     let has_corners =

@@ -22,10 +22,11 @@ use super::run_length::Encoder;
 use crate::postprocess::OutputError;
 use crate::postprocess::budget::Budget;
 
-/// The maximum factor by which the intermediate grid is finer than the prototypes. At this factor,
-/// a cell of the grid is one pixel of a YOLO model's input.
+/// The maximum factor by which a mask's logits are upsampled before they are resized to the image.
+/// At this factor, they have the resolution of a YOLO model's input.
 const REFINEMENT_MAX: usize = 4;
-/// The distance, in cells, within which an image edge counts as lying on a border between cells.
+/// The distance, in cells of the grid of mask logits, within which an image edge counts as lying on
+/// a border between cells.
 const EDGE_TOLERANCE: f64 = 0.01;
 /// The extra computation that the masks of one image may take, in elementary steps. It suffices for
 /// 300 masks that each cover all of a 50-megapixel image, with an input of 1,280 pixels.
@@ -63,18 +64,20 @@ fn cells_under(taps: &[Tap]) -> Range<usize> {
     taps[0].low..taps[taps.len() - 1].high + 1
 }
 
-/// The sample positions along one axis for both interpolations: from the prototypes to the grid,
-/// and from the grid to the image.
+/// The sample positions along one axis for upsampling a mask in two steps: from YOLO's prototype
+/// masks to a finer intermediate grid, and from that grid to the image.
 struct Axis {
-    /// For each cell of the grid, its place among the cells of the prototypes.
+    /// For each cell of the upsampled grid, the position at which it samples the prototype masks.
     grid: Vec<Tap>,
-    /// For each pixel of the image, its place among the cells of the grid.
+    /// For each pixel of the image, the two cells of the intermediate grid (the upsampled mask)
+    /// between which it is interpolated.
     pixels: Vec<Tap>,
 }
 
 impl Axis {
     /// Computes the sample positions for an axis with `cells` prototype cells and `pixels` image
-    /// pixels. `edges` has the positions of the image's two edges, in prototype cells.
+    /// pixels. The prototype masks are first upsampled by the factor `refinement`. `edges` has the
+    /// positions of the image's two edges, in prototype cells.
     fn new(cells: usize, refinement: usize, edges: [f64; 2], pixels: u32) -> Axis {
         let grid_cells = cells * refinement;
         let mut axis = Axis { grid: Vec::new(), pixels: Vec::new() };

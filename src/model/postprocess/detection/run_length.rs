@@ -14,7 +14,7 @@ const CONTINUATION_BIT: u8 = 0x20;
 /// The number of leading runs that are stored as absolute lengths instead of differences.
 const ABSOLUTE_RUNS: usize = 3;
 
-/// Builds the text of a mask from its foreground, without holding the mask's pixels.
+/// Builds a mask's COCO run-length string from its runs of foreground, without holding its pixels.
 #[derive(Default)]
 pub(super) struct Encoder {
     text: String,

@@ -130,7 +130,7 @@ fn touch(a: [f32; 4], b: [f32; 4]) -> bool {
     a[0] <= b[2] && b[0] <= a[2] && a[1] <= b[3] && b[1] <= a[3]
 }
 
-/// A label, and a column and a row of a uniform grid.
+/// A key of the spatial index of boxes: a class label, and the column and the row of a grid cell.
 type Cell<'a> = (&'a str, u32, u32);
 
 /// A spatial index that finds the neighbors of a box. Comparing all pairs would take minutes for a
@@ -142,8 +142,8 @@ struct BoxIndex<'a> {
     cells: BTreeMap<Cell<'a>, Vec<IndexedBox>>,
 }
 
-/// The rank by confidence and the bounds of a box that touches a cell. The bounds are copied for
-/// cache locality.
+/// An entry in a grid cell of the spatial index: a box's rank by confidence, and its bounds. The
+/// bounds are copied for cache locality.
 type IndexedBox = (usize, [f32; 4]);
 
 impl<'a> BoxIndex<'a> {
@@ -171,7 +171,8 @@ impl<'a> BoxIndex<'a> {
         !std::mem::replace(&mut self.is_taken[rank], true)
     }
 
-    /// Removes the neighbors of `found` that match, and returns their bounds, best first.
+    /// Removes the boxes that have the label of `found`, touch it, and satisfy `matches`. Returns
+    /// their bounds by descending confidence.
     fn take_near(
         &mut self,
         found: &'a Detection,

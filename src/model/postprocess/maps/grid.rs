@@ -16,12 +16,12 @@ use crate::postprocess::budget::Budget;
 /// The factor by which the aspect ratios of a map and of its input may differ because strides round
 /// the map's sides.
 const ROUNDING_FACTOR: f64 = 1.15;
-/// The largest mismatch of aspect ratios at which two axes still count as a map of the input.
-/// Beyond it, the axes may be tokens and their dimensions.
+/// The largest factor by which the aspect ratio of an output may differ from the input's, if it is
+/// to count as a per-pixel map. Beyond it, the output may be a transformer's `[tokens, features]`.
 const DISTORTION_FACTOR_MAX: f64 = 2.0;
 
-/// Returns an output as row-major `[planes, height, width]`, or `None` if its shape does not fit a
-/// map of an input of this width and height. Also accepts channels-last outputs, as in Keras.
+/// Returns an output as row-major `[planes, height, width]`, or `None` if its rank or aspect ratio
+/// rules out a per-pixel map of the model's input. Also accepts channels-last outputs, as in Keras.
 pub(super) fn arrange(
     shape: &[usize],
     values: Vec<f32>,
@@ -69,9 +69,10 @@ impl Tap {
     }
 }
 
-/// The mapping from the image's pixels to positions in the planes, along one axis.
+/// The mapping from the image's pixels to positions in the model's output, along one axis.
 struct Sampling {
-    /// The positions that are not padding. Not empty.
+    /// The rows or columns of the model's output that cover the image and not its padding. The
+    /// range is never empty.
     content: Range<usize>,
     /// The sample position of each pixel of the image.
     taps: Vec<Tap>,
@@ -127,12 +128,13 @@ impl Grid {
         (self.across.taps.len() as u32, self.down.taps.len() as u32)
     }
 
-    /// Returns the first plane at its own resolution.
+    /// Returns the first channel of the model's output without its padding. It is not resized to
+    /// the image.
     pub(super) fn without_padding(&self) -> ArrayView2<'_, f32> {
         self.planes.slice(s![0, self.down.content.clone(), self.across.content.clone()])
     }
 
-    /// Returns the first plane at the pixels of line `y` of the image.
+    /// Interpolates the first channel of the model's output at each pixel of the image's row `y`.
     pub(super) fn line(&self, y: usize) -> impl Iterator<Item = f32> {
         let down = self.down.taps[y];
         let [upper, lower] = self.lines_around(0, down);
@@ -171,10 +173,11 @@ pub(super) struct Contenders<'a> {
     /// The row of the model's output that holds the upper corners of `cells`. `None` until `cells`
     /// is first filled.
     upper_line: Option<usize>,
-    /// For each column, the classes that may win, with their scores at the cell's four corners.
+    /// For each interpolation cell of the current row, the classes that may have the highest score
+    /// somewhere in the cell, with their scores at its four corners.
     cells: Vec<Vec<Contender>>,
-    /// The capacity of `cells` that has already been counted against the image's memory limit. Each
-    /// line uses that memory again.
+    /// The capacity of `cells` that has already been counted against the image's memory limit.
+    /// `cells` is reused for each row of the model's output, so only its growth is counted.
     paid_capacity: usize,
 }
 
@@ -210,7 +213,8 @@ impl Contenders<'_> {
         Ok(())
     }
 
-    /// Finds the classes that may win in each cell between the two lines that `down` interpolates.
+    /// Finds the classes that may have the highest score in each square (cell) between the rows
+    /// `down.before` and `down.after` of the model's output.
     fn collect(&mut self, down: Tap, budget: &mut Budget) -> Result<(), OutputError> {
         let grid = self.grid;
         let Range { start, end } = grid.across.content;

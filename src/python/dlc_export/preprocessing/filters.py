@@ -91,6 +91,7 @@ def nearest(placement, positions):
     if placement.filter == "nearest":
         # Pillow adds up the steps, and with them their rounding errors.
         steps = np.full(int(positions[-1, 0]) + 1, placement.source / placement.resized)
+        # The first step ends at the first pixel's center, shifted by the offset's fractional part.
         steps[0] *= positions[0, 0] % 1 + 0.5
         return np.cumsum(steps)[positions.astype(int)]
     if placement.filter == "opencv-nearest":

@@ -105,7 +105,8 @@ def guesses(values, side, tensor_sizes):
     # A very wide image has come out shorter than its aspect ratio implies, so its side is limited.
     if limit < 0.9 * ASPECT_MAX * np.mean(square):
         cover, within = ((min(round(side), SIDE_MAX),) * 2 for side in (np.mean(square), limit))
-        # A stride hides the roundings, so the search cannot reach these formulas step by step.
+        # Each formula is a guess of its own. Rounding the size to a multiple of a stride hides
+        # their differences, so the search could not find them by changing one setting at a time.
         scalings += [Scaling(cover=cover, within=within, formula=name) for name in LIMITED_FORMULAS]
     if len(set(tensor_sizes)) > 1:
         return variable_guesses([*scalings, Scaling(closest=scalings[0].cover)], tensor_sizes)

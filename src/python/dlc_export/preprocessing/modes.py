@@ -162,6 +162,7 @@ class Modes:
     def regions(self, probe):
         """Returns separate masks of content and padding, so that neither dilutes an error."""
         weight = probe.render(self.steps)[1][..., 0]
+        # The weight is 1 in the image and 0 in the padding. Pixels that mix both are left out.
         blending = abs(weight - 1)
         masks = [blending < blending.min() + 0.001, weight == 0]
         return [mask for mask in masks if mask.any()]

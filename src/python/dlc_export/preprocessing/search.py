@@ -144,7 +144,7 @@ def window_changes(window):
 
 
 def center_changes(window):
-    """Returns the roundings of a centered window that a rounding of its margin cannot express."""
+    """Returns settings that place a crop by rounding the image's center instead of the margin."""
     if window.crop == "none" or window.kind == "multiple_of":
         return []
     rules = [*product(["down", "even", "up", "below"], ["down", "up", "even"], ["length"])]

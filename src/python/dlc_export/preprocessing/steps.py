@@ -116,6 +116,7 @@ class Window:
     pad: str = "down"
     # If set, the window is placed around the image's center, which is rounded in this way.
     center: str | None = None
+    # How the bottom and right edges are computed. See `WindowEnd` in src/image/steps.rs.
     end: str = "length"
 
     def exact_length(self, size, axis):

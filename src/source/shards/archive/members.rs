@@ -57,8 +57,9 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// Passes each image to `push`, with the text of its metadata members that have the `kept`
-    /// extensions. One error row follows if some such members have no image.
+    /// Passes each image to `push`, with the text of its sidecar files (such as `a.txt` for
+    /// `a.jpg`) whose extensions are in `kept`. One error row follows if any such file has no
+    /// image.
     pub(super) fn into_samples(mut self, kept: &[String], mut push: impl FnMut(Sample)) {
         let matches = |extension: &str| match_images(&self.images, &self.sidecars, extension);
         let labels = matches(LABEL_EXTENSION);

@@ -35,11 +35,11 @@ use crate::store::Skip;
 /// The members that `--keep` names usually occur in this many bytes at the start of an archive.
 const SURVEY_BYTES: u64 = 256 << 10;
 /// A scan of an archive remembers at most this many extensions, and this many members whose sample
-/// has no image yet. Also, a sample must have this many members before it may be split between two
-/// members with the same stem.
+/// has no image yet. Also, the scanned range may end between members such as `a.jpg` and `a.txt`
+/// only if their WebDataset sample already has this many members.
 const NAMES_MAX: usize = 64;
-/// If a sample begins with a member of at least this size that would exceed the range being read,
-/// the sample is left for the next range.
+/// A WebDataset sample (consecutive tar members with the same base name) is left for the next read
+/// if its first member has at least this size, and would end beyond the range being read.
 const LARGE_MEMBER_BYTES: u64 = SECTION_BYTES / 4;
 
 /// Thresholds at which a section, a range of the archive that is read at once, ends. Reaching any
@@ -50,20 +50,23 @@ struct Limits {
     bytes_over_budget: u64,
 }
 
-/// The limits for ending a range of the archive between two samples, which is the best place. All
-/// limits stay below the 10,000 inputs that a page of the dataset's listing can hold.
+/// Once a range of the archive reaches one of these limits, it ends before the next WebDataset
+/// sample, so that an image stays with its caption. All limits on images stay below the 10,000
+/// inputs that a page of the dataset's listing can hold.
 const BETWEEN_SAMPLES: Limits =
     Limits { images: 9_000, text_bytes: PAGE_BYTES_MAX, bytes_over_budget: 0 };
-/// The limits for ending a section within a sample, between members with different stems (paths
-/// without the last extension). A sample can be huge: `IMG.00001.jpg` to `IMG.99999.jpg` form one
-/// sample, because they agree up to the first dot.
+/// The limits at which a range of the archive ends even within a WebDataset sample, between members
+/// with different stems (paths without the last extension). A sample can be huge: `IMG.00001.jpg`
+/// to `IMG.99999.jpg` form one sample, because they agree up to the first dot.
 const BETWEEN_STEMS: Limits =
     Limits { images: 9_800, text_bytes: PAGE_BYTES_MAX * 3 / 2, bytes_over_budget: SECTION_BYTES };
-/// The limits for ending a section before any header, even between an image and its caption.
+/// The limits at which a range of the archive ends between any two members, even between an image
+/// and its caption.
 const ANYWHERE: Limits =
     Limits { images: 9_900, text_bytes: PAGE_BYTES_MAX * 2, bytes_over_budget: 2 * SECTION_BYTES };
 
-/// Checks that the first samples of `file` have the members that `--keep` names.
+/// Checks that each file extension that `--keep` names occurs near the start of the archive `file`.
+/// Returns the selection of `source` unchanged.
 pub(super) fn resolve(source: &Source, file: &FilePart) -> Result<Selection, ShardError> {
     let selection = &*source.selection;
     if selection.column.is_some() {
@@ -119,7 +122,7 @@ struct Scan<'a> {
 struct OpenSample {
     number: usize,
     last_name: String,
-    /// The number of headers after the sample's first header.
+    /// The number of the sample's tar members that were seen so far, not counting its first member.
     members: usize,
     images: usize,
     /// The size of the sidecars that all images of the sample may share.
@@ -197,9 +200,9 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Decides whether the section ends before the header at `offset`. `member` is `None` for an
-    /// ignored header. Within a sample, this also counts the header and records if the sample is
-    /// split.
+    /// Decides whether the scanned range of the archive ends before the header at `offset`.
+    /// `member` is `None` for an ignored header. Within a sample, this also counts the header and
+    /// records if the sample is split.
     fn ends_before(&mut self, offset: u64, member: Option<&Header>) -> bool {
         let exceeds = |limits: Limits, offset: u64| {
             self.members.images.len() >= limits.images

@@ -22,9 +22,10 @@ pub(super) struct Member<T> {
 /// The result of looking for an image's sidecar. A number is an index into the sidecars.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Match {
-    /// The sidecar is named after the image.
+    /// The metadata file at this index is named after the image, as `a.txt` is after `a.png`.
     Own(usize),
-    /// The sidecar is named after the sample, so all images of the sample share it.
+    /// The metadata file at this index belongs to all images of a WebDataset sample, as `a.txt`
+    /// does to `a.left.png` and `a.right.png`.
     Shared(usize),
     Missing,
     /// Several sidecars fit the image, or the one that fits may belong to another image.
@@ -155,7 +156,8 @@ impl<'a> Index<'a> {
         Index { sidecars: by_name, image_counts }
     }
 
-    /// Finds a sidecar with one of these `names`, preferably in the sample of `image`.
+    /// Finds a sidecar file, such as a caption, with one of these `names`, preferably in the same
+    /// WebDataset sample as `image`.
     fn find<I>(&self, image: &Member<I>, names: [&str; 2]) -> Match {
         let find =
             |sample| names.iter().find_map(|name| self.sidecars.get(&(*name, sample)).copied());

@@ -75,7 +75,7 @@ impl Codec {
 /// The decompressed content of a file.
 pub(super) struct Decoder {
     output: Box<dyn Read + Send>,
-    /// The compressed bytes that the current step has read, as counted by [`Input`].
+    /// The compressed bytes that the latest call of `append_to` has read, as counted by [`Input`].
     step_input_bytes: Arc<AtomicU64>,
     input_bytes: u64,
     output_bytes: u64,

@@ -18,8 +18,8 @@ pub(super) use self::codec::{Codec, SIGNATURE_BYTES};
 use super::error::ShardError;
 use crate::store::{FileReader, Store};
 
-/// The number of idle decompressors that are cached: enough for the listing of a shard, its header,
-/// and the tasks that read its members again.
+/// The number of idle decompressors that are cached. One shard may need several at different
+/// offsets: to list its inputs, to read its header, and for tasks that read its images again.
 const IDLE_DECOMPRESSORS_MAX: usize = 8;
 /// How far a reader can seek back without decoding from the start. This must cover a tar header,
 /// because the next range of an archive begins with the last header that was read.
@@ -82,7 +82,7 @@ pub(super) struct Decompressor {
     window_start: u64,
 }
 
-/// What follows the bytes that were decompressed so far.
+/// Whether the decompression can continue, has reached the end of the file, or has failed.
 enum State {
     Open(Decoder),
     Ended,

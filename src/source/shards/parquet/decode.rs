@@ -37,7 +37,7 @@ pub(super) struct Decoder {
     selection: Selection,
     /// The length of the file's path, which counts toward the size of each listed input.
     path_bytes: usize,
-    /// Where the last query has stopped, if that is inside a row group.
+    /// The reader of a partly read row group, which the node's next request can resume.
     scan: Option<Scan>,
 }
 
@@ -125,8 +125,8 @@ impl Decoder {
         self.file.chunks(group, &self.layout.leaves).map(|chunk| chunk.end - chunk.start).sum()
     }
 
-    /// Returns the row group at `start`, and the following groups that fit into the bytes and rows
-    /// that are read at once.
+    /// Returns the row groups to read next: the group at `start`, and further groups as long as the
+    /// total stays within `start.budget` bytes and `SECTION_INPUTS` rows.
     fn plan(&self, start: &Position) -> Vec<Group> {
         let groups = self.groups_from(start.offset);
         let mut bytes = 0;
@@ -145,7 +145,8 @@ impl Decoder {
         planned
     }
 
-    /// Fetches `groups` at once, if all of them will be used, and little else lies between.
+    /// Fetches the row groups `groups` as one byte range, if all their rows will be read, and the
+    /// range has few bytes of unneeded columns.
     fn prefetch(&self, groups: &[Group], first_row: u64) {
         let (Some(first), Some(last)) = (groups.first(), groups.last()) else { return };
         let chunks =

@@ -162,7 +162,8 @@ impl ParquetFile {
         ranges.map(|(offset, length)| offset..offset + length)
     }
 
-    /// Begins to read `leaves` at the row `first` of the file, which is in `group`.
+    /// Begins to read the leaf columns `leaves` of the row group `group`, at the row `first`,
+    /// counted from the start of the file.
     pub(super) fn scan(
         &mut self,
         group: &Group,

@@ -32,7 +32,7 @@ struct Cache {
     fetch: Box<dyn FnMut(ByteRange) -> Vec<u8> + Send>,
     /// The window for prefetched bytes, and for reads outside the current column chunks.
     common: Window,
-    /// The windows of the column chunks that are being read, by the ends of the chunks.
+    /// The buffer of each column chunk that is being read, keyed by the chunk's end offset.
     chunks: BTreeMap<u64, Window>,
     /// The page headers in the current column chunks by their offsets, so that skipping them again
     /// is free.
@@ -94,7 +94,8 @@ impl RemoteFile {
         common.move_to(range.start..range.end.min(self.size), fetch);
     }
 
-    /// Announces the column `chunks` that will be read, and forgets any others.
+    /// Sets up a read buffer for each of the column `chunks` (byte ranges) that will be read next,
+    /// and drops the buffers of other chunks.
     pub(super) fn focus(&self, chunks: impl Iterator<Item = Range<u64>>) {
         let chunks = BTreeMap::from_iter(chunks.map(|chunk| (chunk.end, Window::default())));
         let mut cache = self.cache.lock();

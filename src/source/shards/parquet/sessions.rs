@@ -30,15 +30,15 @@ const IDLE_MAX: usize = 8;
 /// How long a sandbox waits for the request to list the next range of its file. That request comes
 /// only when the model has nearly finished the previous range.
 const WAIT_FOR_SECTION: Duration = Duration::from_secs(300);
-/// How long a sandbox stays alive after a query for given rows.
+/// How long an idle sandbox is kept for reuse after it has read specific rows of its Parquet file.
 const WAIT_FOR_ROWS: Duration = Duration::from_secs(10);
 const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
 /// For one answer, the Parquet decoder may read this many times the size of its file, plus
 /// [`EXTRA_BYTES_MAX`].
 const PASSES_MAX: u64 = 4;
 const EXTRA_BYTES_MAX: u64 = 320 << 20;
-/// Each read counts as at least this many bytes toward the decoder's limit, which thus also bounds
-/// the number of reads.
+/// Each read counts as at least this many bytes toward the total that the Parquet decoder may read
+/// (see `PASSES_MAX`), so that the number of reads is bounded too.
 const REQUEST_BYTES_MIN: u64 = 16 << 10;
 
 static IDLE: Mutex<Vec<Session>> = Mutex::new(Vec::new());

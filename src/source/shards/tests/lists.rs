@@ -46,6 +46,7 @@ fn a_list_that_ends_within_a_record_keeps_the_earlier_results() {
     let run = Some(Run { tag: SettingsTag(0), is_repeated: true, earlier_format: None });
     shard.source.selection = Selection { run, ..selection("l.csv", &[]) }.into();
     let kinds = Vec::from_iter(shard.files().iter().map(|file| file.identity.unwrap().kind));
+    // The truncated record is `Unread`, which makes the table keep the rows of earlier runs.
     assert_eq!(kinds, [IdentityKind::Entry, IdentityKind::Invalid, IdentityKind::Unread]);
 }
 

@@ -3,7 +3,8 @@
 use super::*;
 
 /// Lists a tar archive of files with these `names`, each of which contains its own name, with
-/// `--keep txt`. Returns the caption of each row, `-` for a null and `!` for an error.
+/// `--keep txt`. Returns the caption of each row, `-` for a null and `!` for an error. Captions
+/// that match no image add one error row after the images' rows.
 fn captions<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let archive = tar_of(names.into_iter().map(|name| (name, name.into())));
     let caption = |file: &ListedFile| match file.locator.is_ok().then(|| kept(file).pop()) {

@@ -78,8 +78,8 @@ impl Fields {
             Err(_) => Err(LineError::NotUtf8),
         };
         let content = match Content::of_entry(record.field(self.address), row) {
-            // A plain line has no structure that shows it to be intact, so an invalid entry counts
-            // as damage to the file, which leaves the rows of earlier runs in place.
+            // Without delimiters, an invalid entry cannot be told from corruption that hides valid
+            // entries. `Malformed` keeps the job from deleting earlier runs' rows for this list.
             Content::Invalid { cause, .. } if self.delimiter.is_none() => {
                 Content::Malformed { row, cause }
             }

@@ -247,6 +247,8 @@ fn silent_names_do_not_starve_the_others() {
 fn a_name_server_that_answers_late_gets_no_further_queries() {
     let now = Instant::now();
     let later = now + Duration::from_secs(5);
+    // A late answer frees only its own concurrency slot, so one new look-up starts. After a
+    // failure, other slow look-ups give up their slots too, so at least two start.
     for (result, started) in [(Ok(()), 1), (Err(refused()), 2)] {
         let mut schedule = Schedule::new(512);
         schedule.follow(now, &order(JOB, 99, 99));

@@ -84,7 +84,8 @@ pub struct DatagramSessions {
     /// Limits the answers to handshake requests, which may be replayed. Each answer may cost a key
     /// exchange and evict another half-open session.
     new_offers: RateLimiter,
-    /// Limits the replies to unreadable data, whose source address may be forged.
+    /// Limits the reset messages that answer datagrams which no session can decrypt. The source
+    /// address of such a datagram may be forged.
     resets: RateLimiter,
 }
 

@@ -55,7 +55,8 @@ impl Offers {
         self.0.push_back(Entry { to, offer });
     }
 
-    /// Returns the offered session that `data` belongs to, and withdraws it from all addresses.
+    /// Removes and returns the half-open session with `from` that can decrypt `data`. Other
+    /// addresses that sent the same handshake can then no longer complete it.
     pub(super) fn confirm(
         &mut self,
         from: SocketAddr,

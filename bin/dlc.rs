@@ -166,7 +166,7 @@ fn main() -> ExitCode {
     {
         return fail(1, Internal, &format!("cannot handle signals: {error}"));
     }
-    // `models pack` needs a node only if it cannot import one of its models by itself.
+    // `models pack` needs no node if all of its models come from local files or Hugging Face.
     if let Command::Models { action: Some(ModelsCommand::Pack(pack)) } = command
         && let Some(result) = pack.pack_imported()
     {
@@ -252,6 +252,7 @@ fn handle_signal() {
     // The nodes abort partial uploads on their own.
     let exit = || {
         atomic_file::remove_unfinished();
+        // If this process leads a Slurm step, tell the other tasks that the command has ended.
         slurm::end_meeting();
         std::process::exit(130)
     };

@@ -8,7 +8,9 @@ use crate::heif::{self, HeifError};
 use crate::limits::FILE_BYTES_MAX;
 use crate::raw::extract_preview;
 
-/// Size limit of an image file in bytes, enough for 400 megapixels of uncompressed RGBA.
+/// Size limit in bytes of an original image file in a directory or in SDFS, enough for 400
+/// megapixels of uncompressed RGBA. The smaller `FILE_BYTES_MAX` limits the JPEG or PNG that a
+/// conversion produces.
 pub const UNCONVERTED_BYTES_MAX: u64 = 26 * FILE_BYTES_MAX;
 
 /// Why a file cannot be converted. The message goes into the file's row of the result table.

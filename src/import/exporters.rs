@@ -276,8 +276,8 @@ fn rf_detr_settings(record: &Value) -> Option<Value> {
     )
 }
 
-/// Returns one label per class number. COCO's numbers have gaps, each of which is named by its
-/// number.
+/// Returns one label per class number. A class without a name, as in the gaps of COCO's numbering,
+/// gets its number as its label.
 fn rf_detr_labels(record: &Value) -> Option<Vec<String>> {
     let names = record["class_id_to_name"].as_object()?;
     let last = names.keys().filter_map(|key| key.parse::<u32>().ok()).max()?;

@@ -88,7 +88,7 @@ fn parse_partial_manifest(
     text: &str,
     name: &str,
 ) -> Result<Option<DetectorSettings>, PrepareError> {
-    // `Manifest::parse` explains both of these failures.
+    // If `text` is too complex or is not TOML, the caller's `Manifest::parse` reports the error.
     if dlc_model::document::check_complexity(text.as_bytes()).is_err() {
         return Ok(None);
     }

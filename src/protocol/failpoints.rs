@@ -65,7 +65,8 @@ pub enum Failpoint {
     UnboundedWaiters,
     /// A node retransmits a request without delay until it gets a reply.
     ResendWithoutDelay,
-    /// Files retain one version fewer than the user has configured (violates P3).
+    /// Files retain one version fewer than the user has configured (violates guarantee P3,
+    /// durability).
     RetentionOffByOne,
     /// A job on a dataset gets the files of an unfinished upload.
     DraftVisible,

@@ -2,7 +2,7 @@
 //! report shows it.
 //!
 //! Scraped lists have addresses without a scheme, with a missing slash, or with a password that is
-//! not escaped. Such an entry is taken for a path, and may appear behind the directory of its list.
+//! not escaped. Such an entry is treated as a path, and may have the list's directory as a prefix.
 //! So nothing here parses a URL. Whatever could be a password or a parameter is removed, unless it
 //! is evidently a part of a file's name.
 

@@ -12,8 +12,8 @@
 //! | a *page* of files, objects or URLs | in a file in SDFS, because a directory can change |
 //! | a range of a shard | in the shard, by reading it again from the split's cursor |
 //!
-//! Finding the inputs in a range of a shard reads their images too. So the node keeps both, and the
-//! coordinator learns only how many inputs there are:
+//! A node that lists the inputs in a range of a shard reads their images too. So the node keeps the
+//! list and the images in memory, and the coordinator learns only how many inputs there are:
 //!
 //! ```text
 //! coordinator ── ReadShards: from these cursors ────────────────────► a node
@@ -101,7 +101,8 @@ pub struct ReadOrder {
 pub struct ReadReply {
     /// The id of the read that this reply answers.
     pub id: ReadId,
-    /// What the node has found. With a summary, the page has only its first input.
+    /// The inputs that the node has found, and the next cursor. If `summary` is present, it stands
+    /// for the list of inputs, and `page.files` has only the first input.
     pub page: ListedPage,
     /// The count and digest of the inputs. It is present if every node can find the same inputs by
     /// reading the shard again, so that no list of them needs to be stored in SDFS.

@@ -26,8 +26,9 @@ impl From<OldJob> for bool {
 }
 
 /// Converts the three numbers in the name of a *segment*, a file of rows of release 0.2, to the
-/// fields `[first, last, rows]` of a `RowSpan`. `page` and `first` are indices of inputs. The name
-/// only says that all inputs are in `page..page + 10_000`, so `last` is an upper bound.
+/// fields `[first, last, rows]` of a `RowSpan`. `first` is the input index of the first row. `page`
+/// is the start of a block of 10,000 input indexes that contains all rows of the segment. The name
+/// lacks the index of the last row, so `last` is the block's last index, which is an upper bound.
 pub(crate) fn segment_span([page, first, rows]: [u32; 3]) -> [u32; 3] {
     [first, page.saturating_add(9_999), rows]
 }
@@ -38,7 +39,7 @@ pub fn decode_segment<Rows: Stored>(file: &[u8]) -> Option<Result<Rows, FormatEr
 }
 
 /// The stored form of [`PartsSpec::model`](crate::parts::PartsSpec::model) in release 0.2, which
-/// also had the digest by which a table of release 0.1 knew the model.
+/// also had the digest that identified the model in the output tables of release 0.1.
 #[derive(Deserialize)]
 pub(crate) struct TableModel {
     identity: ModelIdentity,

@@ -63,6 +63,8 @@ impl NewSplit {
             && findings.shards.len() <= PAGE_SHARDS_MAX
             // A cursor that does not move would add the same split forever.
             && findings.next.iter().all(|next| next.position != self.cursor.position)
+            // The first page, and no other page, must have the facts about the whole dataset. They
+            // include sample files (`witnesses`), by which nodes verify that they see that dataset.
             && findings.survey.is_some() == listing.is_new()
             && findings.survey.iter().all(|survey| survey.witnesses.len() <= WITNESSES_MAX)
     }
@@ -97,8 +99,8 @@ pub(crate) struct NewSplits {
 
 /// Returns whether the input ranges of `job` must enter the log in the order of their shards. Users
 /// expect that order if only one node reads the inputs. A job with `--out DIR/` is exempt, because
-/// its table is unordered, unless its dataset is a list, where the order of repeated entries
-/// matters.
+/// its table is unordered, unless its dataset is a list of addresses. A list may repeat an address,
+/// and a rerun matches the occurrences with their earlier rows in the order of the log.
 pub(crate) fn keeps_order(job: &Job, readers: &Readers) -> bool {
     let is_list = job
         .inputs
@@ -223,7 +225,8 @@ impl NewSplits {
             self.lookup.take()?.apply(writing.root_index, &mut split.page);
         }
         split.page.files.truncate(listing.source.selection.room_after(job.total));
-        // A page with images is leased as soon as it is committed, without being loaded again.
+        // If the node has read the images too, keep a copy of the list of files, so that the page
+        // can be leased as soon as it is committed, without being loaded from SDFS.
         let page = &mut split.page;
         let files =
             if page.has_images { page.files.clone() } else { std::mem::take(&mut page.files) };
@@ -259,6 +262,8 @@ impl ActiveJob {
         let mut applied = BTreeMap::from_iter(applied);
         for (&first, split) in listing.splits.range(from..) {
             let inputs = InputSet::from(split.inputs.clone());
+            // `split.page` is the SDFS file that lists the inputs. A range of a shard has no such
+            // file: its inputs and their images are in the memory of the node that has read it.
             if split.page.is_none() {
                 self.in_shards.add(&inputs);
                 self.in_memory.add(&inputs);
@@ -272,6 +277,9 @@ impl ActiveJob {
             if !page.has_images || !nodes.contains_key(&node) {
                 continue;
             }
+            // For a range of a shard, the lease only tells the node the indexes of what it has
+            // read. For a page, the lease describes each input, except for the `settled` inputs,
+            // whose outcome the listing already determines.
             if split.page.is_none() {
                 let range =
                     LeasedRead::Range { read, inputs: split.inputs.clone(), run: job.table_run() };

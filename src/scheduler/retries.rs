@@ -189,8 +189,9 @@ impl ActiveJob {
     }
 
     /// Returns an input for a *probe*, a small task that tests whether a node can read the source
-    /// again. The inputs that wait for a retry take turns. `is_outage` means that no node can
-    /// currently run the job.
+    /// again. The inputs that wait for a retry take turns. Returns `None` if the chosen input's
+    /// retry is due, so that a healthy node gets that input, unless no node can currently run the
+    /// job (`is_outage`).
     pub(crate) fn retry_for_probe(&mut self, now: Time, is_outage: bool) -> Option<Arc<Input>> {
         self.retries.probe_count += 1;
         let turn = self.retries.probe_count.checked_rem(self.leases.set_aside.count())?;

@@ -23,7 +23,8 @@ const INPUTS_AFTER_ERROR: u32 = 100_000;
 
 impl ActiveJob {
     /// Records that `input` has failed in a way that could be the crash of a subprocess. If it was
-    /// already suspected of crashing a node, many later inputs are decoded in subprocesses too.
+    /// already suspected of crashing a node, all earlier inputs and many later inputs become
+    /// suspect too, so that they are decoded in subprocesses.
     pub(crate) fn widen_suspicion(&mut self, input: u32) {
         if self.suspects.contains(&input) {
             self.suspects.insert(0..input.saturating_add(INPUTS_AFTER_ERROR));

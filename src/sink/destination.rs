@@ -30,7 +30,8 @@ use crate::table::{Part, Table, common_columns, widen};
 pub(crate) struct Destination {
     pub(crate) lease: Lease,
     pub(crate) table: Table,
-    /// The files with the rows that are set aside until this job ends, oldest first.
+    /// The temporary files with the rows of unchanged or unreadable images, oldest first. These
+    /// rows stay out of the table until this job ends, so that they replace no earlier result.
     pub(crate) deferred: Vec<DestinationFile>,
     /// Whether the table has a `_manifest.json` that must be marked as incomplete before any
     /// Parquet file changes.

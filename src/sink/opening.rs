@@ -4,8 +4,8 @@
 //! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
 //! writes to the table is a *run*. The *writer* is the node that manages the table for the job. The
 //! writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
-//! *Deferred rows* are set aside until the end of the run, because their inputs may keep an earlier
-//! result.
+//! *Deferred rows* are the rows of unchanged or unreadable images. They wait in temporary files
+//! until the end of the run, so that they do not replace the results of an earlier run.
 
 use dlc_protocol::parts::{PartFile, SourceColumns};
 
@@ -41,10 +41,10 @@ impl Opening {
                 }
                 let first_epoch = editor.destination.lease.record.first_epoch;
                 let (earlier, _) = editor.destination.table.split(first_epoch);
-                // A run that could read no shard has only guessed the columns. Its parts are
-                // deleted, one per step by rewriting it without rows, so that this run need not use
-                // those columns. That is done only before the job has started, while
-                // `orders.first_epoch` is `None`.
+                // If earlier runs could read no input, their parts have only error rows and a
+                // guessed schema, which this run must not inherit. Each step deletes one such part
+                // by rewriting it without rows. This happens only until the Raft log records that
+                // the job has opened the table, which sets `orders.first_epoch`.
                 if editor.orders.first_epoch.is_none()
                     && !earlier.iter().any(Part::has_inputs)
                     && let Some(part) = earlier.first()

@@ -145,7 +145,8 @@ impl Recipe {
         self.task().is_some_and(OutputKind::is_classifier)
     }
 
-    /// Returns whether the rows, or their crops, have the column `top`.
+    /// Returns whether the rows, or the per-box results of `--each-box`, have the column `top`,
+    /// which lists the highest-scoring labels.
     fn has_ranking(&self) -> bool {
         let has = |name| self.options.contains_key(name);
         has("top") || self.is_classifier() && has("threshold")

@@ -15,7 +15,8 @@ use crate::orders::WriterOrders;
 use crate::recipe::Recipe;
 use crate::roots::Roots;
 
-/// The model, options and dataset of an output table, as its lease file and its manifest show them.
+/// The model, options and dataset of an output table. They are stored in the table's directory, in
+/// `_manifest.json` and in the lease file, which gives one node the right to change the table.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Settings {
     #[serde(flatten)]

@@ -58,14 +58,14 @@ pub(crate) struct Unclaimed {
     is_appending: bool,
     vanished: VanishedResults,
     roots: Roots,
-    /// Whether the listing has found no input, but at most invalid records and unread or missing
-    /// paths.
+    /// Whether the listing has found no input. Invalid records, paths that the listing could not
+    /// examine, and globs that match nothing do not count as inputs.
     is_dataset_empty: bool,
     /// One row for each path that the job could not examine or read. These rows were set aside,
     /// because they become error rows only if the path has no earlier result.
     unread_paths: Vec<Row>,
-    /// The positions in `unread_paths`, by absolute address. For a glob that matches nothing, the
-    /// key is the glob's literal prefix.
+    /// Maps the absolute path or URL of each file or directory that the job could not read to its
+    /// index in `unread_paths`. For a glob that matches nothing, the key is its literal prefix.
     by_address: BTreeMap<String, usize>,
     /// The position in `unread_paths` of a path that may be or contain a list of images. A row does
     /// not record which list it came from, so if there is such a path, the earlier results of all
@@ -106,6 +106,9 @@ impl Unclaimed {
             };
             by_address.insert(roots.address(identity.root_index(), &path), index);
         }
+        // A *fault* is a problem that the listing has found, such as a path that it could not
+        // examine. Such a path may hide a list of images. The other unread paths belong to shards
+        // that were listed, but could not be read.
         let is_fault = |unread: &Row| identity_of(unread).kind.is_fault();
         // If the table has several datasets, its entries may come from another list than this
         // run's. They do not become stale because this run's list is damaged.

@@ -328,8 +328,8 @@ fn resolve(path: &Path) -> PathBuf {
     })
 }
 
-/// Returns each of the `shares` that responds within [`START_TIMEOUT`], with its real path and
-/// whether it is a directory.
+/// Resolves the paths given with `--share`. Returns each path with its real path and whether it is
+/// a directory. Omits a path whose file system does not respond within [`START_TIMEOUT`].
 fn resolve_in_time(shares: &[String]) -> Vec<(PathBuf, PathBuf, bool)> {
     let deadline = Instant::now() + START_TIMEOUT;
     let (sender, resolved) = mpsc::sync_channel(shares.len());

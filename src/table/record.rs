@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// The value of one column in one row.
 ///
-/// A value that `--keep` copies from the dataset uses a general variant, so that it stays valid if
-/// another shard widens the type of its column: integers and dates (in days) are `Integer`, floats
-/// are `Double`, structs are `Fields`, and a map is a `List` of `Struct`.
+/// A value that `--keep` copies from the dataset must stay valid if another shard widens the type
+/// of its column. So its variant does not depend on the exact type: integers and dates (in days)
+/// are `Integer`, floats are `Double`, structs are `Fields`, and a map is a `List` of `Struct`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Value {
     /// A null. Inside a list or a struct, it occurs only in optional fields and in values that

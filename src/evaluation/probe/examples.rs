@@ -105,8 +105,9 @@ fn find_classes(images: &[Example], expected: &BTreeSet<String>) -> Result<Vec<S
     if classes.len() < 2 {
         return Err(Problem::TooFewClasses(classes));
     }
-    // Beside a directory such as `unsorted/`, the directories `train/` and `test/` are taken for
-    // classes. Refuse that layout, because the probe would learn to tell the splits apart.
+    // If the dataset has a top-level directory that is not a split, such as `unsorted/`, then all
+    // top-level directories become class labels, including `train/` and `test/`. Refuse that
+    // layout, because the probe would learn to tell the splits apart.
     let is_taken_for_class = |split| {
         let mut nested = images.iter().filter(|image| image.file.matches('/').count() > 1);
         nested.any(|image| {

@@ -166,6 +166,7 @@ fn shape(drawn: &DrawnBox, place: Option<Rectangle>, image: &DrawnImage, color: 
         )
     });
     let Rectangle { x, y, width, height } = in_percent(drawn.rectangle);
+    // Draw the detection's mask, keypoints or rotated box, whose coordinates are in pixels.
     let detail = drawn.detail.as_ref().map(|detail| {
         format!(
             "<svg viewBox=\"0 0 {} {}\" preserveAspectRatio=\"none\"><path class=\"{}\" d=\"{}\"/></svg>",

@@ -211,8 +211,8 @@ fn run(session: &Session, inputs: &[DynValue], names: &[&str]) -> ort::Result<Ve
     let names = names.iter().map(|name| CString::new(*name)).collect::<Result<Vec<_>, _>>()?;
     let name_pointers = Vec::from_iter(names.iter().map(|name| name.as_ptr()));
     let mut outputs = vec![null_mut(); names.len()];
-    // SAFETY: each array has the length that is passed with it, and outlives the call. The caller
-    // owns the values that it stores in `outputs`, which the session's allocator has made.
+    // SAFETY: each array has the length that is passed with it, and outlives the call. `Run` fills
+    // `outputs` with values from the session's allocator, and this function then owns them.
     unsafe {
         ort::Error::result_from_status((ort::api().Run)(
             session.ptr().cast_mut(),

@@ -30,7 +30,8 @@ use crate::io::{JobFileUpload, Output};
 /// The files of jobs that the coordinator is storing in SDFS.
 #[derive(Default)]
 pub(super) struct PendingFiles {
-    /// The files by blob id, each with the accuracy of its rows, which is set when the upload ends.
+    /// The files by blob id, each with the top-1 accuracy of its rows against the dataset's labels.
+    /// The accuracy is set when the upload ends.
     files: BTreeMap<BlobId, (Arc<JobFile>, Accuracy)>,
     /// The log entry of each file that is proposed.
     proposed: BTreeMap<Index, BlobId>,
@@ -55,8 +56,9 @@ impl Coordinator {
         ctx.outputs.push_back(Output::Push(JobFileUpload { file, placement, format, labels }));
     }
 
-    /// Locates the SDFS file with the class names of `job`. Returns `None` if that file is missing
-    /// or the job has given up on its model's files. The job can still end without the names.
+    /// Locates the SDFS file with the class names of `job`. Returns `None` if that file is missing,
+    /// or if a file of the model has had no live replica for so long that the job no longer waits
+    /// for it. The job can still end without the names.
     pub(super) fn locate_labels(&self, ctx: &Context, job: &Job) -> Option<LocatedBlob> {
         if self.scheduler.has_lost_model(ctx.now, job) {
             return None;
@@ -72,8 +74,9 @@ impl Coordinator {
         name: FileName,
         uploader: ServerId,
     ) -> Result<Placement, Refusal> {
-        // An interrupted `rebuild` resumes after the newest blob in the catalog, and a new file
-        // would make it skip the rest.
+        // `rebuild`, the recovery from a lost quorum, restores only the uploads that are newer than
+        // the catalog's newest blob. If a new file entered the catalog now, an interrupted
+        // `rebuild` would skip the remaining uploads when it is run again.
         if ctx.state.is_rebuilding {
             return Err(Refusal::Rebuilding);
         }

@@ -169,8 +169,9 @@ impl Identity {
         first.saturating_add(self.number)
     }
 
-    /// Returns whether the input still needs [`Identity::with_serial`]. A shard's member never
-    /// does.
+    /// Returns whether [`Identity::with_serial`] has yet to assign the serial number that
+    /// identifies the input's row in the output table. This is never true for an image in a shard,
+    /// whose serial number is computed from the shard and the image's position.
     pub fn lacks_serial(&self) -> bool {
         !self.kind.is_member() && self.number == Identity::NO_SERIAL
     }

@@ -1,4 +1,4 @@
-"""Runs an ONNX file in the program's sandbox. src/cli/onnx_session.rs describes the protocol."""
+"""Runs an ONNX file in a dlc sandbox. src/cli/onnx_session.rs describes the protocol."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Input(NamedTuple):
 
 
 class SessionError(Exception):
-    """The model cannot be read or run. The message is the program's."""
+    """The model cannot be read or run. The message usually comes from `dlc onnx-session`."""
 
 
 class OnnxSession:
@@ -47,7 +47,7 @@ class OnnxSession:
         self._outputs: list[str] = signature["outputs"]
 
     def run(self, arrays: dict[str, Any]) -> dict[str, Any]:
-        """Takes an array for each input, and returns each output that has numbers."""
+        """Takes an array for each input, and returns each output that is a numeric tensor."""
         parts = [part for entry in self.inputs for part in _encode(arrays[entry.name])]
         self._requests.writelines([_SIZE.pack(sum(map(len, parts))), *parts])
         self._requests.flush()

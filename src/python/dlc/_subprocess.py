@@ -39,7 +39,7 @@ class _Process:
         self._log = tempfile.TemporaryFile()
         self._log_offset = 0
         self._socket, other_end = socket.socketpair()
-        # After `socket.setdefaulttimeout`, new sockets do not block.
+        # New sockets are non-blocking if the application has called `socket.setdefaulttimeout`.
         for end in (self._socket, other_end):
             end.setblocking(True)
         with other_end:

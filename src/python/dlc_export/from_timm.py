@@ -39,6 +39,8 @@ def load(directory):
         config.get("problem_type"),
         lambda image: original(preprocess(image)[None]),
     )
+    # The reference tensors come from `model`. The reference labels and confidences come from
+    # `original`, through `settings`, except for a regression, which has none.
     graph = Graph(model, classify)
     return graph, Pipeline(graph.run, preprocess, **settings)
 

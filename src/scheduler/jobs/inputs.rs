@@ -34,12 +34,13 @@ pub struct StoredInputs {
     pub files: Vec<Blob>,
     /// The ground-truth label of each file. Empty if no file is labelled.
     pub truths: Vec<Option<Arc<str>>>,
-    /// The number of inputs that would have a true label if all files in the dataset's table of
-    /// labels existed.
+    /// The number of files with a ground-truth label, including files that the dataset's table of
+    /// labels lists but that do not exist.
     pub labelled_files: u64,
     /// The part of the files' names that their rows omit.
     pub prefix: String,
-    /// In a rerun into an existing table, the files of which only the true label has changed.
+    /// In a rerun into an existing table, the inputs that retain their earlier result and need no
+    /// inference, because only their ground-truth label has changed.
     pub retained: InputSet,
     /// The serials (row ids in the table) of earlier runs' rows whose inputs the dataset still has.
     pub claimed: RangeSet<u64>,
@@ -122,8 +123,8 @@ impl Inputs {
         if let Inputs::Listed(listing) = self { Some(listing) } else { None }
     }
 
-    /// Returns the number of inputs that would have a true label if all files in the dataset's
-    /// table of labels existed. It may be 0 if there is no such table.
+    /// Returns the number of files with a ground-truth label, including files that the dataset's
+    /// table of labels lists but that do not exist. It may be 0 if there is no such table.
     pub fn labelled_files(&self) -> u64 {
         match self {
             Inputs::Stored(list) => list.labelled_files,

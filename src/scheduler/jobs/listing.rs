@@ -98,7 +98,7 @@ impl Listing {
         self.splits_in(input..input + 1).next().expect("an unfinished input has its split")
     }
 
-    /// Returns whether the log has no page of this listing yet.
+    /// Returns whether the Raft log has not yet recorded the first page of this dataset listing.
     pub(crate) fn is_new(&self) -> bool {
         // The first page sets the witnesses.
         self.source.witnesses.is_none()

@@ -1,9 +1,9 @@
 //! Gives the log entries of [release 0.2](dlc_protocol::v2) the effect that they had there.
 //!
-//! Release 0.2 stored rows in files called *segments*. The entry of a segment needs no conversion
-//! here, because it acts like the entry of a Parquet file whose rows are new. Release 0.2 also
-//! stored all input names in files called *pages*. Each page becomes a *split*, the log's record of
-//! a range of inputs.
+//! Release 0.2 stored rows in files called *segments*. A log entry that commits a segment needs no
+//! conversion here, because it acts like an entry that commits a Parquet file of rows that the job
+//! has not counted yet. Release 0.2 also stored all input names in files called *pages*. Each page
+//! becomes a *split*, the log's record of a range of inputs.
 
 use std::collections::BTreeMap;
 
@@ -65,8 +65,8 @@ impl Job {
         self.spec.is_from_v2 && !self.cancelled && !self.may_end()
     }
 
-    /// Forgets the row files of release 0.2 (segments) that are not in the job's closed table.
-    /// The job's counts still include the rows of these files.
+    /// For a job of release 0.2 that has finished writing its output table, forgets all remaining
+    /// row files (segments). Unlike `drop_rows`, this leaves their rows in the job's counts.
     pub(super) fn forget_segments(&mut self) {
         if !self.spec.is_from_v2 {
             return;

@@ -137,6 +137,8 @@ fn describe_report(WorkerReport { status, result, leases }: &WorkerReport) -> St
     words.extend(status.running.iter().map(|task| format!("running {:?}", task.inputs)));
     words.extend(leases.iter().map(|lease| format!("ready {:?}", lease.ready)));
     if words.is_empty() {
+        // In these tests, a source that is not `Ready` is `Listable`: the node can open the
+        // directory, but has not yet verified it against the first page of the listing.
         let is_ready = status.sources.values().all(|access| *access == Access::Ready);
         words.push(if is_ready { "has the listed directory" } else { "can list /data" }.into());
     }

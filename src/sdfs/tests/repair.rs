@@ -133,7 +133,9 @@ fn blobs_with_the_fewest_replicas_are_repaired_first() {
     assert_eq!(leader.plan().pulls[&3], [blob(1, 1), FIRST]);
 }
 
-/// A holder rejoins while its replacement is in flight to a machine that already has a replica.
+/// While holder 0 is away, member 5 starts to pull a new replica, although it shares a machine with
+/// holder 3. Then holder 0 rejoins, and member 7 joins on a machine of its own. The unfinished pull
+/// must not make the planner move a replica to member 7.
 #[test]
 fn late_pull_moves_no_other_replica() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3]], &[]);

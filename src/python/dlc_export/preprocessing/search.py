@@ -72,7 +72,13 @@ def candidate_sizes(side):
 
 
 def sizes_on_edges(scaling):
-    """Yields the sizes that scale to a whole or a half pixel. Only there do formulas differ."""
+    """Yields the image sizes for which a resized side is a multiple of 0.5 before rounding.
+
+    Only at these rounding boundaries can floating-point error make two formulas disagree. The
+    resize scales one side from `reference` to `target` pixels, and the other `side` in proportion.
+    `reference` is the shorter side if the image must cover a square (`cover`), and the longer side
+    if the image must fit within a square (`within`). With `closest`, it can be either side.
+    """
     cover, within = (size or scaling.closest or () for size in (scaling.cover, scaling.within))
     targets = {*cover, *within}
     for reference, target in product(range(*EDGE_REFERENCES), targets):
@@ -144,7 +150,12 @@ def window_changes(window):
 
 
 def center_changes(window):
-    """Returns settings that place a crop by rounding the image's center instead of the margin."""
+    """Returns the alternative ways to round the edges of a centered crop.
+
+    By default, the crop starts at `round((side - length) / 2)`. If `center` is set, the crop starts
+    at `round(side / 2) - round(length / 2)`, where `center` and `crop` name the two rounding modes
+    (`ROUNDINGS` in steps.py). `end` says how the crop's bottom and right edges are computed.
+    """
     if window.crop == "none" or window.kind == "multiple_of":
         return []
     rules = [*product(["down", "even", "up", "below"], ["down", "up", "even"], ["length"])]
@@ -240,8 +251,8 @@ class Search:
     def add(self, size, **appearance):
         """Adds a test image of `size` to the probes, unless the function fails on it."""
         self.tried.add(size)
-        # If the function converts to gray, its rounding adds noise. So only the dark, bright and
-        # bordered probes of `add_appearances` have colors then.
+        # A function that converts to grayscale gets gray probes, because converting colors adds
+        # rounding noise. The probes of `add_appearances` are always in color.
         is_gray = bool(self.values.gray) and not appearance
         probe = Probe(self.values, size, self.side, is_gray=is_gray, **appearance)
         if probe.observe():
@@ -320,7 +331,7 @@ class Search:
         return candidates
 
     def fit_center(self, steps):
-        """Returns steps that match the function by rounding a crop's center otherwise, or None."""
+        """Tries other roundings of a crop's center. Returns the first steps that fit, or None."""
         for group in center_groups(steps):
             for other in sorted(group.apply(steps), key=self.loss)[:CENTER_FINALISTS]:
                 other = self.descend(other)

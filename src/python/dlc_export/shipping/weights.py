@@ -60,13 +60,15 @@ def make_distinct(checkpoint):
         while array.dtype == np.float32 and fingerprint(array) in seen:
             array.flat[0] = np.nextafter(array.flat[0], np.float32("inf"))
         seen.add(fingerprint(array))
-    # Saving must not write through a link into the cache.
+    # The file may be a symbolic link into the Hugging Face cache, which must not be overwritten.
     (checkpoint / FILE).unlink()
     safetensors.numpy.save_file(tensors, checkpoint / FILE)
 
 
 def detach(path, parameters, checkpoint, tensors):
     """Returns the optimized graph of the ONNX file `path`, with an input for each of `parameters`.
+
+    `parameters` is the PyTorch module's state dict, and `tensors` is the result of `describe`.
 
     transformers renames tensors while it loads them. Their values show which name each tensor had
     in the file, because `make_distinct` has given each tensor values of its own.

@@ -47,7 +47,7 @@ pub fn check_machine() -> Result<(), MachineError> {
         }
     }
     let further = OTHER_THREADS - STARTED_THREADS;
-    // Try to start the remaining threads, in groups of one and with no reserve.
+    // Briefly start `further` idle threads at once, and count how many the system allows.
     if compute_threads::startable(further, 1, 0) < further {
         let need = format!("{OTHER_THREADS} threads (ulimit -u, or a container's limit on PIDs)");
         return Err(MachineError::Limit(need));

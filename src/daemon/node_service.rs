@@ -390,6 +390,7 @@ impl NodeService {
         let incoming = IncomingUpload::new(&self.blobs, headers);
         let (acks, ack_receiver) = bounded(TARGETS_MAX + 1);
         std::thread::scope(|scope| {
+            // Dropping this guard stops the `forward` thread.
             let close_guard = incoming.close_on_drop();
             let named_thread = |name: &str| Builder::new().name(name.into());
             if downstream.replicas > 0 {
@@ -399,6 +400,7 @@ impl NodeService {
                 named_thread("forward").spawn_scoped(scope, forward)?;
             }
             let stream = connection.channel.stream().clone();
+            // The permit registers this upload, so that a retry of the same blobs can abort it.
             let permit = self.uploads.begin(headers, stream);
             let stored = incoming.store(&mut connection.channel);
             drop(permit);

@@ -286,7 +286,8 @@ pub(crate) fn read_exif_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
 }
 
 /// Runs [`transcode`] in a sandbox process, so that an untrusted file cannot crash the calling
-/// process. The running executable must handle `--sandbox heif`, as `node` does.
+/// process. The running executable must handle `--sandbox heif`, as the binaries `dlc` and `node`
+/// do.
 ///
 /// # Errors
 ///

@@ -178,8 +178,9 @@ impl Normalization {
     }
 
     /// Returns `[scale, shift]` for each channel, which normalize a pixel as
-    /// `pixel * scale + shift`. Returns `None` if 8-bit pixels cannot hold the padding's value,
-    /// because it is not an integer from 0 to 255.
+    /// `pixel * scale + shift`, so that a GPU can receive 8-bit pixels and normalize them itself.
+    /// Returns `None` if the images must be sent as floats instead, because they are padded with a
+    /// pixel value that is not an integer from 0 to 255.
     pub fn affine(&self) -> Option<Vec<[f32; 2]>> {
         if self.planes.iter().any(|plane| f32::from(plane.fill as u8) != plane.fill) {
             return None;

@@ -38,7 +38,8 @@ pub struct DecodedImage {
     pub(crate) mode: Mode,
     /// Width and height declared in the file.
     pub(crate) original_size: (u32, u32),
-    /// The decoder's settings, if the file is a JPEG that was decoded for particular models.
+    /// The JPEG decoder's settings, which were chosen to suit a model's input. `None` for other
+    /// formats, and for a JPEG that was decoded without a model.
     pub(crate) jpeg_settings: Option<JpegSettings>,
     /// The transform that makes the image upright.
     pub(crate) orientation: Orientation,

@@ -56,7 +56,7 @@ impl DecodedImage {
         let pixels = u64::from(region.width) * u64::from(region.height);
         let bytes = pixels * u64::from(self.image.color().channel_count());
         let _permit = check_size(region.size(), bytes, TILED_PIXELS_MAX)?;
-        // Resizing in place would let the filter blend in the pixels around the region.
+        // Copy the region first, so that the filter cannot blend in the pixels around it.
         self.fit(Cow::Owned(cut_out(&self.image, stored)), region, input)
     }
 

@@ -389,6 +389,7 @@ fn request_once(
 
 #[expect(deprecated, reason = "the other provider needs cmake and takes minutes to compile")]
 fn agent(timeout: Option<Duration>) -> ureq::Agent {
+    // Use `ring` as the cryptography provider of rustls, instead of its default, `aws-lc-rs`.
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .root_certs(RootCerts::PlatformVerifier);

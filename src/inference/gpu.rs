@@ -1,4 +1,5 @@
-//! GPUs, and the execution providers through which ONNX Runtime uses them.
+//! GPUs, and the execution providers through which ONNX Runtime uses them. `make gpu-libraries`
+//! installs the *GPU libraries*, in one subdirectory per provider.
 //!
 //! | provider | needs | GPUs |
 //! |---|---|---|

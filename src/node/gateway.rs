@@ -124,8 +124,9 @@ impl Gateway {
 
     /// Returns when the next request must be sent or times out.
     ///
-    /// `has_leader` is Raft's current knowledge. If this node's disk hangs, Raft may lose its
-    /// leader before [`Gateway::handle_leader`] is called.
+    /// `has_leader` says whether Raft knows a leader now. Without a leader, nothing can be sent, so
+    /// only the timeouts count. The gateway's own record may be out of date: if this node's disk
+    /// hangs, Raft may lose its leader before [`Gateway::handle_leader`] is called.
     pub(crate) fn poll_timeout(&self, has_leader: bool) -> Option<Time> {
         let can_send = has_leader && self.leaderless_since.is_none();
         let next = |pending: &PendingRequest| {

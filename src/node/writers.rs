@@ -54,7 +54,7 @@ struct WriterRecord {
     /// The index of the rows of earlier runs, which answers lookups. Dropped when the listing ends.
     earlier: Option<Arc<EarlierRows>>,
     /// The last request to look up a page of listed inputs in the table, and its sender. The
-    /// request waits here until this node has applied the pages before it.
+    /// request waits here until this node has applied the log entries of all preceding pages.
     lookup: Option<(ServerId, LookupRequest)>,
 }
 
@@ -89,6 +89,7 @@ impl Writers {
         // in between.
         let ended = self.records.extract_if(.., |job, record| {
             let Some(new) = wanted.get(job) else { return true };
+            // `parts` holds the table's directory and settings.
             new.generation != record.orders.generation || new.parts != record.orders.parts
         });
         for (job, _) in ended {
@@ -193,7 +194,7 @@ impl WriterRecord {
     }
 
     /// Tells the coordinator which inputs of a page of the listing have rows from earlier runs,
-    /// once this node has applied all pages before it.
+    /// once this node has applied the log entries of all preceding pages.
     fn answer(&mut self, ctx: &mut Context) {
         let job = self.orders.job;
         let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
@@ -221,7 +222,9 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
         // A cancelled job gets here only once all its computed rows are in Parquet files.
         Goal::Abandon
     } else if !job.has_written_all_rows() {
-        // A row can be lost and computed again, until the log knows that it is in the table.
+        // The writer keeps accepting parts until the replicated log records that all rows are in
+        // the table. Until then, a row can still be lost, be computed again, and arrive in a new
+        // part.
         Goal::Collect
     } else {
         Goal::Complete(Completion {

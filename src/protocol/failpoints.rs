@@ -9,19 +9,23 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "failpoints", derive(clap::ValueEnum))]
 pub enum Failpoint {
-    /// A voter acknowledges log entries before they are on disk (violates P3, P10).
+    /// A voter acknowledges log entries before they are on disk. This violates the guarantees P3
+    /// (durability) and P10 (one coordinator).
     AckBeforeFsync,
-    /// The suspicion of a single monitor removes a member (violates P2).
+    /// The suspicion of a single monitor removes a member. This violates the guarantee P2
+    /// (accuracy).
     RemovalWithoutAgreement,
     /// Inputs that are already assigned are assigned again.
     TaskTwice,
-    /// The rows of a duplicated task report are counted again (violates P7).
+    /// The rows of a duplicated task report are counted again. This violates the guarantee P7
+    /// (exactly once).
     RowTwice,
-    /// A candidate counts one vote twice (violates P10).
+    /// A candidate counts one vote twice. This violates the guarantee P10 (one coordinator).
     VoteTwice,
-    /// The term and the vote are not persisted (violates P10).
+    /// The term and the vote are not persisted. This violates the guarantee P10 (one coordinator).
     TermNotPersisted,
-    /// A server votes for a candidate whose log lacks entries (violates P3).
+    /// A server votes for a candidate whose log lacks entries. This violates the guarantee P3
+    /// (durability).
     VoteForShorterLog,
     /// The leader commits an entry of an earlier term by counting replicas (Raft, figure 8).
     CommitPriorTermEntry,
@@ -34,30 +38,39 @@ pub enum Failpoint {
     SnapshotBeforeFsync,
     /// A retried client request is executed again.
     RequestTwice,
-    /// A leader serves reads without confirming its leadership (violates P4).
+    /// A leader serves reads without confirming its leadership. This violates the guarantee P4
+    /// (order).
     ReadWithoutConfirmation,
-    /// A worker accepts a task while it is running another one (violates P8).
+    /// A worker accepts a task while it is running another one. This violates the guarantee P8 (one
+    /// task).
     TwoTasksAtOnce,
-    /// The leader does not replace lost replicas (violates P5).
+    /// The leader does not replace lost replicas. This violates the guarantee P5 (repair).
     NoRepair,
-    /// A node does not report a corrupt replica (violates P5, P6).
+    /// A node does not report a corrupt replica. This violates the guarantees P5 (repair) and P6
+    /// (integrity).
     CorruptionIgnored,
-    /// An upload is committed with too few replicas (violates P3).
+    /// An upload is committed with too few replicas. This violates the guarantee P3 (durability).
     CommitUnderReplicated,
-    /// A node deletes replicas that its catalog does not list yet (violates P3).
+    /// A node deletes replicas that its catalog does not list yet. This violates the guarantee P3
+    /// (durability).
     PrematureSweep,
     /// The leader lets a node delete a replica while a log entry that changes replica sets is not
-    /// applied yet (violates guarantee P3, durability).
+    /// applied yet. This violates the guarantee P3 (durability).
     PrematureRelease,
-    /// A file's version numbers restart at 0 after a delete (violates P4).
+    /// A file's version numbers restart at 0 after a delete. This violates the guarantee P4
+    /// (order).
     VersionsRestart,
-    /// A leader whose disk hangs does not step down (violates P13).
+    /// A leader whose disk hangs does not step down. This violates the guarantee P13 (degraded
+    /// hardware).
     NoStepDownOnDiskStall,
-    /// Clients wait for disks that hang or are full (violates P13).
+    /// Clients wait for disks that hang or are full. This violates the guarantee P13 (degraded
+    /// hardware).
     WaitForBadDisks,
-    /// The leader does not replace a voter that is about to leave (violates P13).
+    /// The leader does not replace a voter that is about to leave. This violates the guarantee P13
+    /// (degraded hardware).
     LeavingVoterNotReplaced,
-    /// A put is acknowledged once its entry is committed, before it is on four disks (violates P3).
+    /// A put is acknowledged once its entry is committed, before it is on four disks. This violates
+    /// the guarantee P3 (durability).
     AckAtCommit,
     /// The leader never frees the reads that it has served.
     ReadsLeaked,
@@ -65,50 +78,59 @@ pub enum Failpoint {
     UnboundedWaiters,
     /// A node retransmits a request without delay until it gets a reply.
     ResendWithoutDelay,
-    /// Files retain one version fewer than the user has configured (violates guarantee P3,
-    /// durability).
+    /// Files retain one version fewer than the user has configured. This violates the guarantee P3
+    /// (durability).
     RetentionOffByOne,
     /// A job on a dataset gets the files of an unfinished upload.
     DraftVisible,
     /// A temporary dataset outlives a client that has died before it submitted its job.
     UploadNeverExpires,
-    /// The log's record of a part omits its last row, which a later part then repeats
-    /// (violates P7).
+    /// The log's record of a part omits its last row, which a later part then repeats. This
+    /// violates the guarantee P7 (exactly once).
     OverlappingParts,
-    /// A page or a part is committed before its replicas exist (violates P3).
+    /// A page or a part is committed before its replicas exist. This violates the guarantee P3
+    /// (durability).
     SealBeforeReplication,
-    /// A worker does not compare a shared file with its listed size and time (violates P7).
+    /// A worker does not compare a shared file with its listed size and time. This violates the
+    /// guarantee P7 (exactly once).
     ChangedFileIgnored,
-    /// An input that nobody can read is retried forever (violates P19).
+    /// An input that nobody can read is retried forever. This violates the guarantee P19 (every job
+    /// ends, or says why not).
     RetryForever,
-    /// The failure of an input counts against it although the whole source is down (violates P19).
+    /// The failure of an input counts against it although the whole source is down. This violates
+    /// the guarantee P19 (every job ends, or says why not).
     OutageBlamedOnInputs,
-    /// A writer publishes a part without checking that it still has the lease (violates P20).
+    /// A writer publishes a part without checking that it still has the lease. This violates the
+    /// guarantee P20 (one table).
     DeposedWriterPublishes,
-    /// A writer renames a worker's part without checking that it still has the lease (violates
-    /// P20).
+    /// A writer renames a worker's part without checking that it still has the lease. This violates
+    /// the guarantee P20 (one table).
     RenameAfterLeaseLost,
-    /// A part is committed a second time (violates P7).
+    /// A part is committed a second time. This violates the guarantee P7 (exactly once).
     PartCommittedTwice,
     /// A job writes the manifest that marks its table as complete before all its rows are in
-    /// Parquet files (violates guarantee P20).
+    /// Parquet files. This violates the guarantee P20 (one table).
     ManifestBeforeParts,
-    /// A rerun leaves an input's old row in the table beside its new row (violates guarantee P20).
+    /// A rerun leaves an input's old row in the table beside its new row. This violates the
+    /// guarantee P20 (one table).
     ReplacedRowKept,
-    /// An input that cannot be read gets an error row in place of its result (violates P20).
+    /// An input that cannot be read gets an error row in place of its result. This violates the
+    /// guarantee P20 (one table).
     UnreadReplacesResult,
-    /// The results below a path that cannot be listed are removed (violates guarantee P20).
+    /// The results below a path that cannot be listed are removed. This violates the guarantee P20
+    /// (one table).
     UnreadPathIgnored,
-    /// The result of a vanished input is removed from the table without being saved in `_removed/`
-    /// (violates P20).
+    /// The result of a vanished input is removed from the table without being saved in `_removed/`.
+    /// This violates the guarantee P20 (one table).
     RemovedWithoutCopy,
-    /// A table loses most of its results although the user has not allowed that (violates P20).
+    /// A table loses most of its results although the user has not allowed that. This violates the
+    /// guarantee P20 (one table).
     TableShrinksUnasked,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,
     /// An uploader matches replies to the nodes of a replication chain by arrival order, instead of
-    /// by the chain position in each reply (violates P3, durability).
+    /// by the chain position in each reply. This violates the guarantee P3 (durability).
     ChainRepliesByArrival,
 }
 

@@ -300,7 +300,8 @@ pub struct WriterStatus {
     pub opened: Option<Opened>,
     /// The committed Parquet files that the writer was told to add to the table, and has added.
     pub written: Vec<BlobId>,
-    /// The committed Parquet files whose temporary copies are gone or unreadable.
+    /// The Parquet files that the Raft log has recorded, but that the writer cannot add to the
+    /// table, because the workers' temporary files are gone or unreadable.
     pub lost: Vec<BlobId>,
     /// The number of the table's current lease file, while workers may store their Parquet files in
     /// the output directory. Otherwise `None`.
@@ -325,7 +326,8 @@ pub enum WriterActivity {
     Denied(String),
     /// The job must not write to the output directory, from any node. This is final.
     Refused(String),
-    /// The table writer has finished. This is final.
+    /// The table writer has finished. This is final. The table's summary is `None` if a cancelled
+    /// or failed job leaves no table.
     Closed(Option<PartsSummary>),
 }
 

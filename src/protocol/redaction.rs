@@ -39,7 +39,8 @@ pub fn redact(entry: &str) -> String {
         _ => scheme,
     };
     if end > path.len() {
-        // The `@` may also be in a parameter, and then further parameters follow it.
+        // The `@` may be part of a parameter, as in `host:80/a?user=a@b&SECRET`. The text after the
+        // `@` would then be parameters instead of a host, so it is removed too.
         return format!("{before}...");
     }
     format!("{before}...@{server}")

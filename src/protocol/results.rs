@@ -156,8 +156,9 @@ pub enum PartKind {
         /// header contains the digest of everything after the index.
         head_bytes: u64,
     },
-    /// An SDFS file with [`Row`]s for which no model has run. The job's table writer decides
-    /// whether each keeps an earlier result, or is an error row.
+    /// An SDFS file with [`Row`]s for which no model has run, for example because the image is
+    /// unchanged or could not be read. The node that manages the output table decides whether each
+    /// input keeps its result from an earlier job, or gets an error row.
     Deferred,
 }
 

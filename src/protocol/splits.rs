@@ -32,8 +32,8 @@ use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::types::{Digest, JobId};
 
 /// The Raft log's record of a new range of inputs. Its inputs get the next free indexes of its job.
-/// The record is ignored unless it begins where the listing of its directory or shard currently
-/// stands.
+/// The record is ignored unless its `cursor` is the position up to which its directory or shard has
+/// been listed so far.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedSplit {
     /// The job that gains the inputs.

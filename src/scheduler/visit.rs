@@ -1,11 +1,12 @@
-//! The leader's periodic work: a *visit* plans everything for all jobs, apart from their tasks.
+//! The leader's periodic work: a *visit* is one pass over the unfinished jobs, which plans all
+//! their work except the assignment of tasks.
 //!
 //! The steps replace lost files, load pages of the dataset's listing, store rows, supervise the
 //! node that writes the output table, list further inputs, and lease inputs to the nodes.
 //!
-//! Each step compares what its job needs with what is under way, and orders the difference. So a
-//! visit may happen at any time. An event sets `needs_visit`, and whatever waits for a time sets
-//! the [`Timer`].
+//! Each step starts only the work that its job needs and that is not under way yet, so an extra
+//! visit is harmless. An event requests a visit by setting `needs_visit`. A step that waits for a
+//! deadline schedules the next visit with the [`Timer`].
 
 use dlc_protocol::types::Time;
 

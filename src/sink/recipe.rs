@@ -39,6 +39,7 @@ pub(crate) struct Recipe {
     /// The types of the columns of `--also`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     extra_columns: Vec<ExtraColumn>,
+    /// The extra field that some detectors give each box: a mask, keypoints or corners.
     #[serde(skip_serializing_if = "Option::is_none")]
     box_field: Option<BoxField>,
 }
@@ -83,7 +84,8 @@ impl Recipe {
     /// Describes a difference from `wanted` that changes which columns are read or written, if
     /// there is any. The text follows the words "computed with" in an error message.
     pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
-        // Another task implies other options, so it comes first.
+        // Only the first difference is reported. "task" comes first, because a change of the task
+        // explains why other options differ.
         let mut names =
             vec!["task", "each-box", "also", "metadata", "embeddings", "keep", "column"];
         if self.is_classifier() && wanted.is_classifier() {

@@ -41,8 +41,9 @@ enum Stage {
     Carrying(VecDeque<PartName>),
     /// Removes the rows that are replaced, and those whose inputs have vanished.
     Removing(Pruning, Box<Unclaimed>),
-    /// Removes the rows that the new error rows of unreadable paths have replaced. Holds `None`
-    /// until those error rows are written.
+    /// Removes replaced rows a second time. `Removing` ends by queuing error rows for unreadable
+    /// paths, and an input that still has an error row from an earlier run would otherwise have two
+    /// rows. Holds `None` until the new error rows are written.
     Tidying(Option<Pruning>),
     /// Counts the undecodable images that have kept their error rows. Holds the earlier Parquet
     /// files that have errors and are not counted yet.
@@ -241,8 +242,10 @@ impl Reconciling {
         for source in editor.read_rows(name)? {
             let old = identity_of(&source);
             for deferred in self.carried.remove(&old.serial()).unwrap_or_default() {
-                // `source` may be from this run: a task whose rows were thought to be lost may have
-                // read the input after all. The input then counts as computed, not as stale.
+                // A task whose rows were thought to be lost may have read the input after all. Its
+                // row has the serial of the earlier result that it replaces, and is found first. So
+                // the input counts as computed, not as stale, if `source` is an error (and thus not
+                // the earlier result), or was made from the input's current version.
                 let is_computed = source.outcome.is_error()
                     || old.revision != Identity::UNKNOWN && old == identity_of(&deferred);
                 match &deferred.outcome {

@@ -53,7 +53,9 @@ impl Roots {
     }
 
     /// Converts `file`, a path relative to the running job's dataset directory, to a path relative
-    /// to the dataset directory of `alias`.
+    /// to the dataset directory `alias.root`, which must also contain the file. With `--append`, a
+    /// table can have nested dataset directories: `a.jpg` in `/pets/cats/` is also `cats/a.jpg` in
+    /// `/pets/`.
     pub(crate) fn rename(&self, file: &str, alias: &Alias) -> String {
         let address = self.address(self.current, file);
         let renamed = address.strip_prefix(self.prefix(alias.root));

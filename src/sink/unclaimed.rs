@@ -45,7 +45,8 @@ pub(crate) enum Fate {
     Stays,
     /// The row moves to `_removed/`.
     Removed,
-    /// The row is an obsolete error, and is deleted without a copy.
+    /// The row is an outdated error row of an earlier run. It is deleted instead of being moved to
+    /// `_removed/`.
     Dropped,
 }
 
@@ -110,8 +111,9 @@ impl Unclaimed {
         // examine. Such a path may hide a list of images. The other unread paths belong to shards
         // that were listed, but could not be read.
         let is_fault = |unread: &Row| identity_of(unread).kind.is_fault();
-        // If the table has several datasets, its entries may come from another list than this
-        // run's. They do not become stale because this run's list is damaged.
+        // Whether the table's list entries can be attributed to this run's dataset. A dataset of
+        // plain image files has no lists. In a table with several datasets, the entries may come
+        // from another dataset's list, so damage to this run's list must not make them stale.
         let has_own_lists =
             editor.orders.format != Format::Images && !settings.has_several_datasets;
         let (_, own) = editor.destination.table.split(record.first_epoch);
@@ -139,7 +141,9 @@ impl Unclaimed {
         if part.file.name.epoch >= self.first_epoch {
             return false;
         }
-        // No result can leave or become stale, so most parts need not be read.
+        // With `--append` and no unread path, no result can leave or become stale. Only the error
+        // rows for the problems that an earlier listing has found (*faults*) are dropped, so a part
+        // without such rows need not be read.
         if self.is_appending && self.unread_paths.is_empty() {
             return part.index.spans.iter().any(|span| span.first.kind.is_fault());
         }

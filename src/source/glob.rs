@@ -7,10 +7,10 @@
 //! | `{a,b}` | one of the alternatives |
 //! | `{000..127}` | one of the numbers, as in the names of WebDataset shards |
 //!
-//! Two kinds of glob also select the contents of the directories that they match. One ends with the
-//! extension of a shard format, because Spark's `table.parquet` is a directory. The other spells
-//! out its last name: `{cats,dogs}` selects the files in both directories, just as the plain path
-//! `cats` selects the files in one.
+//! A glob that ends with the extension of a shard format also selects the contents of the
+//! directories that it matches, because Spark's `table.parquet` is a directory. So does a glob
+//! whose last path component has no wildcard other than braces: `{cats,dogs}` selects the files in
+//! both directories, just as the plain path `cats` selects the files in `cats/`.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -141,6 +141,8 @@ fn hidden_names(names: &[&str]) -> Vec<GlobMatcher> {
 
 /// Returns whether `glob` has no wildcard.
 pub(crate) fn is_literal(glob: &str) -> bool {
+    // `literal_start` unescapes the text before the first wildcard. `join_glob` escapes that text
+    // again, and may append a slash.
     join_glob(&literal_start(glob), None).trim_end_matches('/') == glob
 }
 

@@ -1,5 +1,5 @@
-//! Sends several requests at once, on behalf of one *operation*: a closure on an I/O thread, whose
-//! caller gives up on it if it records no progress for too long.
+//! Sends several requests at once, on behalf of one *operation*: a closure on an I/O thread. An
+//! operation times out if it records no progress for too long.
 
 use std::thread;
 

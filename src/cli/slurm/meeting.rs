@@ -82,7 +82,8 @@ fn numbers(names: &BTreeSet<String>, prefix: &str) -> BTreeSet<u32> {
 }
 
 impl Meeting {
-    /// Registers `task` in the directory below `parent` that all Slurm tasks with its command use.
+    /// Registers `task` in a subdirectory of `parent`, through which the Slurm tasks that run the
+    /// same command find each other.
     pub(super) fn attend(parent: &Path, task: &Task) -> Result<Meeting, SlurmError> {
         let mut entered = enter(parent, task);
         for _ in 1..ATTEMPTS_MAX {
@@ -205,10 +206,11 @@ impl Meeting {
     }
 }
 
-/// Records the arrival of `task`, and returns its directory.
+/// Creates a marker file for the Slurm task `task` in the directory that all tasks of this run of
+/// the command share, and returns that directory.
 ///
-/// A script may run the same command twice in one step. Each run has its own directory, and a task
-/// enters the first one that it has not been in.
+/// A script may run the same command twice in one Slurm job step. Each run has a numbered directory
+/// in `parent`, and a task uses the first directory that does not have its marker file yet.
 fn enter(parent: &Path, task: &Task) -> io::Result<PathBuf> {
     dirs::create_private(parent)?;
     let Task { job, restarts, command, rank, .. } = task;

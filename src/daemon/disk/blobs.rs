@@ -93,8 +93,8 @@ impl BlobStore {
         Ok((blobs, ids))
     }
 
-    /// Moves unreadable replicas back for another try. They are intact if the disk was only
-    /// temporarily unavailable.
+    /// Moves the replicas that were set aside in `unreadable/` back to `blobs/`, or deletes them if
+    /// they have been replaced. They are intact if the disk was only temporarily unavailable.
     fn restore_unreadable(&self) -> Result<(), DiskError> {
         for file in list_directory(&self.unreadable_dir)? {
             let Some(blob) = parse_blob_id(&file) else {

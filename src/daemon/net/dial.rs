@@ -28,8 +28,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Number of UDP reachability probes sent to a new node.
 const UDP_PROBE_ATTEMPTS: u64 = 3;
 const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long to wait for space in the channel to `ping` when reporting a result. By then the
-/// exchange has expired in the state machine anyway.
+/// How long to wait for space in the channel that takes the result of a membership request to the
+/// failure detector's thread. After this long, the failure detector has given up on the request
+/// anyway.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(exchanges: Receiver<Exchange>, ping: PingHandle, keyring: &Keyring) {

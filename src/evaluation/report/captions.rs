@@ -2,8 +2,9 @@
 
 use crate::detection::{BoxKind, DrawnBox, DrawnImage, Rectangle};
 
-/// The least width and the greatest height at which style.css shows an image, in CSS pixels.
+/// The width that is assumed to be available for an image on a narrow screen, in CSS pixels.
 const FRAME_WIDTH: f64 = 350.0;
+/// The greatest height at which style.css shows an image, in CSS pixels.
 const FRAME_HEIGHT: f64 = 480.0;
 /// The width of a caption's character, in CSS pixels.
 const CHARACTER_WIDTH: f64 = 8.0;
@@ -16,6 +17,7 @@ const SMALL_LINES: f64 = 3.0;
 pub(super) fn place_captions(image: &DrawnImage) -> Vec<Option<Rectangle>> {
     let image_width = f64::from(image.width);
     let image_height = f64::from(image.height);
+    // The number of image pixels per CSS pixel, when the image is scaled to fit the frame.
     let scale = (image_width / FRAME_WIDTH).max(image_height / FRAME_HEIGHT);
     let height = LINE_HEIGHT * scale;
     let is_small = |own: &Rectangle| own.width.min(own.height) < SMALL_LINES * height;

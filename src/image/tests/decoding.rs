@@ -39,7 +39,8 @@ fn all_eight_orientations_are_applied() {
         let file = png_with_orientation(&stored, orientation);
         assert_eq!(decode(&file), Ok(upright.clone()), "{orientation}");
         let tensor = preprocess_image(&file, &input).expect("accepted");
-        // The two resize passes run in the opposite order, and each one rounds.
+        // If the image is stored sideways, its horizontal and vertical resize passes swap their
+        // order. Each pass rounds, so a pixel value may differ by 1.
         assert!(max_difference(&tensor, &expected) < 1.01, "{orientation}");
         let mut rotated = decode(&jpeg(&stored)).expect("accepted");
         rotated.apply_orientation(Orientation::from_exif(orientation).expect("1 to 8"));
@@ -208,6 +209,7 @@ fn orientation_is_found_in_every_metadata_location() {
     for (kind, body) in [(b"eXIf", long), (b"tEXt", plain), (b"zTXt", compressed), (b"iTXt", utf8)]
     {
         let mut file = png(stored.clone());
+        // Insert the chunk before the final IEND chunk, which has 12 bytes.
         let end = file.len() - 12;
         file.splice(end..end, forge::chunk(kind, &body));
         assert_eq!(decode(&file), Ok(rotated.clone()), "{kind:?}");
@@ -224,6 +226,7 @@ fn orientation_is_found_in_every_metadata_location() {
 fn png_without_iend_or_with_bad_checksums_is_accepted() {
     let image = DynamicImage::from(textured(20, 12));
     let file = png(image.clone());
+    // The last 12 bytes are the IEND chunk, which follows the checksum of the previous chunk.
     let without_end = &file[..file.len() - 12];
     assert_eq!(decode(without_end), Ok(image.clone()));
     let mut wrong = file.clone();
@@ -286,7 +289,7 @@ fn other_files_are_not_taken_for_pnm_or_tga() {
     for file in [&b"P1 is the first priority"[..], b"P3,P4\n1,2", b"P7 notes", &[0; 64], cursor] {
         assert_eq!(Format::detect(file), Err(ImageError::NotAnImage), "{file:?}");
     }
-    // A real TGA file with one pixel begins with the same bytes as the cursor, and is decoded.
+    // A real TGA file with one pixel has the same first four bytes as the cursor, and is decoded.
     assert_flat(b"\0\0\x02\0\0\0\0\0\0\0\0\0\x01\0\x01\0\x20\0\x03\x02\x01\0", &[1, 2, 3]);
 }
 

@@ -135,6 +135,8 @@ fn jpeg_and_its_decoded_pixels_yield_the_same_tensor() {
     }
 }
 
+/// A JPEG is decoded at a reduced scale only as far as it stays at least twice as large as the
+/// resized image. Pillow calls this factor `reducing_gap`.
 #[test]
 fn dct_scaling_respects_the_reducing_gap() {
     let image = DynamicImage::from(gradient(1200, 800));
@@ -151,7 +153,8 @@ fn dct_scaling_respects_the_reducing_gap() {
     let tensor = preprocess_image(&file, &input).expect("accepted");
     let whole = preprocess_image(&png(decode(&file).expect("accepted")), &input).expect("accepted");
     assert!(max_difference(&tensor, &whole) < 3.01);
-    // A 108-megapixel phone photo.
+    // A 108-megapixel phone photo. Setting the luma component's horizontal and vertical sampling
+    // factors to 2 gives it 4:2:0 chroma subsampling.
     let mut flat = forge::FlatJpeg::new(12_000, 9_000, &[40, 0, 0]);
     flat.components[0].0 = 2;
     flat.components[0].1 = 2;

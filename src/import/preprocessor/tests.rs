@@ -92,9 +92,13 @@ fn every_spelling_of_a_class_gives_its_defaults() {
 #[test]
 fn classes_have_their_own_pixel_values() {
     let colors = |class, settings| resolve(&with_class(class, settings), DYNAMIC).unwrap();
+    // The mean and the standard deviation default to 0.5. `rescale_offset` adds 1 to the mean, and
+    // `include_top`, which is on by default, squares the standard deviation.
     let efficientnet = colors("EfficientNet", json!({"rescale_offset": true}));
     assert_close(&efficientnet.mean, [1.5; 3]);
     assert_close(&efficientnet.std, [0.25; 3]);
+    // Without normalization, the mean is 0 and the standard deviation is 1. MobileViT never
+    // normalizes, RT-DETR does not by default, and a `do_normalize` of null counts as false.
     let mobilevit = colors("MobileViT", json!({"size": 288, "image_mean": 0.5}));
     assert!(mobilevit.input.is_bgr);
     assert_close(&mobilevit.mean, [0.0; 3]);

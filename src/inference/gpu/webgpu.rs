@@ -64,6 +64,7 @@ fn first_device(environment: &Environment) -> Option<Device<'_>> {
     environment.devices().find(|device| device.ep().is_ok_and(|name| name == NAME))
 }
 
+/// Configures `builder` to run its session on the first WebGPU device.
 pub(super) fn attach(
     environment: &Environment,
     builder: SessionBuilder,

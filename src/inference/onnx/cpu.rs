@@ -77,8 +77,8 @@ pub(crate) struct CpuModel {
 }
 
 impl CpuModel {
-    /// Loads and warms up a model under generous limits on this whole process, then tightens them
-    /// based on the measurements.
+    /// Loads and warms up a model under generous time and memory limits. Then limits the memory of
+    /// this whole process, based on the memory that the warm-up has used.
     ///
     /// # Errors
     ///

@@ -17,7 +17,7 @@ use crate::runner::tensors;
 const OUTPUT_BYTES_MAX: usize = 1_000_000_000;
 
 /// An unmodified ONNX model in one session. Its time and memory limits come from the sizes of its
-/// file and inputs and from the available memory, and not from measurements.
+/// file and inputs and from the available memory. There is no warm-up run to measure its needs.
 pub(crate) struct RawModel {
     session: Session,
     file_bytes: usize,

@@ -148,7 +148,8 @@ pub enum FieldError {
          \"segment\" needs \"prototypes\""
     )]
     DetectorOutputs,
-    /// The `head` of a detector is invalid, or does not suit its layout.
+    /// A detector's `head`, which adds a mask, keypoints or an angle to each box, is invalid or
+    /// does not suit the layout of the detector's output tensors.
     #[error(
         "`head` needs the layout yolov5, yolov8 or end-to-end, and `pose` needs the number of \
          keypoints and then 2 or 3, as in {{ pose = [17, 3] }}"

@@ -1,9 +1,9 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
 //!
 //! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. An
-//! output's role says what it holds, such as scores, boxes or an embedding. A chain is a detector
-//! with a second model that runs on each box (`--each-box`), and a bundle is several models that
-//! run on the same images (`--also`).
+//! output's role says what it holds, such as scores, boxes or an embedding. `--each-box` runs a
+//! second model on each box that a detector finds, and `--also` runs more models on the same
+//! images.
 
 use dlc_image::Plan;
 use dlc_protocol::job::{BoxField, ExtraColumn, OutputSpec, SelectedOutput, Tiling};
@@ -412,7 +412,9 @@ fn count_classes(
     manifest: &Manifest,
 ) -> Result<u32, RequestError> {
     let scores = if manifest.head.is_none() { scores } else { None };
-    // The single score of a binary classifier stands for two classes.
+    // `is_own` means single-label classification from the output that the manifest declares as the
+    // model's scores. If that output has one score, the model is a binary classifier, and the score
+    // stands for two classes.
     let is_own = task == OutputKind::Classification
         && scores.is_some_and(|scores| scores.role == Some(Role::Scores));
     let classes_min = if is_own { 2 } else { 1 };

@@ -16,7 +16,8 @@ use crate::types::{FileName, JobId, ModelName, NodeId, Version};
 
 /// Why a request was not executed. Nothing has changed, unless the variant says otherwise.
 ///
-/// Snapshots store refusals by name, so variants may be added, removed and reordered.
+/// Snapshots of the replicated state contain refusals, so that a retried request gets the same
+/// reply. They store the variant's name, so variants may be added, removed and reordered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The node is not a member.

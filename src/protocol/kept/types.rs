@@ -74,7 +74,9 @@ pub enum KeptType {
 pub struct Slots {
     /// The number of 16-byte slots that a value takes if all its lists are empty.
     per_value: usize,
-    /// The maximum memory of one element of any list in the value, in slots of about 16 bytes.
+    /// The estimated memory that each list element or map entry adds to a column's value, in slots
+    /// of about 16 bytes. If the column's type has several lists or maps, the largest element type
+    /// determines this estimate.
     per_element: usize,
 }
 

@@ -7,7 +7,8 @@ from typing import Any
 from ._pixels import import_pillow
 from ._previews import open_image
 
-# The colors for the classes of an image, in the order of their use.
+# The colors for the classes of an image. In a mask, they go to the classes in order of decreasing
+# area, and any further classes stay uncolored.
 COLORS = ["#ffd43b", "#69db7c", "#74c0fc", "#ffa8a8", "#e599f7", "#66d9e8", "#ffc078"]
 _CLASS_OPACITY = 0.65
 _DEPTH_COLORS = {"black": "#140b34", "mid": "#cc4248", "white": "#fcfdbf"}

@@ -113,7 +113,8 @@ pub(super) struct Lockstep {
     pub(super) jobs: Jobs,
     pub(super) costs: Costs,
     pub(super) transcript: Transcript,
-    /// The `file` of each stored row, by its input.
+    /// Maps the index of each input whose output row has been written to the image's name in that
+    /// row (the column `file`).
     pub(super) stored: BTreeMap<u32, String>,
     /// The time that one step takes.
     pub(super) tick: Duration,

@@ -74,6 +74,7 @@ fn replicas_are_spread_over_machines() {
     let addrs = |octets: &[u8]| -> Vec<IpAddr> {
         octets.iter().map(|octet| [10, 0, 0, *octet].into()).collect()
     };
+    // Each pair is `(member, machine)`, with two members on each machine.
     let pairs: Vec<(u64, u8)> = (0..10).map(|member| (member, member as u8 / 2)).collect();
     let all = machines(&view_of_machines(1, &pairs), 5);
     assert_eq!(all, addrs(&[0, 1, 2, 3, 4]));

@@ -69,7 +69,7 @@ impl Root {
     }
 
     /// Checks that the root's path still leads to this directory, and that it is readable and has
-    /// entries.
+    /// entries. An empty directory may be a mount point whose file system is not mounted.
     pub(super) fn check_present(&self) -> Result<(), RootError> {
         let now = match &self.confinement {
             Some(confinement) => Root::shared(&confinement.shares, &self.path)?,

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | repeats recent keys | they are skipped |
 //! | truncates a page without a token | the listing continues after the last key |
-//! | does not ascend from the key after which a listing resumes | the listing is replayed from the start, silently up to that key |
+//! | resumes a listing out of order | the listing restarts, and skips the keys already returned |
 //! | goes in circles, or back to keys that are forgotten | [`PaginationError`] |
 
 use std::collections::HashSet;
@@ -172,7 +172,8 @@ impl Pagination {
     fn continue_with(&mut self, token: Option<String>) -> Result<(), PaginationError> {
         let after_last_key = || self.last_key.clone().map(ListFrom::AfterKey);
         let next = token.map(ListFrom::Token).or_else(after_last_key).unwrap_or(ListFrom::Start);
-        // A request is repeated once, because its first response may have been a glitch.
+        // A request that brought no new key may be repeated once, in case of a glitch. The other
+        // two limits catch a store that sends ever new tokens, with empty pages or with known keys.
         let is_stuck = (self.idle.pages > 0 && !self.idle.requests.insert(next.clone()))
             || self.idle.pages > IDLE_PAGES_MAX
             || self.idle.repeated_keys > 2 * self.seen.recent_count();

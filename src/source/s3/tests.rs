@@ -75,6 +75,7 @@ fn list(client: &Arc<Client>) -> Result<Vec<Entry>, RootError> {
 
 /// Lists a mock S3 server twice with these environment `variables`, and returns its last request.
 /// `HTTP_PROXY` names a dead proxy, and `NO_PROXY` names only that server.
+/// The second listing lets a test check that credentials are looked up only once.
 fn request_with(variables: &[(&str, &str)]) -> Result<String, RootError> {
     let store = serve(|_| page(&[], ""));
     let proxy = [("HTTP_PROXY", DEAD_PROXY), ("NO_PROXY", &store.url["http://".len()..])];

@@ -180,6 +180,8 @@ fn an_archive_is_read_once_in_few_requests() {
     }
 }
 
+/// Listing an archive also returns its images. If those images are not held in memory and must be
+/// read again, adjacent members are fetched with one request.
 #[test]
 fn members_that_nobody_holds_share_a_request() {
     let shard = Shard::new("s.tar", web_dataset(50, 1_000), &[]);
@@ -197,6 +199,8 @@ fn every_member_is_an_input_part_of_a_sample_or_a_skip() {
     let shard = Shard::new("s.tar", tar_of(names.map(|name| (name, content(name)))), &[]);
     assert_eq!(shard.describe(), [&format!("s.tar/{long}"), "s.tar/b.PNG", "s.tar/no extension"]);
     let skipped = shard.pages().remove(0).page.findings.skipped;
+    // `files` counts `notes.md` and `c.wav`, and `others` counts the hidden `._b.png`. `b.json`
+    // belongs to the sample `b`.
     assert_eq!((skipped.files.total(), skipped.others.total()), (2, 1));
 }
 
@@ -230,6 +234,9 @@ fn a_damaged_archive_gives_its_first_members_and_an_error_row() {
     assert_eq!(rows[2..], ["s.tar/2.png", "s.tar/3.png"]);
 }
 
+/// A failed read gives one error row and, unlike damaged content, also a `ShardFailure`. The
+/// witnesses are sample files of the dataset, whose first byte is read to tell whether the store is
+/// still reachable.
 #[test]
 fn a_failed_read_is_not_taken_for_damage() {
     let shard = Shard::new("s.tar", web_dataset(10, 100_000), &[]);

@@ -168,6 +168,7 @@ impl Outputs<'_> {
         };
         let matrix = Array2::from_shape_vec((rows, columns), finite_values(&name, tensor)?);
         let shape = vec![rows, columns];
+        // ndarray refuses a dimension above `isize::MAX`, even if the other dimension is zero.
         matrix.map_err(|_| OutputError::Shape { name, shape, expected: "a smaller one".into() })
     }
 

@@ -7,7 +7,7 @@ agrees with all probes and yet differs elsewhere.
 The function is a model's preprocessing. A *step* is a resize followed by a crop or padding, which
 is its *window*. A *probe* is a synthetic image with the function's tensor for it. A *neighbor* is a
 candidate that differs in one group of settings, and a *topic*, such as "filter", names such a
-group.
+group. A *guess* is an initial sequence of steps from guesses.py.
 """
 
 import math
@@ -42,6 +42,8 @@ CAMERA_SIZES = [(720, 1280), (1080, 1920), (1536, 2048), (3000, 4000), (3024, 40
 ASPECTS = [(1, 1), (3, 4), (2, 3), (9, 16), (1, 2), (4, 5), (5, 8)]
 # The range of lengths, in pixels, that `sizes_on_edges` tries for the side that sets the scale.
 EDGE_REFERENCES = (32, 1100)
+# The orders in which libraries multiply and divide to compute a resized side. They differ only in
+# floating-point error. See `Scaling.keep_aspect_ratio` in steps.py.
 FORMULAS = ["exact", "scale", "ratio", "aspect", "width-over-height"]
 WHOLE_ROUNDINGS = ["down", "even", "half-up", "up"]
 # Kinds of settings that are searched together, because their errors can cancel each other.
@@ -112,15 +114,24 @@ def nearby_fractions(fraction):
 
 
 def scaling_changes(scaling):
-    """Yields each kind of setting of a resize, such as "filter", with the values to try."""
+    """Yields each kind of setting of a resize, such as "filter", with the values to try.
+
+    "stride" is how a side is rounded to a multiple of `multiple_of`, "formula" is how the new size
+    is computed and rounded, and "limit" is whether small images are enlarged. "shrinking" and
+    "enlarging" change the filter for only that direction.
+    """
     yield "filter", [{"filter": name, "enlarging_filter": name} for name in filters.FILTERS]
     if scaling.multiple_of:
         yield "stride", [{"multiple_rounding": rounding} for rounding in WHOLE_ROUNDINGS]
     if not scaling.to and (scaling.rounding != "none" or scaling.multiple_of):
         roundings = WHOLE_ROUNDINGS + (["none"] if scaling.multiple_of else [])
         rules = [*product(FORMULAS, roundings, [None])]
+        # These formulas can miss the target by a pixel, so also try `exact_side`, which gives the
+        # side that sets the scale exactly its target length.
         rules += product(["scale", "ratio"], ["down", "up"], ["height", "width"])
         if scaling.cover and scaling.within:
+            # "twice" computes the size for `cover`, and then shrinks that size to fit `within`.
+            # "detr" is the arithmetic of DETR's image processor.
             rules += [("twice", "down", None), ("detr", "down", None)]
         yield "formula", [dict(zip(["formula", "rounding", "exact_side"], rule)) for rule in rules]
         yield "limit", [{"only_shrinks": not scaling.only_shrinks}]
@@ -132,6 +143,12 @@ def scaling_changes(scaling):
 
 
 def window_changes(window):
+    """Yields each kind of setting of a crop or padding, with the values to try.
+
+    "margin" is how the top and left margins are rounded. `window.crop` and `window.pad` are those
+    rounding modes, so a `crop` of "none" is a crop at a fractional offset, as in Pillow's
+    `ImageOps.fit`. For such a crop, only the position is varied.
+    """
     yield "position", [{"position": position} for position in product([0.5, 0.0, 1.0], repeat=2)]
     if window.crop == "none":
         return
@@ -216,6 +233,8 @@ def distinguishing_sizes(group, steps, other):
 
 def signature(steps, size):
     """Returns a key that is equal for all steps that give an image of `size` the same pixels."""
+    # Different nearest-neighbor filters often pick the same source pixels, so the key has the
+    # indices of those pixels instead of the filter's name.
     return [
         (placement._replace(filter=None), filters.taps(placement)[0].tolist())
         if placement.filter in filters.NEAREST

@@ -70,9 +70,11 @@ def export(model, work, program):
     """
     checkpoint = work / "checkpoint"
     download(model, checkpoint)
+    # The graph's weights are matched to the checkpoint's tensors by value, so no two may be equal.
     weights.make_distinct(checkpoint)
     is_timm = "architecture" in json.loads((checkpoint / "config.json").read_text())
     graph, pipeline = (from_timm if is_timm else from_transformers).load(checkpoint)
+    # Disable constant folding, so that the graph's weights stay equal to the checkpoint's tensors.
     graph.folds_weights = False
     # This is the layout of a saved `dlc.Model`, which the program verifies on its first use.
     out = work / model.name / "dlc-export"

@@ -49,10 +49,11 @@ impl MemberError {
 #[derive(Default)]
 pub(super) struct Members {
     pub(super) images: Vec<Member<Content>>,
-    /// The metadata members that `--keep` names, and the labels.
+    /// The sidecar files whose extensions `--keep` names, and the sidecar files with labels.
     pub(super) sidecars: Vec<Member<Result<String, MemberError>>>,
-    /// The index of the WebDataset sample that the end of this range cuts in two, or `None` if the
-    /// range ends between samples. Some metadata members of that sample may be in the next range.
+    /// The index of the WebDataset sample that the end of this section of the archive cuts in two,
+    /// or `None` if the section ends between samples. Some sidecar files of that sample may be in
+    /// the next section.
     pub(super) split_sample: Option<usize>,
 }
 
@@ -90,9 +91,10 @@ impl Members {
         }
     }
 
-    /// Returns the text of the metadata member that was `found` for an image, or null if it has
-    /// none. If the image's sample continues in the next range, a better match may follow there, so
-    /// only a member that is named after the image is accepted.
+    /// Returns the text of the sidecar file that was `found` for an image, or null if it has none.
+    /// If the image's sample continues in the next section of the archive, a better match may
+    /// follow there. An image `a.left.png` then needs its own sidecar, such as `a.left.txt`, and
+    /// cannot use the whole sample's `a.txt`.
     fn value(&self, sample: usize, extension: &str, found: Match) -> Result<Value, MemberError> {
         let is_whole = self.split_sample != Some(sample);
         let index = match found {

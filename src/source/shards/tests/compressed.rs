@@ -22,6 +22,7 @@ fn a_compressed_archive_takes_one_pass_and_any_node_can_take_over() {
     let pages = shard.pages();
     assert!(pages.len() > 3 && shard.meter.bytes.swap(0, Ordering::Relaxed) < size * 11 / 10);
 
+    // Another node has no cached decompressor, so it must decompress the archive from the start.
     let other_node = || shard.source.clone().resuming(&Decompressors::default());
     let reader = other_node();
     let inputs = pages.iter().flat_map(|listed| &listed.page.files);
@@ -39,6 +40,8 @@ fn a_compressed_archive_takes_one_pass_and_any_node_can_take_over() {
     shard.meter.readable_bytes.store(size, Ordering::Relaxed);
     assert!(list_shard(&lister, cursor, &[]).unwrap().page.files == pages[2].page.files);
 
+    // `reader` has just decompressed this image, but must not serve it from a buffer while the
+    // store is down.
     shard.meter.readable_bytes.store(0, Ordering::Relaxed);
     assert!(reader.read(&locators[7..8])[0].is_err(), "memory must not hide an outage");
 }

@@ -85,10 +85,12 @@ fn a_record_beyond_the_limits_costs_one_error_row() {
     let deep = format!("{{\"p\":{}\n{{\"p\":\"a.png\"}}", "[".repeat(100_000));
     assert_rows("l.jsonl", deep, &[], &["line 1 is nested", "a.png ->"]);
     let garbage = format!("path,note\na.png,\n{}", "x\n".repeat(50_000));
-    // A list is given up after 1,000 consecutive malformed records (`MALFORMED_RECORDS_MAX`).
+    // The inputs are `a.png`, 1,000 malformed records (`MALFORMED_RECORDS_MAX`), and the error with
+    // which the next malformed record ends the list.
     assert_eq!(Shard::new("l.csv", garbage, &[]).files().len(), 1_002);
 }
 
+/// The prefix `extended_` moves a test from `make test` to `make extended-test`.
 #[test]
 fn extended_an_endless_line_ends_its_list() {
     assert_rows("l.txt", vec![b'x'; 65 << 20], &[], &["without a complete record"]);

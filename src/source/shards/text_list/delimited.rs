@@ -143,7 +143,8 @@ fn begins_with_entry(head: &Head) -> bool {
     })
 }
 
-/// Returns the index of the column of addresses, judging by the first records.
+/// Returns the index of the column with the images' paths or URLs, judging by the columns' `names`
+/// and by the file's first records (`head`).
 fn choose(head: &Head, names: &[String]) -> Result<usize, ContentError> {
     let mut judged = Vec::new();
     for (index, name) in names.iter().enumerate() {

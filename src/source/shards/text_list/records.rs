@@ -153,8 +153,8 @@ impl Records<'_> {
                 State::Invalid => LineError::MisplacedQuote,
                 State::Quoted => LineError::UnclosedQuote,
                 _ if self.reader.offset >= limit => LineError::Endless(SEARCH_BYTES_MAX),
-                // Only CSV needs this check. In the other formats, any NUL byte makes its line
-                // malformed.
+                // Only CSV and TSV need this check. In JSON Lines and in plain lists of addresses,
+                // any NUL byte makes its line malformed.
                 state if self.delimiter.is_some() && record.has_unwritten_bytes(state) => {
                     LineError::Zeros
                 }

@@ -13,8 +13,9 @@ use super::session::Session;
 use super::wire::Data;
 use crate::secure::keyring::Keyring;
 
-/// Maximum number of offers (half-open sessions). A new offer evicts the oldest. At its rate limit,
-/// one host needs three seconds to replace them all, which is longer than a handshake takes.
+/// Maximum number of offers (half-open sessions). A new offer evicts the oldest. Replies are
+/// rate-limited per host, so a host that floods this process with initiations needs at least three
+/// seconds to evict all offers, which is longer than a handshake takes.
 pub(super) const OFFERS_MAX: usize = 1024;
 /// Maximum number of half-open sessions with one address. This bounds the decryption attempts for a
 /// datagram that belongs to no established session.

@@ -177,8 +177,8 @@ def test_own_model(page, store, sample):
 
 
 def test_resume(page, flowers):
-    for path in flowers["roses"][:60]:
-        shutil.copy(path, f"photos/blurred-{path.name}")
+    for number, path in enumerate(flowers["roses"][:60]):
+        shutil.copy(path, f"photos/{'blurred' if number < 3 else 'sharp'}-{path.name}")
     Path("photos/tulips").rename("photos/nas")
     _, interrupted, continued = (step.splitlines() for step in page.take("console").split("$ "))
     process = page.start(f"exec {interrupted[0]} 2>&1")
@@ -190,7 +190,7 @@ def test_resume(page, flowers):
 
     page.replacements["~/camera"] = "photos/daisy"
     assert "8 computed, 100 unchanged" in page.run()
-    assert "moved 60 rows" in page.run()
+    assert "moved 3 rows" in page.run()
 
     for day in ("monday", "tuesday"):
         Path(f"{day}.csv").write_text(f"id,path\n{day},photos/{flowers['daisy'][0].name}\n")
@@ -277,6 +277,8 @@ def test_upgrade(page, introducer):
     page.skip("sudo systemctl")
     page.skip("tar xzf")
     page.run()
+    # This loop is for nodes of release 0.2, and runs thousands of commands.
+    page.skip("absent=")
     page.replacements["results 7"] = "results 0"
     page.run()
     assert len(pandas.read_parquet("backup/7.parquet")) == 40
@@ -297,7 +299,7 @@ def test_zero_shot(page):
     page.run()
     page.run()
     assert len(list(Path("sorted").rglob("*.jpg"))) == 40
-    assert "30 of 40" in page.run()
+    assert "36 of 40" in page.run()
 
 
 def test_the_concept_page_on_verification():

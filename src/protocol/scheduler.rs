@@ -120,7 +120,8 @@ pub enum JobCommand {
     /// Records a Parquet file with rows of a job. Only the coordinator proposes it to the Raft log.
     CommitPart(LoggedPart),
     /// Removes the rows that depend on a lost file of a job: a Parquet file or a list of inputs.
-    /// Their inputs count as unfinished again. Only the coordinator proposes it to the Raft log.
+    /// The inputs of those rows count as unfinished again. Only the coordinator proposes this
+    /// command to the Raft log.
     DropRows {
         /// The job that has lost the file.
         job: JobId,

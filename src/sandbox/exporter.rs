@@ -64,7 +64,7 @@ pub struct ExporterProfile {
     /// there.
     pub work: PathBuf,
     /// The files and directories that the exporter may read. The dotfiles of these directories stay
-    /// unreadable, and so do the [secrets](dlc_util::secrets) at any depth.
+    /// unreadable. The [secrets](dlc_util::secrets) stay unreadable at any depth.
     pub readable: Vec<PathBuf>,
     /// Directories in which the exporter may read only the shared libraries.
     pub library_directories: Vec<PathBuf>,
@@ -113,7 +113,8 @@ impl ExporterProfile {
     }
 }
 
-/// Returns the directories of the libraries in the dynamic linker's cache, such as those of CUDA.
+/// Returns the directories of the libraries in the dynamic linker's cache, such as the CUDA
+/// libraries.
 fn linker_directories() -> BTreeSet<PathBuf> {
     // The cache ends with a table of C strings, which has the path of each library.
     let cache = std::fs::read(LINKER_CACHE).unwrap_or_default();

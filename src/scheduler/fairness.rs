@@ -97,7 +97,7 @@ impl StrideState {
         self.surplus += queries;
     }
 
-    /// Raises the job's pass (virtual time) to at least that of `smallest`, the job that is
+    /// Raises the job's pass (virtual time) to at least the pass of `smallest`, the job that is
     /// furthest behind. A job that has only retries left would otherwise gain priority while it
     /// waits between them.
     pub(crate) fn give_up_lag(&mut self, smallest: &StrideState) {

@@ -101,7 +101,7 @@ impl RowStore {
         if own.submitted != hold.submitted {
             *own = JobRows::new(hold.submitted);
         }
-        // The job has lost rows, so this task may recompute those of the last part. Forget that
+        // The job has lost rows, so this task may recompute the rows of the last part. Forget that
         // part, or `free_previous_part` would free the new rows.
         if own.drop_count != hold.drop_count {
             own.ordered.clear();

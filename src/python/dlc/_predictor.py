@@ -89,7 +89,7 @@ class Predictor:
         return f"<dlc.Predictor of {', '.join(self.schema.names)}>"
 
     def __call__(self, batch: Any) -> pa.Table:
-        """Returns one row per image, in order: the columns of `keep`, then those of `schema`.
+        """Returns one row per image, in order: the columns of `keep`, then the columns of `schema`.
 
         `batch` is a list or a table, as `dlc.infer` takes them, but has no URLs. A cell that
         cannot be used gets an `error`, and does not affect the other rows. A kept column whose name

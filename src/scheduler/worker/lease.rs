@@ -203,8 +203,8 @@ impl OwnLease {
         self.unreported = self.unreported.max(Unreported::ReadyInputs);
     }
 
-    /// Returns the inputs to decode ahead of their tasks: those of the next `depth` ready, untried
-    /// inputs that no earlier call has returned.
+    /// Returns the inputs to decode ahead of their tasks: the next `depth` ready, untried inputs,
+    /// except for the inputs that an earlier call has returned.
     pub(super) fn prefetch(&mut self, depth: usize) -> Vec<TaskInput> {
         let new = self.ready.without(&self.tried).lowest(depth).without(&self.prefetched);
         self.prefetched.add(&new);

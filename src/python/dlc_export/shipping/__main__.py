@@ -66,7 +66,7 @@ def download(model, directory):
 def export(model, work, program):
     """Exports `model` in the directory `work`, and verifies it with the dlc executable `program`.
 
-    Returns the bytes of its JSON description, and those of its ONNX graph without weights.
+    Returns its JSON description and its ONNX graph without weights, both as bytes.
     """
     checkpoint = work / "checkpoint"
     download(model, checkpoint)

@@ -92,6 +92,11 @@ impl Disk {
         &self.log.entries
     }
 
+    /// The synced log entry at `index`, unless a synced snapshot has replaced it.
+    pub fn entry(&self, index: Index) -> Option<&Entry> {
+        self.log.entries.iter().find(|entry| entry.index == index)
+    }
+
     /// The latest voter configuration in the synced log, if any.
     pub fn voters(&self) -> Option<&[ServerId]> {
         let newest = self.log.entries.iter().rev().find_map(|entry| match &entry.payload {

@@ -26,7 +26,7 @@ use dlc_scheduler::jobs::StoredInputs;
 
 use crate::Counts;
 use crate::event_loop::Sim;
-use crate::host::Process;
+use crate::host::Host;
 use crate::network::HostId;
 
 /// The time within which every live member must detect a silent failure. Guarantee P1 says 5 s; the
@@ -410,17 +410,28 @@ impl InvariantChecker {
     }
 }
 
-/// The entries applied since the last check, except those covered by a snapshot.
-fn newly_applied(process: &Process) -> Vec<Entry> {
-    let indices = process.last_checked_index + 1..=process.node.state().applied.0;
-    let entries = indices.filter_map(|index| process.node.raft().entry(Index(index)));
-    entries.cloned().collect()
+/// Returns the log entries that the node on `host` has applied since the last check. Entries that
+/// the node received only as part of a snapshot are left out.
+fn newly_applied(host: &Host) -> Vec<Entry> {
+    let Some(process) = host.process() else {
+        return Vec::new();
+    };
+    let mut entries = Vec::new();
+    for index in process.last_checked_index + 1..=process.node.state().applied.0 {
+        // A node can apply an entry and compact its log in one step. The entry is then only on the
+        // disk, where it stays until the new snapshot is synced (seed 700264).
+        let in_memory = process.node.raft().entry(Index(index));
+        let entry = in_memory.or_else(|| host.disk.entry(Index(index)));
+        entries.extend(entry.cloned());
+    }
+    entries
 }
 
 impl Sim {
     /// Checks Raft's safety properties (guarantee P10) after each input to a node's node thread,
     /// and periodically the node's internal invariants.
     pub fn check_node(&mut self, id: HostId) {
+        let new = newly_applied(&self.hosts[id]);
         let Some(process) = self.hosts[id].process_mut() else {
             return;
         };
@@ -428,7 +439,6 @@ impl Sim {
         let term = raft.term();
         let is_leader = raft.role() == Role::Leader;
         let applied = process.node.state().applied.0;
-        let new = newly_applied(process);
         let has_regressed = applied < process.last_checked_index;
         process.last_checked_index = applied;
         process.inputs_handled += 1;
@@ -456,6 +466,11 @@ impl Sim {
             return self.report_violation("P10", message);
         }
         self.check_applied(id, new);
+        let checked = self.checker.applied.len() as u64;
+        assert!(
+            checked >= applied,
+            "node-{id} applied {applied} entries, but {checked} were checked"
+        );
         self.check_leader(id, server, size, is_leader.then_some(term));
     }
 

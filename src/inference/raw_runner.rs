@@ -67,10 +67,12 @@ impl RawRunner {
 /// later request has input tensors.
 pub(crate) fn serve() -> io::Result<()> {
     onnx::preload();
-    let threads = compute_threads::count();
+    // `compute_threads::count` would start threads. Linux can still list a thread after it was
+    // joined, and the sandbox refuses a process with a second thread.
+    let cores = compute_threads::cores();
     let server = Server::enter(Hardware::Cpu)?;
     // ONNX Runtime hangs if it cannot start a thread, so ask only for as many as can be started.
-    let threads = compute_threads::startable(threads, 1, 0);
+    let threads = compute_threads::startable(cores, 1, 0);
     let mut loaded: Option<RawModel> = None;
     server.serve(|request| match &loaded {
         Some(model) => model.run(&request.message),

@@ -19,7 +19,7 @@ from unittest import mock
 import mapping_back
 import numpy as np
 import onnx
-from functions import functions
+from functions import functions, to_levels
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from PIL import Image, ImageOps
 
@@ -84,6 +84,15 @@ def run_in_python(function, path, notices):
     return own if own.shape == converted.shape else converted
 
 
+def clip_to_black_and_white(function, tensor):
+    """Clips a tensor of `function` to the values that stand for black and for white."""
+    channels = to_levels(function.apply_operations(Image.new("RGB", (400, 400)))).shape[2]
+    shape = (tensor.size // channels, 1, channels)
+    black = function.normalize(np.zeros(shape)).reshape(tensor.shape)
+    white = function.normalize(np.full(shape, 255.0)).reshape(tensor.shape)
+    return tensor.clip(np.minimum(black, white), np.maximum(black, white))
+
+
 def differences(function, actual, expected):
     """Returns the mean difference in 8-bit levels: overall, and in the worst row or column."""
     scale = 255 * np.mean(np.abs(function.std))
@@ -111,6 +120,9 @@ def judge(function, random, program, work):
     for row in map(json.loads, (work / "rows.jsonl").read_text().splitlines()):
         path = work / "photographs" / row["file"]
         expected = run_in_python(function, path, ended.stderr).astype(np.float32)
+        # This difference from Python is allowed only if dlc has told the user about it.
+        if "sharp edges clipped at black and white" in ended.stderr:
+            expected = clip_to_black_and_white(function, expected)
         image = f"{path.name} of {Image.open(path).size}"
         if len(row["y"]) != expected.size:
             return "WRONG", f"{len(row['y'])} values instead of {expected.shape} for {image}"

@@ -30,10 +30,16 @@ class Function:
     dtype: str
     is_in_family: bool
 
-    def __call__(self, data):
+    def __call__(self, image):
+        return self.normalize(to_levels(self.apply_operations(image)))
+
+    def apply_operations(self, data):
         for operation in self.operations:
             data = operation.apply(convert(data, operation.takes))
-        values = to_levels(data)
+        return data
+
+    def normalize(self, values):
+        """Turns levels of [height, width, channels] into the function's tensor."""
         if values.shape[2] == 3 and self.is_bgr:
             values = values[..., ::-1]
         channels = values.shape[2]

@@ -20,13 +20,22 @@ use crate::limits::{PIXELS_MAX, check_size};
 use crate::pixels::from_pixels;
 use crate::plan::{Placement, Stage};
 use crate::steps::Filter;
-use crate::taps::taps;
+use crate::taps::{is_fixed_point, taps};
 
 /// A JPEG is decoded at no less than this multiple of the target size, so that the resampling
 /// filter rather than DCT scaling determines the result. Equivalent to Pillow's `reducing_gap`.
 const REDUCING_GAP: f64 = 2.0;
 /// The radius of the widest filter, in pixels of the coarser of the two images.
 const FILTER_RADIUS_MAX: f64 = 4.0;
+
+/// How closely a resize with one of Pillow's filters must match Pillow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Precision {
+    /// A pixel may be rounded to the neighbouring level.
+    Fast,
+    /// Each pixel is rounded as in Pillow. The image must have been decoded at its full size.
+    Exact,
+}
 
 /// The resize and crop of a [`Stage`], mapped from the upright image to the pixels as they were
 /// decoded.
@@ -146,7 +155,11 @@ impl Resampling {
     }
 
     /// Resizes, crops and rotates `image`. The result is upright and has no padding yet.
-    pub(crate) fn apply(&self, image: Cow<DynamicImage>) -> Result<DynamicImage, ImageError> {
+    pub(crate) fn apply(
+        &self,
+        image: Cow<DynamicImage>,
+        precision: Precision,
+    ) -> Result<DynamicImage, ImageError> {
         let size = (self.columns.count(), self.rows.count());
         let mut content = if self.stage.resamples() {
             // Reserve memory for the intermediate image between the two passes. For a source of 1 x
@@ -156,8 +169,8 @@ impl Resampling {
             let _permit =
                 check_size(size, pixels * u64::from(image.color().channel_count()), PIXELS_MAX)?;
             match convolution(self.stage.filter) {
-                Some(filter) => self.convolve(&image, filter)?,
-                None => self.apply_taps(&image),
+                Some(filter) if precision == Precision::Fast => self.convolve(&image, filter)?,
+                _ => self.apply_taps(&image),
             }
         } else if size == (image.width(), image.height()) {
             image.into_owned()
@@ -169,48 +182,41 @@ impl Resampling {
         Ok(content)
     }
 
-    /// Resizes `image` with a filter of `fast_image_resize`, in one pass per axis.
+    /// Returns which axis of the stored image is resized first.
     ///
     /// The order of the two passes affects the result: even rounding alone changes a confidence of
     /// ViT by 0.02. So the horizontal pass of the upright image runs first, as in Pillow.
+    fn first_pass(&self) -> FirstPass {
+        let (is_transposed, ..) = decompose_orientation(self.orientation);
+        if is_transposed { FirstPass::Vertical } else { FirstPass::Horizontal }
+    }
+
+    /// Resizes `image` with a filter of `fast_image_resize`, in one pass per axis.
     fn convolve(
         &self,
         image: &DynamicImage,
         filter: FilterType,
     ) -> Result<DynamicImage, ImageError> {
-        let (is_transposed, ..) = decompose_orientation(self.orientation);
-        let first = if is_transposed { FirstPass::Vertical } else { FirstPass::Horizontal };
         let axes = [self.columns, self.rows].map(|axis| {
             let Span { start, length } = axis.span();
             Axis { start, length, count: axis.count(), support: axis.needed() }
         });
-        let pixels = dlc_resize::resize(&borrow(image), &axes, filter, first);
+        let pixels = dlc_resize::resize(&borrow(image), &axes, filter, self.first_pass());
         let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
         Ok(with_pixels(image, (self.columns.count(), self.rows.count()), pixels))
     }
 
-    /// Resizes `image` with explicit weights, for a filter that has no [`convolution`].
+    /// Resizes `image` with explicit weights, which is slower than [`Resampling::convolve`].
     fn apply_taps(&self, image: &DynamicImage) -> DynamicImage {
+        assert_eq!(self.columns.reduction, 1, "taps refer to the pixels of the full image");
         let [columns, rows] = [self.columns, self.rows].map(|axis| axis.taps(&self.stage));
-        let apply = |image: &DynamicImage, columns: &[Vec<Tap>], rows: &[Vec<Tap>]| {
-            let pixels = dlc_resize::apply_taps(&borrow(image), columns, rows);
-            with_pixels(image, (columns.len() as u32, rows.len() as u32), pixels)
-        };
-        if self.stage.filter != Filter::Box {
-            return apply(image, &columns, &rows);
-        }
-        // Pillow rounds to 8 bits between its two passes, which shows in nearly transparent pixels.
-        // To match it, resize one axis at a time.
-        let identity =
-            |count| Vec::from_iter((0..count).map(|index| vec![Tap { index, weight: 1.0 }]));
-        let (is_transposed, ..) = decompose_orientation(self.orientation);
-        if is_transposed {
-            let first_pass = apply(image, &identity(image.width() as usize), &rows);
-            apply(&first_pass, &columns, &identity(rows.len()))
+        let source = borrow(image);
+        let pixels = if is_fixed_point(self.stage.filter) {
+            dlc_resize::apply_taps_in_fixed_point(&source, &columns, &rows, self.first_pass())
         } else {
-            let first_pass = apply(image, &columns, &identity(image.height() as usize));
-            apply(&first_pass, &identity(columns.len()), &rows)
-        }
+            dlc_resize::apply_taps(&source, &columns, &rows)
+        };
+        with_pixels(image, (self.columns.count(), self.rows.count()), pixels)
     }
 }
 

@@ -1,5 +1,5 @@
-//! The weights of the resampling filters that `fast_image_resize` lacks, or for which it picks
-//! another source pixel than the original library does when two are equally near.
+//! The weights of the resampling filters. They are used where `fast_image_resize` lacks a filter, or
+//! does not match the original library closely enough.
 //!
 //! The formulas keep the order of operations and the precision of Pillow, OpenCV and PyTorch,
 //! because rounding decides which pixel is the nearest one. Pixels beyond an edge repeat the edge.
@@ -9,13 +9,21 @@
 
 use std::f64::consts::PI;
 
-use dlc_resize::Tap;
+use dlc_resize::{Tap, round_to_fixed_point};
 
 use crate::plan::Placement;
 use crate::steps::Filter;
 
 /// The slope of the cubic kernel at 1, in OpenCV and PyTorch (Keys, 1981).
 const CUBIC_SLOPE: f64 = -0.75;
+/// The slope of the cubic kernel at 1, in Pillow.
+const PILLOW_CUBIC_SLOPE: f64 = -0.5;
+
+/// Returns whether `filter` is one of the filters that Pillow computes in fixed-point arithmetic.
+pub(crate) fn is_fixed_point(filter: Filter) -> bool {
+    use Filter::{Bicubic, Bilinear, Box, Hamming, Lanczos};
+    matches!(filter, Box | Bilinear | Hamming | Bicubic | Lanczos)
+}
 
 /// Returns the source pixels and their weights for each output pixel along one axis, without the
 /// padding. `enlarges` says whether any side of the image grows.
@@ -26,7 +34,11 @@ pub(crate) fn taps(placement: &Placement, filter: Filter, enlarges: bool) -> Vec
         let total: f64 = weights.iter().map(|(_, weight)| weight).sum();
         let to_tap = |(index, weight): (f64, f64)| Tap {
             index: index.clamp(0.0, last) as usize,
-            weight: (weight / total) as f32,
+            weight: if is_fixed_point(filter) {
+                round_to_fixed_point(weight / total)
+            } else {
+                (weight / total) as f32
+            },
         };
         weights.into_iter().map(to_tap).collect()
     };
@@ -59,7 +71,7 @@ fn weights(
         Filter::OpencvNearest => nearest(position * (1.0 / inverse)),
         Filter::TorchNearest => nearest((position as f32 * single_scale).into()),
         Filter::TorchNearestExact => nearest(((position as f32 + 0.5) * single_scale).into()),
-        Filter::Cubic => interpolate(center, 2, cubic),
+        Filter::Cubic => interpolate(center, 2, |x| cubic(x, CUBIC_SLOPE)),
         Filter::Lanczos4 => interpolate(center, 4, |x| sinc(x) * sinc(x / 4.0)),
         // When it enlarges, OpenCV's `INTER_AREA` blends two neighbouring pixels.
         Filter::Area if enlarges => {
@@ -70,8 +82,12 @@ fn weights(
         }
         Filter::Area => overlaps(position * scale, (position + 1.0) * scale),
         Filter::Box => covered_centers(center, scale.max(1.0), placement.source),
-        // `Filter::Linear`. The remaining filters never reach this function.
-        _ => interpolate(center, 1, |x| 1.0 - x),
+        Filter::Bilinear => antialias(placement, center, 1.0, |x| 1.0 - x),
+        Filter::Hamming => antialias(placement, center, 1.0, hamming),
+        Filter::Bicubic => antialias(placement, center, 2.0, |x| cubic(x, PILLOW_CUBIC_SLOPE)),
+        Filter::Lanczos => antialias(placement, center, 3.0, |x| sinc(x) * sinc(x / 3.0)),
+        Filter::Linear => interpolate(center, 1, |x| 1.0 - x),
+        Filter::Nearest => unreachable!("`taps` handles Pillow's nearest filter"),
     }
 }
 
@@ -83,12 +99,36 @@ fn interpolate(center: f64, radius: i32, kernel: impl Fn(f64) -> f64) -> Vec<(f6
     indices.map(|index| (index, kernel((index - at).abs()))).collect()
 }
 
-fn cubic(x: f64) -> f64 {
-    if x <= 1.0 {
-        ((CUBIC_SLOPE + 2.0) * x - (CUBIC_SLOPE + 3.0)) * x * x + 1.0
-    } else {
-        (((x - 5.0) * x + 8.0) * x - 4.0) * CUBIC_SLOPE
+/// Returns `(index, weight)` for the pixels of the image within `radius` of `center`. `kernel` maps
+/// a pixel's distance to its weight. If the image shrinks, distances are in pixels of the result.
+fn antialias(
+    placement: &Placement,
+    center: f64,
+    radius: f64,
+    kernel: impl Fn(f64) -> f64,
+) -> Vec<(f64, f64)> {
+    let unit = placement.scale().max(1.0);
+    let start = (center - radius * unit + 0.5) as u32;
+    let end = placement.source.min((center + radius * unit + 0.5) as u32);
+    let mut weights = Vec::new();
+    for index in (start..end).map(f64::from) {
+        let distance = ((index - center + 0.5) * (1.0 / unit)).abs();
+        weights.push((index, kernel(distance)));
     }
+    weights
+}
+
+fn cubic(x: f64, slope: f64) -> f64 {
+    if x <= 1.0 {
+        ((slope + 2.0) * x - (slope + 3.0)) * x * x + 1.0
+    } else {
+        (((x - 5.0) * x + 8.0) * x - 4.0) * slope
+    }
+}
+
+fn hamming(x: f64) -> f64 {
+    // Pillow has these two constants in single precision.
+    sinc(x) * (f64::from(0.54_f32) + f64::from(0.46_f32) * (PI * x).cos())
 }
 
 fn sinc(x: f64) -> f64 {

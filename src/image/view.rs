@@ -19,7 +19,7 @@ use crate::limits::{PIXELS_MAX, TILED_PIXELS_MAX, check_memory, check_size};
 use crate::modes::{Mode, Treatment, premultiply, unpremultiply};
 use crate::pixels::{DecodedImage, Warning, from_pixels};
 use crate::plan::{Plan, Stage};
-use crate::resample::{Resampling, cut_out};
+use crate::resample::{Precision, Resampling, cut_out};
 use crate::steps::Filter;
 
 /// A region of an image, after it has been resized, cropped and padded to a model's input.
@@ -128,10 +128,12 @@ fn resample(
     }
     let resampling = Resampling::new(stage, orientation, reduction);
     if mode == Mode::Opaque || stage.filter == Filter::Nearest || !stage.resamples() {
-        return resampling.apply(image);
+        return resampling.apply(image, Precision::Fast);
     }
     premultiply(image.to_mut());
-    let mut content = resampling.apply(image)?;
+    // In a nearly transparent pixel, the division by alpha magnifies a rounding error up to 255
+    // times.
+    let mut content = resampling.apply(image, Precision::Exact)?;
     unpremultiply(&mut content);
     Ok(content)
 }

@@ -15,6 +15,8 @@ use fast_image_resize::{PixelTrait, ResizeAlg, ResizeOptions, Resizer};
 /// Maximum size of the intermediate buffer that a thread keeps for its next resize. Zeroing a new
 /// buffer would take a tenth of the time of a resize.
 const SCRATCH_BYTES_MAX: usize = 4 << 20;
+/// A weight of 1 in the fixed-point arithmetic of Pillow's filters.
+const FIXED_POINT_ONE: i32 = 1 << 22;
 
 /// The dimensions of an image in pixels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,4 +202,61 @@ fn apply_taps_to<const N: usize>(
         }
     }
     pixels
+}
+
+/// Resamples `image` with the taps of each new column and row, in Pillow's arithmetic: one pass per
+/// axis, with exact sums that are rounded to 8 bits after each pass.
+///
+/// Each weight must come from [`round_to_fixed_point`].
+///
+/// # Panics
+///
+/// Panics if a tap is not within the image.
+pub fn apply_taps_in_fixed_point(
+    image: &Image<'_>,
+    columns: &[Vec<Tap>],
+    rows: &[Vec<Tap>],
+    first: FirstPass,
+) -> Vec<u8> {
+    let channels = usize::from(image.channels);
+    let width = image.size.width as usize;
+    let height = image.size.height as usize;
+    match first {
+        FirstPass::Horizontal => {
+            let pixels = run_fixed_point_pass(image.pixels, width, channels, columns);
+            run_fixed_point_pass(&pixels, height, channels * columns.len(), rows)
+        }
+        FirstPass::Vertical => {
+            let pixels = run_fixed_point_pass(image.pixels, height, channels * width, rows);
+            run_fixed_point_pass(&pixels, width, channels, columns)
+        }
+    }
+}
+
+/// Rounds the weight of a filter to 22 binary places, as Pillow does. An `f32` holds the result
+/// exactly.
+pub fn round_to_fixed_point(weight: f64) -> f32 {
+    let one = f64::from(FIXED_POINT_ONE);
+    ((weight * one).round() / one) as f32
+}
+
+/// Resamples one axis of an image. The axis has `count` elements of `stride` bytes each: the pixels
+/// of a row, or the rows of the image.
+fn run_fixed_point_pass(pixels: &[u8], count: usize, stride: usize, taps: &[Vec<Tap>]) -> Vec<u8> {
+    let mut resampled = Vec::with_capacity(pixels.len() / count * taps.len());
+    let mut sums = vec![0; stride];
+    for line in pixels.chunks_exact(count * stride) {
+        for element_taps in taps {
+            // Start at one half, so that the division rounds to the nearest level.
+            sums.fill(FIXED_POINT_ONE / 2);
+            for tap in element_taps {
+                let weight = (tap.weight * FIXED_POINT_ONE as f32) as i32;
+                for (sum, value) in sums.iter_mut().zip(&line[tap.index * stride..][..stride]) {
+                    *sum += weight * i32::from(*value);
+                }
+            }
+            resampled.extend(sums.iter().map(|sum| (sum / FIXED_POINT_ONE).clamp(0, 255) as u8));
+        }
+    }
+    resampled
 }

@@ -15,6 +15,7 @@ from conftest import COLORS, require_file
 from PIL import Image, ImageCms, ImageFilter, ImageOps
 
 import dlc
+from dlc_export import Refusal
 from dlc_export.preprocessing import Preprocessing
 
 
@@ -31,6 +32,44 @@ def write_graph(signature, body):
 def test_generated_functions_give_pythons_tensors():
     require_file("data/photographs/coffee.png", "make data")
     print(differential.check("dlc", 12))
+
+
+@pytest.mark.parametrize("name", ["BOX", "BILINEAR", "HAMMING", "BICUBIC", "LANCZOS"])
+def test_nearly_transparent_pixels_are_resized_exactly_as_in_pillow(name):
+    def function(image):
+        resized = image.resize((24, 20), Image.Resampling[name])
+        return np.float32(resized.convert("RGB")).transpose(2, 0, 1)
+
+    random = np.random.default_rng(0)
+    Path("faint").mkdir()
+    for index in range(40):
+        height, width = np.exp(random.uniform(0, 6, 2)).astype(int)
+        pixels = random.integers(0, [256, 256, 256, 64], (height, width, 4), np.uint8)
+        exif = Image.Exif()
+        exif[differential.ORIENTATION] = 1 + index % 8
+        Image.fromarray(pixels).save(f"faint/{index}.png", exif=exif)
+    differential.write_identity("identity.onnx", 4)
+    rows = dlc.infer(dlc.Model.from_onnx("identity.onnx", function), "faint").to_pylist()
+
+    assert len(rows) == 40
+    for row in rows:
+        image = ImageOps.exif_transpose(Image.open(Path("faint", row["file"])))
+        # dlc resizes the width first, as Pillow 12 does. Pillow 13 chooses by the image's shape.
+        resized = image.convert("RGBa").resize((24, image.height), Image.Resampling[name])
+        resized = resized.resize((24, 20), Image.Resampling[name])
+        expected = function(resized.convert("RGBA")).ravel()
+        np.testing.assert_allclose(row["y"], expected, atol=0.01, err_msg=str(image.size))
+
+
+def test_transparent_padding_before_a_resize_is_refused():
+    def function(image):
+        # The crop pads a smaller image with zeros, also in the alpha channel.
+        resized = image.crop((0, 0, 60, 60)).resize((20, 20), Image.Resampling.HAMMING)
+        return np.float32(resized.convert("RGB")).transpose(2, 0, 1)
+
+    with pytest.raises(Refusal, match="what the preprocessing does with transparency"):
+        Preprocessing(function)
+    assert Preprocessing(lambda image: function(image.convert("RGB"))).modes.treatments == {}
 
 
 def test_the_positions_of_two_windows_are_found_together():

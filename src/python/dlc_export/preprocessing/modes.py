@@ -108,8 +108,14 @@ class Modes:
         has_choice = len(observed) == len(cases) and mode != "L"
         treatments = ["convert", "resize-first", "background"] if has_choice else ["convert"]
         best = min(treatments, key=difference)
-        if difference(best) > MEAN_DIFFERENCE_MAX:
-            self.reject(mode, best, difference(best))
+        error = difference(best)
+        if best == "resize-first" and mode != "P":
+            # Nodes pad with opaque pixels. Transparent padding before a resize changes only the
+            # edge of the image, which `regions` leaves out, but it does so even at full alpha.
+            for probe in probes:
+                error = max(error, abs(observed[probe, 255] - probe.observed.clip(0, 255)).max())
+        if error > MEAN_DIFFERENCE_MAX:
+            self.reject(mode, best, error)
         elif len(observed) < len(cases):
             self.converted.append(mode)
         elif best == "background":

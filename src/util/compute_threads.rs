@@ -53,7 +53,8 @@ pub fn cores() -> usize {
 /// `reserve` other threads. The result is at least 1.
 ///
 /// This function finds out by starting the threads, because many limits apply, and the user's other
-/// processes count toward some of them.
+/// processes count toward some of them. The kernel may list the threads for a moment afterwards. So
+/// a process must not call this before it enters a sandbox, which refuses a second thread.
 pub fn startable(wanted: usize, group_size: usize, reserve: usize) -> usize {
     if wanted <= 1 {
         return 1;
@@ -69,7 +70,7 @@ pub fn startable(wanted: usize, group_size: usize, reserve: usize) -> usize {
             threads.push(thread);
         }
         drop(closed);
-        // Unlike the end of the scope, `join` waits until the threads have fully exited.
+        // Unlike the end of the scope, `join` waits until the threads exit.
         threads.into_iter().map(|thread| thread.join()).filter(Result::is_ok).count()
     });
     (started.saturating_sub(reserve) / group_size).max(1)

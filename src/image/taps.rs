@@ -81,8 +81,8 @@ fn weights(
             vec![(first, 1.0 - share), (first + 1.0, share)]
         }
         Filter::Area => overlaps(position * scale, (position + 1.0) * scale),
-        Filter::Box => covered_centers(center, scale.max(1.0), placement.source),
-        Filter::Bilinear => antialias(placement, center, 1.0, |x| 1.0 - x),
+        Filter::Box => antialias(placement, center, 0.5, |x| f64::from(-0.5 < x && x <= 0.5)),
+        Filter::Bilinear => antialias(placement, center, 1.0, |x| 1.0 - x.abs()),
         Filter::Hamming => antialias(placement, center, 1.0, hamming),
         Filter::Bicubic => antialias(placement, center, 2.0, |x| cubic(x, PILLOW_CUBIC_SLOPE)),
         Filter::Lanczos => antialias(placement, center, 3.0, |x| sinc(x) * sinc(x / 3.0)),
@@ -100,7 +100,8 @@ fn interpolate(center: f64, radius: i32, kernel: impl Fn(f64) -> f64) -> Vec<(f6
 }
 
 /// Returns `(index, weight)` for the pixels of the image within `radius` of `center`. `kernel` maps
-/// a pixel's distance to its weight. If the image shrinks, distances are in pixels of the result.
+/// a pixel's signed distance to its weight. If the image shrinks, distances are in pixels of the
+/// result.
 fn antialias(
     placement: &Placement,
     center: f64,
@@ -112,13 +113,14 @@ fn antialias(
     let end = placement.source.min((center + radius * unit + 0.5) as u32);
     let mut weights = Vec::new();
     for index in (start..end).map(f64::from) {
-        let distance = ((index - center + 0.5) * (1.0 / unit)).abs();
+        let distance = (index - center + 0.5) * (1.0 / unit);
         weights.push((index, kernel(distance)));
     }
     weights
 }
 
 fn cubic(x: f64, slope: f64) -> f64 {
+    let x = x.abs();
     if x <= 1.0 {
         ((slope + 2.0) * x - (slope + 3.0)) * x * x + 1.0
     } else {
@@ -139,16 +141,4 @@ fn sinc(x: f64) -> f64 {
 fn overlaps(start: f64, end: f64) -> Vec<(f64, f64)> {
     let indices = (start as u32..end.ceil() as u32).map(f64::from);
     indices.map(|index| (index, end.min(index + 1.0) - start.max(index))).collect()
-}
-
-/// Gives the same weight to each pixel whose center lies in a box of `width` around `center`.
-/// `source` is the number of source pixels along this axis.
-fn covered_centers(center: f64, width: f64, source: u32) -> Vec<(f64, f64)> {
-    let bound = |edge: f64| ((edge + 0.5) as u32).min(source);
-    let indices = (bound(center - width / 2.0)..bound(center + width / 2.0)).map(f64::from);
-    let is_inside = |index: &f64| {
-        let distance = (index - center + 0.5) * (1.0 / width);
-        -0.5 < distance && distance <= 0.5
-    };
-    indices.filter(is_inside).map(|index| (index, 1.0)).collect()
 }

@@ -43,9 +43,9 @@ pub struct Axis {
 /// Which axis is resized first. Each pass rounds to 8 bits, so this affects the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstPass {
-    /// The width is resized first, as in Pillow.
+    /// The width is resized first.
     Horizontal,
-    /// The height is resized first, for an image that is transposed afterwards.
+    /// The height is resized first.
     Vertical,
 }
 
@@ -211,7 +211,7 @@ fn apply_taps_to<const N: usize>(
 ///
 /// # Panics
 ///
-/// Panics if a tap is not within the image.
+/// Panics if a tap is not within the image, or the image has 2 channels.
 pub fn apply_taps_in_fixed_point(
     image: &Image<'_>,
     columns: &[Vec<Tap>],
@@ -220,15 +220,20 @@ pub fn apply_taps_in_fixed_point(
 ) -> Vec<u8> {
     let channels = usize::from(image.channels);
     let width = image.size.width as usize;
-    let height = image.size.height as usize;
+    let horizontal_pass = match channels {
+        1 => horizontal_pass::<1>,
+        3 => horizontal_pass::<3>,
+        4 => horizontal_pass::<4>,
+        _ => panic!("cannot resize an image with {channels} channels"),
+    };
     match first {
         FirstPass::Horizontal => {
-            let pixels = run_fixed_point_pass(image.pixels, width, channels, columns);
-            run_fixed_point_pass(&pixels, height, channels * columns.len(), rows)
+            let pixels = horizontal_pass(image.pixels, width, columns);
+            vertical_pass(&pixels, channels * columns.len(), rows)
         }
         FirstPass::Vertical => {
-            let pixels = run_fixed_point_pass(image.pixels, height, channels * width, rows);
-            run_fixed_point_pass(&pixels, width, channels, columns)
+            let pixels = vertical_pass(image.pixels, channels * width, rows);
+            horizontal_pass(&pixels, width, columns)
         }
     }
 }
@@ -240,23 +245,50 @@ pub fn round_to_fixed_point(weight: f64) -> f32 {
     ((weight * one).round() / one) as f32
 }
 
-/// Resamples one axis of an image. The axis has `count` elements of `stride` bytes each: the pixels
-/// of a row, or the rows of the image.
-fn run_fixed_point_pass(pixels: &[u8], count: usize, stride: usize, taps: &[Vec<Tap>]) -> Vec<u8> {
-    let mut resampled = Vec::with_capacity(pixels.len() / count * taps.len());
-    let mut sums = vec![0; stride];
-    for line in pixels.chunks_exact(count * stride) {
-        for element_taps in taps {
-            // Start at one half, so that the division rounds to the nearest level.
-            sums.fill(FIXED_POINT_ONE / 2);
-            for tap in element_taps {
-                let weight = (tap.weight * FIXED_POINT_ONE as f32) as i32;
-                for (sum, value) in sums.iter_mut().zip(&line[tap.index * stride..][..stride]) {
-                    *sum += weight * i32::from(*value);
-                }
+/// Resamples each row of an image of `width` pixels and `N` channels, in fixed-point arithmetic.
+fn horizontal_pass<const N: usize>(pixels: &[u8], width: usize, columns: &[Vec<Tap>]) -> Vec<u8> {
+    let columns = Vec::from_iter(columns.iter().map(|taps| with_integer_weights(taps)));
+    let mut resampled = Vec::with_capacity(pixels.len() / width * columns.len());
+    for row in pixels.as_chunks::<N>().0.chunks_exact(width) {
+        for taps in &columns {
+            let mut sums = [0; N];
+            for &(index, weight) in taps {
+                add_weighted(&mut sums, &row[index], weight);
             }
-            resampled.extend(sums.iter().map(|sum| (sum / FIXED_POINT_ONE).clamp(0, 255) as u8));
+            resampled.extend(sums.map(round_to_level));
         }
     }
     resampled
+}
+
+/// Resamples each column of an image whose rows have `row_bytes` bytes, in fixed-point arithmetic.
+fn vertical_pass(pixels: &[u8], row_bytes: usize, rows: &[Vec<Tap>]) -> Vec<u8> {
+    let mut resampled = Vec::with_capacity(row_bytes * rows.len());
+    let mut sums = vec![0; row_bytes];
+    for taps in rows {
+        sums.fill(0);
+        for (index, weight) in with_integer_weights(taps) {
+            add_weighted(&mut sums, &pixels[index * row_bytes..][..row_bytes], weight);
+        }
+        resampled.extend(sums.iter().copied().map(round_to_level));
+    }
+    resampled
+}
+
+/// Returns the index of each tap, with its weight in units of 1 / [`FIXED_POINT_ONE`].
+fn with_integer_weights(taps: &[Tap]) -> Vec<(usize, i32)> {
+    taps.iter().map(|tap| (tap.index, (tap.weight * FIXED_POINT_ONE as f32) as i32)).collect()
+}
+
+fn add_weighted(sums: &mut [i32], values: &[u8], weight: i32) {
+    for (sum, value) in sums.iter_mut().zip(values) {
+        // An `i32` has room for twice the value of white, which no filter overshoots to. Overflow
+        // checks would keep the compiler from vectorizing this loop.
+        *sum = sum.wrapping_add(weight.wrapping_mul(i32::from(*value)));
+    }
+}
+
+/// Rounds a fixed-point sum to the nearest 8-bit value.
+fn round_to_level(sum: i32) -> u8 {
+    ((sum + FIXED_POINT_ONE / 2) / FIXED_POINT_ONE).clamp(0, 255) as u8
 }

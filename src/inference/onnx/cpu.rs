@@ -31,6 +31,9 @@ const MEMORY_SLACK: u64 = 256 << 20;
 /// The largest file that gets a second session for data parallelism, which costs a second copy of
 /// the weights. The operators of a larger model are big enough to be split between the threads.
 const SECOND_SESSION_BYTES_MAX: usize = 1 << 30;
+/// The smallest file for which the allocator is tuned to save memory instead of time. The extra
+/// page faults are negligible beside the computation of such a model.
+const LARGE_FILE_BYTES_MIN: usize = 1 << 30;
 /// Maximum number of input values in one session run: two images of 224 x 224. The activations of a
 /// larger batch leave the processor's cache, and ResNet-18 is 8 % slower with eight.
 const BATCH_VALUES_MAX: usize = 320 << 10;
@@ -89,6 +92,9 @@ impl CpuModel {
     ) -> Result<CpuModel, BackendError> {
         // The first session initializes the runtime, which takes many seconds under emulation.
         start_session(TEST_MODEL, SessionOptions::new(1, input))?;
+        if file.len() >= LARGE_FILE_BYTES_MIN {
+            unmap_large_blocks_when_freed();
+        }
         let stacks = STACK_BYTES * rayon::current_num_threads() as u64;
         limit_memory(first_session_bytes(file).map(|bytes| bytes + stacks));
         let limit = TimeLimit::of_thread(warm_up_time(file, input))?;
@@ -232,6 +238,16 @@ impl Model for CpuModel {
         let per_thread = per_thread.next_multiple_of(fixed_batch);
         Readiness { round_images: per_thread * rayon::current_num_threads(), operators: None }
     }
+}
+
+/// Makes glibc's allocator return each block of 1 MiB or more to the kernel as soon as it is freed.
+///
+/// While ONNX Runtime creates a session, it replaces each weight matrix by a packed copy. By
+/// default, the freed originals leave holes in the heap, which can reach two thirds of the model's
+/// size.
+fn unmap_large_blocks_when_freed() {
+    // SAFETY: `mallopt` takes two integers and is thread-safe.
+    unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20) };
 }
 
 /// Returns the CPU time that this process has used.

@@ -64,7 +64,9 @@ pub use self::modes::{Modes, Treatment};
 pub use self::permit::revoke_permits;
 pub use self::pixels::{DecodedImage, Warning};
 pub use self::plan::Plan;
-pub use self::steps::{Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window, WindowEnd};
+pub use self::steps::{
+    Extent, Filter, Formula, PassOrder, Rounding, Scaling, Side, Step, Window, WindowEnd,
+};
 pub use self::view::View;
 
 /// Decodes an image file, and resizes, crops and pads it for the model input `input`. A JPEG is

@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::error::ImageError;
 use crate::input_image::Padding;
 use crate::input_spec::InputSpec;
-use crate::steps::{Filter, Step};
+use crate::steps::{Filter, PassOrder, Rounding, Step};
 
 /// The resize, and the crop or padding, of one step along one axis of the upright image.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -54,6 +54,8 @@ pub(crate) struct Stage {
     pub(crate) rows: Placement,
     pub(crate) columns: Placement,
     pub(crate) filter: Filter,
+    /// Whether the height of the upright image is resized before its width.
+    pub(crate) is_height_first: bool,
     /// The red, green and blue of the padding, from 0 to 255.
     pub(crate) fill: [f32; 3],
 }
@@ -77,6 +79,7 @@ impl Stage {
             rows,
             columns,
             filter: step.resize.unwrap_or_default().filter,
+            is_height_first: is_height_first(step, rows, columns),
             fill: step.window.map_or([0.0; 3], |window| window.fill),
         };
         if stage.enlarges()
@@ -111,6 +114,22 @@ impl Stage {
             bottom: self.rows.length - rows.end,
         }
     }
+}
+
+/// Returns whether `step` resizes an image's height before its width. `rows` and `columns` have the
+/// image's sizes before and after the step.
+fn is_height_first(step: &Step, rows: Placement, columns: Placement) -> bool {
+    if step.resize.unwrap_or_default().order == PassOrder::WidthFirst {
+        return false;
+    }
+    // A crop whose offset is not rounded is Pillow's `ImageOps.fit`. It is part of the resize, so
+    // Pillow compares the image's size with the size after the crop.
+    let crops_in_resize = step.window.is_some_and(|window| window.crop == Rounding::None);
+    let [lost_rows, lost_columns] = [rows, columns].map(|axis| {
+        let target = if crops_in_resize { axis.length.into() } else { axis.resized };
+        f64::from(axis.source) - target
+    });
+    lost_rows > 0.0 && lost_rows > 2.0 * lost_columns
 }
 
 /// The resizes, crops and padding that turn an image of one size into a model's input.

@@ -185,10 +185,13 @@ impl Resampling {
     /// Returns which axis of the stored image is resized first.
     ///
     /// The order of the two passes affects the result: even rounding alone changes a confidence of
-    /// ViT by 0.02. So the horizontal pass of the upright image runs first, as in Pillow.
+    /// ViT by 0.02. So the passes run in the order that they would have on the upright image.
     fn first_pass(&self) -> FirstPass {
         let (is_transposed, ..) = decompose_orientation(self.orientation);
-        if is_transposed { FirstPass::Vertical } else { FirstPass::Horizontal }
+        match (self.stage.is_height_first, is_transposed) {
+            (false, false) | (true, true) => FirstPass::Horizontal,
+            (true, false) | (false, true) => FirstPass::Vertical,
+        }
     }
 
     /// Resizes `image` with a filter of `fast_image_resize`, in one pass per axis.

@@ -56,6 +56,23 @@ pub struct Scaling {
     pub filter: Filter,
     /// The filter that replaces `filter` if either side grows.
     pub enlarging_filter: Option<Filter>,
+    /// Whether the width or the height is resized first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub order: PassOrder,
+}
+
+/// The order in which an antialiasing filter resizes the width and the height of an image. Each of
+/// the two passes rounds to 8 bits, so the order changes the result slightly.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PassOrder {
+    /// The width is always resized first, as in PyTorch. Pillow 12 does the same, unless an image
+    /// is more than 100 times as high as wide.
+    #[default]
+    WidthFirst,
+    /// The height is resized first if it shrinks, and loses more than twice as many pixels as the
+    /// width. Pillow does this from version 13 on.
+    ByShape,
 }
 
 /// The floating-point expression for a new `side`, if a side of `reference` pixels becomes

@@ -19,6 +19,7 @@
 
 use std::collections::BTreeMap;
 
+use dlc_image::PassOrder;
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx::{self, Fingerprint, OnnxError};
 use dlc_protocol::model::ModelIdentity;
@@ -27,11 +28,17 @@ use dlc_protocol::types::Digest;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Returns the digests of everything that determines a model's results, by which a rerun tells
-/// whether the model has changed. `weights` is the digest of the model's file.
+/// Returns the digests of the weights and settings behind a model's results, by which a rerun
+/// tells whether the model has changed. `weights` is the digest of the model's file.
 pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     // Write out the preprocessing as explicit steps before it is hashed.
-    let input = manifest.input.with_steps(manifest.input.steps().into());
+    let mut steps = manifest.input.steps().into_owned();
+    // Leave out the order of a resize's passes, so that a table can be continued after an upgrade
+    // of Pillow. The table may then have rows of both orders, which round pixels differently.
+    for scaling in steps.iter_mut().filter_map(|step| step.resize.as_mut()) {
+        scaling.order = PassOrder::default();
+    }
+    let input = manifest.input.with_steps(steps);
     // Leave out the declared shapes, which depend on the exporter's version.
     let outputs = manifest.outputs.iter();
     let outputs = outputs.map(|output| (&output.name, (output.role, output.activation)));

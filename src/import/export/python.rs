@@ -36,7 +36,7 @@ macro_rules! embed {
 }
 
 /// The name and the text of each file of the package that its command line needs.
-const SOURCES: [(&str, &str); 25] = embed!(
+const SOURCES: [(&str, &str); 26] = embed!(
     "__init__.py",
     "__main__.py",
     "adapters.py",
@@ -54,6 +54,7 @@ const SOURCES: [(&str, &str); 25] = embed!(
     "preprocessing/guesses.py",
     "preprocessing/modes.py",
     "preprocessing/obstacles.py",
+    "preprocessing/order.py",
     "preprocessing/probes.py",
     "preprocessing/search.py",
     "preprocessing/steps.py",

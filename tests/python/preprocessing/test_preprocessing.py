@@ -13,6 +13,7 @@ import onnx
 import pytest
 from conftest import COLORS, require_file
 from PIL import Image, ImageCms, ImageFilter, ImageOps
+from pyarrow import parquet
 
 import dlc
 from dlc_export import Refusal
@@ -54,11 +55,58 @@ def test_nearly_transparent_pixels_are_resized_exactly_as_in_pillow(name):
     assert len(rows) == 40
     for row in rows:
         image = ImageOps.exif_transpose(Image.open(Path("faint", row["file"])))
-        # dlc resizes the width first, as Pillow 12 does. Pillow 13 chooses by the image's shape.
-        resized = image.convert("RGBa").resize((24, image.height), Image.Resampling[name])
-        resized = resized.resize((24, 20), Image.Resampling[name])
-        expected = function(resized.convert("RGBA")).ravel()
+        expected = function(image).ravel()
         np.testing.assert_allclose(row["y"], expected, atol=0.01, err_msg=str(image.size))
+
+
+def stretch(image):
+    return image.resize((24, 20))
+
+
+def stretch_width_first(image):
+    return stretch(image.resize((24, image.height)))
+
+
+def stretch_floats(image):
+    return np.dstack([stretch(channel.convert("F")) for channel in image.split()])
+
+
+def on_rgb(resize):
+    """Returns a preprocessing function that applies `resize` to an RGB image."""
+    return lambda image: np.float32(resize(image.convert("RGB"))).transpose(2, 0, 1)
+
+
+@pytest.mark.parametrize(
+    ("resize", "order"),
+    [
+        (stretch_width_first, "width-first"),
+        (stretch_floats, "width-first"),
+        (lambda image: image.resize((320, 32), Image.Resampling.BOX), "by-shape"),
+        (lambda image: ImageOps.cover(image, (420, 420)).crop((0, 0, 99, 99)), "by-shape"),
+        (lambda image: ImageOps.fit(image, (24, 20)), "by-shape"),
+        (lambda image: ImageOps.pad(image, (24, 24), color="gray"), "by-shape"),
+    ],
+)
+def test_the_order_of_a_resizes_passes_is_measured(resize, order):
+    [step] = Preprocessing(on_rgb(resize)).steps
+    assert step.resize.order == order
+
+
+def test_a_table_is_continued_after_pillow_has_changed_its_order():
+    Path("images").mkdir()
+    differential.write_identity("identity.onnx", 4)
+    for index, resize in enumerate([stretch_width_first, stretch]):
+        Image.new("RGB", (30, 90)).save(f"images/{index}.png")
+        dlc.infer(dlc.Model.from_onnx("identity.onnx", on_rgb(resize)), "images", out="table/")
+    assert parquet.read_table("table").num_rows == 2
+
+
+def test_the_bias_of_the_box_filter_counts_as_rounding():
+    def function(image):
+        square = image.convert("RGB").crop((0, 0, 56, 56))
+        return np.float16(square.resize((25, 25), Image.Resampling.BOX)) / 255
+
+    assert "25x25 (box)" in Preprocessing(function).summary
 
 
 def test_transparent_padding_before_a_resize_is_refused():

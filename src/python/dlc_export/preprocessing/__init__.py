@@ -6,6 +6,7 @@
 | `steps`, `filters` | the family of geometries that nodes can reproduce |
 | `guesses` | candidate geometries, from the function's results for gradients |
 | `probes`, `search` | the exact roundings and filters, from noise of many sizes |
+| `order` | whether the width or the height is resized first |
 | `modes` | the treatment of transparency and palettes |
 | `obstacles` | the reason why a function is outside of the family |
 | `summary` | the result in words |
@@ -23,6 +24,7 @@ from .. import Refusal
 from . import obstacles, summary
 from .guesses import SIDE_MAX
 from .modes import Modes
+from .order import with_measured_order
 from .search import Search
 from .steps import has_fixed_size, plan, tensor_size, to_manifest
 from .values import Values, call, solid
@@ -78,6 +80,7 @@ class Preprocessing:
         self.fill = [float(level) for level in self.values.to_rgb(search.fill)]
         self.summary = summary.describe(self.steps, self.fill if self.pads else None, self.values)
         self.check(search, difference, probe)
+        self.steps = with_measured_order(self.values, self.steps, search.fill, search.sizes)
         self.has_fixed_size = has_fixed_size(self.steps)
         self.size = self.largest_size(search.sizes)
         self.modes = Modes(self.values, self.steps, search.fill, side)

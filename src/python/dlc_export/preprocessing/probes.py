@@ -18,9 +18,10 @@ from . import filters
 from .steps import plan
 
 # Libraries round at different stages. A difference counts as rounding if it is within one of these
-# limits, each (mean, largest) in 8-bit levels. The second is for Pillow's box filter, which rounds
-# up twice.
-ROUNDING_LIMITS = [(0.45, 4), (0.52, 1.01)]
+# limits, each (mean, largest) in 8-bit levels. The second is for Pillow's box filter. Each of its
+# two passes rounds halves up, which adds 0.25 on average and 0.5 at most. The mean of a small
+# tensor scatters around the sum, and float16 adds up to 0.125.
+ROUNDING_LIMITS = [(0.45, 4), (0.6, 1.13)]
 # The penalty, in 8-bit levels, for candidate steps whose result has the wrong height or width.
 WRONG_SIZE = 100
 

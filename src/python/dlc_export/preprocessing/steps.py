@@ -42,6 +42,8 @@ class Scaling:
     multiple_rounding: str = "down"
     filter: str = "bilinear"
     enlarging_filter: str = "bilinear"
+    # Which axis is resized first: "width-first" or "by-shape". See order.py.
+    order: str = "width-first"
 
     def apply(self, size):
         if self.to:
@@ -215,6 +217,8 @@ def to_manifest(steps, fill):
         table = {"resize": scaling and asdict(scaling), "window": window and asdict(window)}
         if scaling and scaling.enlarging_filter == scaling.filter:
             del table["resize"]["enlarging_filter"]
+        if scaling and scaling.order == "width-first":
+            del table["resize"]["order"]
         if window:
             size = {table["window"].pop("kind"): table["window"].pop("value")}
             table["window"].update(size=size, fill=fill)

@@ -9,8 +9,6 @@
 //! entry may change both catalog and jobs atomically. Outcomes are cached by request id, so a
 //! retried request is executed only once (Raft, section 8).
 
-mod v2;
-
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -27,7 +25,7 @@ use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::selection::{Selection, has_shards, split_root};
 use dlc_protocol::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::stored::{FormatError, Stored, StoredFormat, from_v2};
+use dlc_protocol::stored::{FormatError, Stored, StoredFormat};
 use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };
@@ -109,7 +107,6 @@ pub struct ReplicatedState {
     /// The keys of `outcomes`, oldest first.
     outcome_order: VecDeque<RequestId>,
     /// The size of `outcomes`, where a put counts once per file and any other outcome counts once.
-    #[serde(deserialize_with = "from_v2::<v2::OutcomesWeight, _, _>")]
     outcomes_weight: usize,
 }
 
@@ -286,7 +283,7 @@ impl ReplicatedState {
             JobCommand::Submit { spec, at } => {
                 return self.submit(*spec, at).map(ApplyOutcome::Submitted);
             }
-            JobCommand::AddPage(page) => self.add_split((*page).into()),
+            JobCommand::Reserved => {}
             JobCommand::AddSplits(splits) => {
                 splits.into_iter().for_each(|split| self.add_split(split))
             }

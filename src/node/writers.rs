@@ -256,11 +256,6 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
 
 /// Returns the committed Parquet files of `job` that are not in its table yet, oldest first.
 fn pending_parts(ctx: &Context, job: &Job, writing: &Writing) -> Vec<PendingPart> {
-    // Release 0.2 stored rows in another format. Its unfinished jobs fail, and the next run
-    // computes those rows again.
-    if job.spec.is_from_v2 {
-        return Vec::new();
-    }
     let mut pending = Vec::new();
     for (id, part) in &job.parts {
         let file = match ctx.state.catalog.record(id) {

@@ -10,9 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::kept::KeptColumn;
 use crate::model::{FileRef, ModelKey, OutputKind};
 use crate::parts::PartsSpec;
-use crate::stored::{from_v2, since_v3};
 use crate::types::{Digest, FileName};
-use crate::v2;
 
 /// A job runs at most this many models with `--also`, in addition to its main model.
 pub const EXTRA_MODELS_MAX: usize = 8;
@@ -44,8 +42,8 @@ pub struct JobSpec {
     pub idempotency_key: Option<IdempotencyKey>,
     /// The maximum number of inputs, counted in the order of the files and of the records in each.
     pub limit: Option<NonZero<u64>>,
-    /// Whether the job was submitted to release 0.2. See [`v2`].
-    #[serde(deserialize_with = "from_v2::<v2::OldJob, _, _>")]
+    /// Whether the job was submitted to release 0.2. A node refuses a data directory that still
+    /// has the results of such a job.
     pub is_from_v2: bool,
 }
 
@@ -110,13 +108,10 @@ pub struct OutputSpec {
     /// The task of the model that runs on each box. See [`OutputSpec::of_crops`].
     pub each_box: Option<OutputKind>,
     /// One struct column for each model of `--also`, in the order of the models in the manifest.
-    #[serde(deserialize_with = "since_v3")]
     pub also: Vec<ExtraColumn>,
     /// Whether there is a struct column `metadata`, which describes the image's file.
-    #[serde(deserialize_with = "since_v3")]
     pub has_metadata: bool,
     /// Which extra field each detected box has, if any: a mask, keypoints or a rotated box.
-    #[serde(deserialize_with = "since_v3")]
     pub box_field: Option<BoxField>,
 }
 

@@ -79,7 +79,6 @@ pub mod task;
 pub mod task_times;
 mod text;
 pub mod types;
-pub mod v2;
 
 pub use self::counter::Counter;
 pub use self::frame::{

@@ -39,7 +39,7 @@ use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, IdentityKind, NamedIdentity, hash, without_signature};
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat, since_v3};
+use crate::stored::{Stored, StoredFormat};
 use crate::types::{Digest, JobId, Term};
 
 /// Maximum number of inputs in one page of a dataset's listing.
@@ -207,11 +207,9 @@ pub struct Cursor {
     pub position: Arc<[u8]>,
     /// The size of the whole shard in bytes, or 0 for a cursor in the dataset's directory. The
     /// scheduler uses it to group small shards, so that they are read together.
-    #[serde(deserialize_with = "since_v3")]
     pub shard_bytes: u64,
     /// Whether the job's table has rows for some members of the shard, so that each member must be
     /// looked up.
-    #[serde(deserialize_with = "since_v3")]
     pub needs_lookup: bool,
 }
 

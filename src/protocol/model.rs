@@ -35,7 +35,7 @@ pub struct ModelIdentity {
     /// The commit on Hugging Face of the model of `--each-box`, if it came from there.
     pub each_box_commit: Option<HubCommit>,
     /// The commits of the models of `--also` that came from Hugging Face, by their columns.
-    #[serde(default, deserialize_with = "crate::stored::since_v3")]
+    #[serde(default)]
     pub also_commits: BTreeMap<String, HubCommit>,
 }
 

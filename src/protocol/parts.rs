@@ -35,13 +35,12 @@ use serde::{Deserialize, Serialize};
 pub use self::identity::{Identity, IdentityKind, hash};
 pub use self::names::{DestinationFile, PartName, SettingsTag};
 pub(crate) use self::signatures::without_signature;
+use crate::encode;
 use crate::kept::KeptColumn;
 use crate::model::ModelIdentity;
 use crate::omissions::Tally;
 use crate::selection::Format;
-use crate::stored::{from_v2, since_v3};
 use crate::types::{BlobId, Digest, JobId, NodeId};
-use crate::{encode, v2};
 
 /// The output directory of a job with `--out DIR/`, and the settings that are compared with earlier
 /// runs.
@@ -56,7 +55,6 @@ pub struct PartsSpec {
     /// labels' embeddings, which differ between CPUs.
     pub labels: Option<Digest>,
     /// The properties of the job's model that determine its rows.
-    #[serde(deserialize_with = "from_v2::<v2::TableModel, _, _>")]
     pub model: ModelIdentity,
     /// The length of the embeddings, if the rows have embeddings and the model declares the length.
     pub embedding_length: Option<u32>,
@@ -123,14 +121,11 @@ pub struct Opened {
     pub claimed: Vec<Range<u64>>,
     /// The format in which earlier runs have read the same dataset. It keeps a stray file from
     /// changing which files of a directory are inputs.
-    #[serde(deserialize_with = "since_v3")]
     pub earlier_format: Option<Format>,
     /// The index of the dataset's directory among the directories that the table has rows from. See
     /// [`Identity::root_index`].
-    #[serde(deserialize_with = "since_v3")]
     pub root_index: u64,
     /// For a job over SDFS files, the earlier rows that its new rows replace, in input order.
-    #[serde(deserialize_with = "since_v3")]
     pub replaced: Vec<ReplacedRows>,
 }
 
@@ -168,7 +163,7 @@ pub struct PartsSummary {
     #[serde(default)]
     pub run: Option<Box<RunSummary>>,
     /// The size of all Parquet files together. It is 0 for a job of release 0.2.
-    #[serde(default, deserialize_with = "since_v3")]
+    #[serde(default)]
     pub bytes: u64,
 }
 
@@ -189,11 +184,11 @@ pub struct RunSummary {
     pub stale: Tally,
     /// The number of results of vanished inputs that stay only because the table would shrink too
     /// much. `stale` includes them, beside the results whose inputs could not be examined or read.
-    #[serde(default, deserialize_with = "since_v3")]
+    #[serde(default)]
     pub protected: u64,
     /// Whether the table keeps the rows of inputs that are no longer in the dataset (`--append`).
     /// If so, `removed` counts only results that newer rows have replaced.
-    #[serde(default, deserialize_with = "since_v3")]
+    #[serde(default)]
     pub is_appending: bool,
 }
 

@@ -19,9 +19,8 @@ use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, PartsSummary};
 use crate::sdfs::UploadedFile;
 use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat, since_v3};
+use crate::stored::{Stored, StoredFormat};
 use crate::types::{FileName, JobId};
-use crate::v2;
 
 /// Returns the SDFS name of one page of the listing of a job's inputs. `number` counts from 0.
 pub fn page_name(job: JobId, number: u64) -> FileName {
@@ -69,12 +68,9 @@ impl RowSpan {
 
     /// Parses a name that begins with [`stored_parts_prefix`].
     pub fn parse(name: &FileName) -> Option<RowSpan> {
-        let stem = name.as_str().strip_suffix(".parquet");
-        let fields = stem.unwrap_or(name.as_str()).split('-').skip(1);
+        let fields = name.as_str().strip_suffix(".parquet")?.split('-').skip(1);
         let numbers: Vec<u32> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
-        let numbers = numbers.try_into().ok()?;
-        // A name without `.parquet` is a file of release 0.2, whose numbers have another meaning.
-        let [first, last, rows] = if stem.is_some() { numbers } else { v2::segment_span(numbers) };
+        let [first, last, rows] = numbers.try_into().ok()?;
         Some(RowSpan { first, last, rows })
     }
 }
@@ -136,7 +132,6 @@ pub struct LoggedPart {
     /// How the rows compare with the ground truth.
     pub accuracy: Accuracy,
     /// Where the file is, and what it has.
-    #[serde(deserialize_with = "since_v3")]
     pub kind: PartKind,
 }
 

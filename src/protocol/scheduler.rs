@@ -25,9 +25,8 @@ use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
 use crate::results::LoggedPart;
 use crate::sdfs::{LocatedBlob, UploadedFile};
-use crate::splits::{LoggedPage, LoggedSplit, ReadOrder, ReadReply};
+use crate::splits::{LoggedSplit, ReadOrder, ReadReply};
 use crate::stages::StageTimes;
-use crate::stored::since_v3;
 use crate::types::{BlobId, JobId, ModelName, NodeId, Term, WallTime};
 
 /// A row in the log. Only small rows go there, and workers [hold](crate::held) all other rows in
@@ -45,9 +44,6 @@ pub enum LoggedRow {
         /// The last bytes of the row.
         suffix: [u8; 4],
     },
-    /// A row that a coordinator of [release 0.2](crate::v2) has kept in memory. It counts only for
-    /// the job's latency and rate. This release never logs it.
-    Buffered,
 }
 
 /// The log's record of a finished task.
@@ -69,7 +65,6 @@ pub struct FinishedTask {
     /// file. Usually empty.
     pub controls: Vec<ControlInput>,
     /// The rows that stay on the node.
-    #[serde(deserialize_with = "since_v3")]
     pub held: HeldByTask,
 }
 
@@ -114,9 +109,9 @@ pub enum JobCommand {
         /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
     },
-    /// Adds a page of inputs, like [`JobCommand::AddSplits`]. Only [release 0.2](crate::v2) logs
-    /// it.
-    AddPage(Box<LoggedPage>),
+    /// Does nothing, and is never logged. A variant is stored as its position, so this variant
+    /// keeps the place of a command that no longer exists.
+    Reserved,
     /// Records a Parquet file with rows of a job. Only the coordinator proposes it to the Raft log.
     CommitPart(LoggedPart),
     /// Removes the rows that depend on a lost file of a job: a Parquet file or a list of inputs.

@@ -15,7 +15,6 @@ pub use crate::format::{
 use crate::kept::KeptColumn;
 use crate::model::FileRef;
 use crate::parts::SettingsTag;
-use crate::stored::since_v3;
 
 /// A list that a client uploads has at most this many bytes, because a node keeps it in memory.
 pub const UPLOADED_BYTES_MAX: u64 = 256 << 20;
@@ -53,7 +52,6 @@ pub struct Run {
     pub is_repeated: bool,
     /// The format in which earlier runs have read the dataset. See
     /// [`Opened::earlier_format`](crate::parts::Opened::earlier_format).
-    #[serde(deserialize_with = "since_v3")]
     pub earlier_format: Option<Format>,
 }
 

@@ -22,8 +22,6 @@
 //!             ── Lease: what you have read has these indexes ───────►
 //! ```
 
-use std::ops::Range;
-
 use serde::{Deserialize, Serialize};
 
 use crate::encode;
@@ -125,32 +123,5 @@ impl RangeSummary {
         let places = files.iter().map(|file| (&file.key, file.locator.as_ref().ok()));
         let digest = Digest::of(&encode(&Vec::from_iter(places)));
         RangeSummary { count: files.len() as u32, digest }
-    }
-}
-
-/// What [release 0.2](crate::v2) has logged in place of a [`LoggedSplit`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoggedPage {
-    /// The job that gains the inputs.
-    pub job: JobId,
-    /// The number of the job's earlier pages, including those without inputs.
-    pub number: u64,
-    /// The root or the shard that the page is from.
-    pub id: CursorId,
-    /// The position at which the page begins.
-    pub cursor: Cursor,
-    /// The indexes of the page's inputs.
-    pub inputs: Range<u32>,
-    /// The SDFS file that lists the page's inputs, or `None` if the page has no inputs.
-    pub file: Option<UploadedFile>,
-    /// The next cursor, and what the listing has found apart from inputs.
-    pub findings: Findings,
-}
-
-impl From<LoggedPage> for LoggedSplit {
-    fn from(page: LoggedPage) -> LoggedSplit {
-        let LoggedPage { job, number, id, cursor, inputs, file, findings } = page;
-        let content = SplitContent::Page { number, file };
-        LoggedSplit { job, id, cursor, count: inputs.len() as u32, content, findings }
     }
 }

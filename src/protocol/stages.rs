@@ -11,7 +11,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::job::EXTRA_MODELS_MAX;
-use crate::stored::since_v3;
 use crate::types::NodeId;
 
 /// A job is limited by decoding or inference if one of them runs for this share of its time.
@@ -51,7 +50,6 @@ pub struct StageTimes {
     pub is_on_gpu: bool,
     /// The part of [`Stage::Inference`] that each extra model has taken, in microseconds.
     /// `None` if no time of such a model was recorded.
-    #[serde(deserialize_with = "since_v3")]
     extra_micros: Option<[u64; EXTRA_MODELS_MAX]>,
 }
 

@@ -5,18 +5,18 @@
 //! a stored value needs a new version. `src/FORMATS.md` describes the steps.
 
 use std::cell::Cell;
-use std::fmt::Display;
 
-use serde::de::{DeserializeOwned, Error as _};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::frame::{WireError, decode_large, encode};
+use crate::types::Digest;
 
 /// The version of the binary layout that this program writes. All kinds of stored values have this
 /// one version, because they have Rust types in common.
-pub const VERSION: u8 = 3;
-/// The layout of the previous release, which is the only older layout that this program reads.
-pub const PREVIOUS_VERSION: u8 = 2;
+pub const VERSION: u8 = 4;
+/// The layout of the previous release, and the oldest layout in which a [`Stored`] value is read.
+const PREVIOUS_VERSION: u8 = 3;
 
 thread_local! {
     /// The version that [`decode_version`] is decoding. Serde has no parameter to pass it down.
@@ -34,36 +34,17 @@ pub fn decode_version<T: DeserializeOwned>(version: u8, body: &[u8]) -> Result<T
     value
 }
 
-/// Deserializes a field that version 3 has added. In an older value the field has its default.
+/// Deserializes a field that the version `ADDED` has added. In an older value the field has its
+/// default.
 ///
 /// # Errors
 /// The value is not of the field's type.
-pub fn since_v3<'de, T, D>(deserializer: D) -> Result<T, D::Error>
+pub fn since<'de, const ADDED: u8, T, D>(deserializer: D) -> Result<T, D::Error>
 where
     T: Deserialize<'de> + Default,
     D: Deserializer<'de>,
 {
-    if DECODED_VERSION.get() < 3 { Ok(T::default()) } else { T::deserialize(deserializer) }
-}
-
-/// Deserializes a field whose type was `Old` in version 2.
-///
-/// Bincode writes the fields of a struct one after another, so `Old` may also consist of this field
-/// and a neighbor that version 3 has removed.
-///
-/// # Errors
-/// The value is not of the type that its version has, or cannot be converted.
-pub fn from_v2<'de, Old, T, D>(deserializer: D) -> Result<T, D::Error>
-where
-    Old: Deserialize<'de> + TryInto<T, Error: Display>,
-    T: Deserialize<'de>,
-    D: Deserializer<'de>,
-{
-    if DECODED_VERSION.get() < 3 {
-        Old::deserialize(deserializer)?.try_into().map_err(D::Error::custom)
-    } else {
-        T::deserialize(deserializer)
-    }
+    if DECODED_VERSION.get() < ADDED { Ok(T::default()) } else { T::deserialize(deserializer) }
 }
 
 /// Identifies a kind of stored value.
@@ -81,12 +62,18 @@ pub enum FormatError {
     /// The value does not begin with the tag of the format with this name.
     #[error("it is not a {0}")]
     OtherContent(&'static str),
-    /// Release 0.1 has written the value, which is of the format with this name.
+    /// A release before the previous release has written the value.
     #[error(
-        "it is a {0} of release 0.1, which this release no longer reads. Release 0.2 reads it: \
-         write out what you need with that release, or run the job again"
+        "it is a {} of release 0.{found}, which this release no longer reads: write out what you \
+         need with that release, or run the job again",
+        .format.name
     )]
-    Outdated(&'static str),
+    Outdated {
+        /// The kind of the value.
+        format: StoredFormat,
+        /// The version of the value, which is also the minor number of its release.
+        found: u8,
+    },
     /// The value has a version that this program does not know.
     #[error(
         "it is a {} of version {found}, but this program reads version {VERSION}: use the release \
@@ -114,6 +101,13 @@ pub trait Stored: Serialize + DeserializeOwned {
         encode(&(Self::FORMAT.tag, VERSION, self))
     }
 
+    /// Returns whether `digest` is the digest of this value, as this or the previous release has
+    /// stored it. The type's layout must be the same in both releases.
+    fn has_digest(&self, digest: Digest) -> bool {
+        let digest_in = |version| Digest::of(&encode(&(Self::FORMAT.tag, version, self)));
+        digest == digest_in(VERSION) || digest == digest_in(PREVIOUS_VERSION)
+    }
+
     /// Decodes the result of [`Stored::to_stored`], by this or the previous release.
     ///
     /// # Errors
@@ -123,7 +117,9 @@ pub trait Stored: Serialize + DeserializeOwned {
             Some((&version @ (PREVIOUS_VERSION | VERSION), body)) => {
                 Ok(decode_version(version, body)?)
             }
-            Some((1, _)) => Err(FormatError::Outdated(Self::FORMAT.name)),
+            Some((&found @ 1..PREVIOUS_VERSION, _)) => {
+                Err(FormatError::Outdated { format: Self::FORMAT, found })
+            }
             Some((&found, _)) => Err(FormatError::UnknownVersion { format: Self::FORMAT, found }),
             None => Err(FormatError::OtherContent(Self::FORMAT.name)),
         }
@@ -136,7 +132,7 @@ mod tests {
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Counts {
-        #[serde(deserialize_with = "since_v3")]
+        #[serde(deserialize_with = "since::<4, _, _>")]
         new: u8,
         old: u8,
     }
@@ -147,22 +143,30 @@ mod tests {
 
     #[test]
     fn an_older_value_has_the_default_of_a_new_field() {
-        assert_eq!(Counts::from_stored(b"cnt\x02\x07").unwrap(), Counts { new: 0, old: 7 });
+        assert_eq!(Counts::from_stored(b"cnt\x03\x07").unwrap(), Counts { new: 0, old: 7 });
         let counts = Counts { new: 3, old: 7 };
         assert_eq!(decode_large::<Counts>(&encode(&counts)).unwrap(), counts);
         assert_eq!(Counts::from_stored(&counts.to_stored()).unwrap(), counts);
     }
 
     #[test]
-    fn a_value_of_release_0_1_is_refused_with_advice() {
-        let error = Counts::from_stored(b"cnt\x01\x07").unwrap_err().to_string();
-        assert!(error.contains("Release 0.2 reads it"), "{error}");
+    fn a_value_of_release_0_2_is_refused_with_advice() {
+        let error = Counts::from_stored(b"cnt\x02\x07").unwrap_err().to_string();
+        assert!(error.contains("count of release 0.2"), "{error}");
+    }
+
+    #[test]
+    fn a_value_matches_the_digest_that_the_previous_release_has_logged() {
+        let counts = Counts { new: 3, old: 7 };
+        assert!(counts.has_digest(Digest::of(b"cnt\x03\x03\x07")));
+        assert!(counts.has_digest(Digest::of(&counts.to_stored())));
+        assert!(!counts.has_digest(Digest::of(b"cnt\x03\x03\x08")));
     }
 
     #[test]
     fn a_newer_value_is_refused_with_both_versions() {
         let error = Counts::from_stored(b"cnt\x09\x07").unwrap_err().to_string();
-        assert!(error.contains("count of version 9, but this program reads version 3"), "{error}");
+        assert!(error.contains("count of version 9, but this program reads version 4"), "{error}");
     }
 
     #[test]
@@ -170,6 +174,6 @@ mod tests {
         for bytes in [&b""[..], b"cnt", b"abc\x01\x07"] {
             assert!(matches!(Counts::from_stored(bytes), Err(FormatError::OtherContent(_))));
         }
-        assert!(matches!(Counts::from_stored(b"cnt\x02"), Err(FormatError::Damaged(_))));
+        assert!(matches!(Counts::from_stored(b"cnt\x03"), Err(FormatError::Damaged(_))));
     }
 }

@@ -27,7 +27,7 @@ impl Scheduler {
         self.files.retain(|id, _| jobs.job(*id).is_some_and(|job| job.completed.is_none()));
         self.needs_visit = true;
         // A cancelled job loses its leases here, so it gets no further task or row.
-        let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled && !job.is_outdated());
+        let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled);
         let unfinished: BTreeSet<JobId> = active_jobs().map(|job| job.id).collect();
         let count_before = self.jobs.len();
         self.jobs.retain(|id, _| unfinished.contains(id));

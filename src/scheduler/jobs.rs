@@ -16,7 +16,6 @@ mod listing;
 mod rows;
 mod snapshot;
 mod splits;
-mod v2;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -303,7 +303,7 @@ impl Scheduler {
         if let Some(first) = files.lister.lost_page
             && let Some(split) = listing.splits.get(&first)
             && asked.lost_inputs.as_ref() == Some(&split.inputs)
-            && Digest::of(&page.files.to_stored()) == split.digest
+            && page.files.has_digest(split.digest)
         {
             files.pages.insert(job, first, page.files.into());
             return self.refresh(jobs);

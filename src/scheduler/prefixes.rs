@@ -42,21 +42,19 @@ impl Prefixes {
         }
     }
 
-    /// Returns the outcome that a log entry holds, and adds its prefix to the dictionary. Returns
-    /// `None` for a `Buffered` entry of release 0.2, which has no content.
-    pub(crate) fn apply(&mut self, row: &LoggedRow) -> Option<Outcome> {
+    /// Returns the outcome that a log entry holds, and adds its prefix to the dictionary.
+    pub(crate) fn apply(&mut self, row: &LoggedRow) -> Outcome {
         match row {
             LoggedRow::Small(outcome) => {
                 if let Some((prefix, _)) = split(outcome) {
                     self.insert(prefix);
                 }
-                Some(outcome.clone())
+                outcome.clone()
             }
             LoggedRow::Compressed { prefix, suffix } => {
                 let bytes = [&self.prefixes[*prefix as usize][..], suffix].concat();
-                Some(Outcome::Row(RowBytes(bytes.into())))
+                Outcome::Row(RowBytes(bytes.into()))
             }
-            LoggedRow::Buffered => None,
         }
     }
 

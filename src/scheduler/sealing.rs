@@ -18,9 +18,7 @@ use dlc_protocol::held::{PART_BYTES, PART_ROWS};
 use dlc_protocol::listing::ListedFile;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{JobId, Time};
-use dlc_protocol::v2;
 
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs};
@@ -44,9 +42,6 @@ pub(crate) struct JobFiles {
     sealing: NextAttempt,
     pub(crate) losses: Losses,
     pub(crate) supervisor: Supervisor,
-    /// Whether the job [is outdated](Job::is_outdated) because it is from release 0.2, and its
-    /// failure is proposed to the log.
-    is_failing: bool,
     /// Why the last file was not stored.
     refusal: Option<Refusal>,
 }
@@ -94,17 +89,6 @@ impl JobFiles {
             .or_else(|| summary(job, &self.losses))?;
         self.sealing = NextAttempt::AfterRunning;
         Some(SchedulerOutput::Store(JobFile { job: job.id, content }))
-    }
-
-    /// Proposes to fail an unfinished job of release 0.2. One proposal suffices, because it is lost
-    /// only if the leader's term ends.
-    pub(crate) fn plan_outdated(&mut self, job: &Job) -> Option<SchedulerOutput> {
-        if self.is_failing {
-            return None;
-        }
-        self.is_failing = true;
-        let reason = v2::UNFINISHED_JOB.into();
-        Some(SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason }))
     }
 
     /// Returns a message for the user if a file of `job` is lost or cannot be stored. These files
@@ -169,9 +153,7 @@ impl Scheduler {
     /// many as fit into a reply. They all get their names from one page of the dataset's listing.
     /// Returns `None` while that page is not loaded.
     pub fn unsealed_rows(&self, job: &Job, from: u32) -> Option<Vec<Row>> {
-        // In release 0.2, jobs with an output table logged rows too. The filter hides those rows,
-        // because they are not final until the table's writer has processed them.
-        let Some(first) = job.first_logged_row(from).filter(|_| job.logs_rows()) else {
+        let Some(first) = job.first_logged_row(from) else {
             return Some(Vec::new());
         };
         let page = job.split_of(first);

@@ -21,11 +21,6 @@ impl Scheduler {
         for job in jobs.unfinished() {
             let active = self.jobs.get_mut(&job.id);
             let files = self.files.entry(job.id).or_default();
-            // An unfinished job of release 0.2 cannot continue, and is failed.
-            if job.is_outdated() {
-                self.outputs.extend(files.plan_outdated(job));
-                continue;
-            }
             let leasable = active.as_ref().map_or(0, |active| active.leasable().count());
             let needed_page = files.pages.next_to_load(job, leasable);
             let remedies = files.losses.plan(now, job, needed_page, holders, &mut timer);

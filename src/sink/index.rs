@@ -61,7 +61,7 @@ pub(crate) struct Span {
     pub(crate) is_error: bool,
     /// If the rows are [`Outcome::Undecodable`], the [`DECODER_VERSION`] that rejected their
     /// images.
-    #[serde(deserialize_with = "dlc_protocol::stored::since_v3")]
+    #[serde(deserialize_with = "dlc_protocol::stored::since::<3, _, _>")]
     refused_by: Option<NonZero<u16>>,
 }
 

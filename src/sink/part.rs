@@ -26,7 +26,7 @@ use dlc_protocol::listing::ByteRange;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, PartFile, SourceColumns};
 use dlc_protocol::results::Row;
-use dlc_protocol::stored::{PREVIOUS_VERSION, VERSION, decode_version};
+use dlc_protocol::stored::decode_version;
 use dlc_protocol::types::Digest;
 use dlc_protocol::{decode, encode};
 use serde::de::DeserializeOwned;
@@ -45,7 +45,7 @@ const MAGIC: [u8; 8] = *b"dlcpart3";
 const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
 /// dlc's own magic number for a Parquet file of release 0.2. Such a file stays as it is until its
 /// rows change.
-const PREVIOUS_MAGIC: [u8; 8] = *b"dlcpart2";
+const MAGIC_OF_0_2: [u8; 8] = *b"dlcpart2";
 /// dlc's own magic number for a Parquet file of release 0.1, which this release refuses.
 const OUTDATED_MAGIC: [u8; 8] = *b"dlcpart1";
 /// The offset of the header, which follows Parquet's `PAR1`.
@@ -78,7 +78,7 @@ impl Header {
     fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
-        if ![MAGIC, STORED_MAGIC, PREVIOUS_MAGIC].contains(&header.magic) {
+        if ![MAGIC, STORED_MAGIC, MAGIC_OF_0_2].contains(&header.magic) {
             return Err(DamagedPart::NoIndex);
         }
         // Anyone may have written the file, and these sizes decide how much of it is read.
@@ -103,7 +103,9 @@ impl Header {
         if Digest::of(bytes).0 != self.index_digest {
             return Err(DamagedPart::Changed);
         }
-        let version = if self.magic == PREVIOUS_MAGIC { PREVIOUS_VERSION } else { VERSION };
+        // The magic number ends with the version of the index's layout, as a digit.
+        let [.., digit] = self.magic;
+        let version = digit - b'0';
         decode_version(version, bytes).map_err(|_| DamagedPart::Changed)
     }
 

@@ -127,15 +127,6 @@ fn check_job_resumes(cluster: &Cluster) {
     assert_eq!(run(cluster, "stats")["images_classified"], 1);
 }
 
-fn check_job_has_failed(cluster: &Cluster) {
-    let refusal = cluster.refused(NODE, &["wait", "2"]);
-    assert!(
-        refusal.contains("release 0.2 has begun it") && refusal.contains("submit it again"),
-        "{refusal}"
-    );
-    assert_eq!(run(cluster, "results 2 partial.csv --partial")["rows"], IMAGES - 1);
-}
-
 /// Replaces one image, so that the table needs a new part beside a part of the earlier release.
 fn check_table_continues(cluster: &Cluster) {
     write_inputs(&cluster.dir);
@@ -145,10 +136,10 @@ fn check_table_continues(cluster: &Cluster) {
     assert_eq!([&rerun["rows"], &rerun["computed"]], [IMAGES, 1]);
 }
 
-fn check(dir: &Path, check_unfinished_job: fn(&Cluster)) {
+fn check(dir: &Path) {
     let cluster = start(dir);
     check_files(&cluster);
-    check_unfinished_job(&cluster);
+    check_job_resumes(&cluster);
     check_jobs(&cluster);
     check_table_continues(&cluster);
 }
@@ -189,20 +180,37 @@ fn refusal_to_start(cluster: &Cluster) -> String {
 
 #[test]
 fn the_data_of_the_previous_release_is_usable() {
-    check(unpack("0.2.0").path(), check_job_has_failed);
+    check(unpack("0.3.0").path());
 }
 
 #[test]
-fn a_data_directory_of_release_0_1_is_refused_and_unchanged() {
-    let dir = unpack("0.1.0");
+fn a_data_directory_with_values_of_release_0_2_is_refused_and_unchanged() {
+    let dir = unpack("0.2.0");
     let cluster = Cluster::without_models(dir.path());
     let refusal = refusal_to_start(&cluster);
-    assert!(refusal.contains("upgrade through release 0.2"), "{refusal}");
+    assert!(refusal.contains("upgrade through release 0.3"), "{refusal}");
 
-    // Release 0.2 claims a directory at its start, and leaves the old entries in the log.
-    fs::write(dir.path().join(NODE).join("format"), "dlc data directory, format 19\n").unwrap();
+    // Release 0.3 claims a directory at its start, and leaves the old entries in the log.
+    fs::write(dir.path().join(NODE).join("format"), "dlc data directory, format 20\n").unwrap();
     let refusal = refusal_to_start(&cluster);
     assert!(refusal.contains("let it compact its log"), "{refusal}");
+
+    // Here release 0.3 has compacted the log, and has then deleted the results of job 2.
+    let dir = unpack("0.2.0-compacted-by-0.3.0");
+    let refusal = refusal_to_start(&Cluster::without_models(dir.path()));
+    assert!(refusal.contains("(jobs: 0, 1)") && refusal.contains("delete JOB.csv"), "{refusal}");
+}
+
+#[test]
+fn a_table_of_release_0_2_is_continued() {
+    let dir = unpack("0.2.0");
+    fs::remove_dir_all(dir.path().join(NODE)).unwrap();
+    write_inputs(dir.path());
+    let cluster = start(dir.path());
+    run(&cluster, "upload_data stripes");
+    let rerun = run(&cluster, "infer net.onnx stripes --out tables/stripes/");
+    assert_eq!([&rerun["rows"], &rerun["computed"]], [IMAGES, 0]);
+    check_table_continues(&cluster);
 }
 
 #[test]
@@ -239,5 +247,5 @@ fn the_data_of_this_version_is_usable() {
         let files = [archive.to_str().unwrap(), NODE, "tables", "rows.jsonl"];
         tar(dir.path(), &[&options[..], &files].concat());
     }
-    check(dir.path(), check_job_resumes);
+    check(dir.path());
 }

@@ -277,7 +277,7 @@ def test_upgrade(page, introducer):
     page.skip("sudo systemctl")
     page.skip("tar xzf")
     page.run()
-    # This loop is for nodes of release 0.2, and runs thousands of commands.
+    # This loop is for nodes of release 0.3, and runs thousands of commands.
     page.skip("absent=")
     page.replacements["results 7"] = "results 0"
     page.run()

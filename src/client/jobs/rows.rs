@@ -14,7 +14,6 @@ use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::results::{FileLocation, Row, RowSpan};
 use dlc_protocol::types::{FileName, JobId};
-use dlc_protocol::v2;
 use dlc_table::Schema;
 
 use super::error::ResultsError;
@@ -199,11 +198,7 @@ impl<'a> Rows<'a> {
 
     fn read_stored(&mut self, name: &FileName) -> Result<Vec<Row>, ClientError> {
         let content = self.failover.run(self.client, |client| read_file(client, name))?;
-        // Release 0.2 stored rows in its own format. `None` means that the file is Parquet.
-        match v2::decode_segment(&content) {
-            Some(rows) => Ok(rows.map_err(|cause| ResultsError::InvalidFile(name.clone(), cause))?),
-            None => decode(name.as_str(), content, &self.output),
-        }
+        decode(name.as_str(), content, &self.output)
     }
 
     /// Reads the last `count` rows within `span` from a worker. A worker that does not answer has

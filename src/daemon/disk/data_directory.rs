@@ -23,11 +23,12 @@ use crate::config::NameSource;
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
 /// Content of the `format` file, which versions the layout.
-const FORMAT: &str = "dlc data directory, format 20\n";
-/// The `format` file of release 0.2, whose directories this release opens.
-const PREVIOUS_FORMAT: &str = "dlc data directory, format 19\n";
-/// The `format` file of release 0.1, whose directories this release refuses.
-const OUTDATED_FORMAT: &str = "dlc data directory, format 18\n";
+const FORMAT: &str = "dlc data directory, format 21\n";
+/// The `format` file of release 0.3, whose directories this release opens.
+const PREVIOUS_FORMAT: &str = "dlc data directory, format 20\n";
+/// The `format` files of the releases 0.1 and 0.2, whose directories this release refuses.
+const OUTDATED_FORMATS: [&str; 2] =
+    ["dlc data directory, format 18\n", "dlc data directory, format 19\n"];
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 
@@ -354,12 +355,8 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
 fn check_format(path: &Path, format: &str) -> Result<(), DiskError> {
     match format {
         FORMAT => Ok(()),
-        // Release 0.2 rewrites the entries of release 0.1 only when it compacts its log.
-        PREVIOUS_FORMAT if !super::journal::is_decodable(path)? => {
-            Err(DiskError::OutdatedLog(path.into()))
-        }
-        PREVIOUS_FORMAT => Ok(()),
-        OUTDATED_FORMAT => Err(DiskError::Outdated(path.into())),
+        PREVIOUS_FORMAT => super::upgrade::check(path),
+        _ if OUTDATED_FORMATS.contains(&format) => Err(DiskError::Outdated(path.into())),
         _ => {
             let found = format.trim_end().chars().take(80).collect();
             Err(DiskError::Format { path: path.into(), found, expected: FORMAT.trim_end() })

@@ -19,10 +19,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_node::state::ReplicatedState;
-use dlc_protocol::log::LogCommand;
-use dlc_protocol::raft::{Entry, HardState, Payload};
-use dlc_protocol::stored::Stored as _;
+use dlc_protocol::raft::{Entry, HardState};
 use dlc_protocol::types::Index;
 use dlc_raft::{LogWrite, PersistentState, Snapshot};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -192,30 +189,15 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(PersistentState, usize), DiskErr
     Ok((recovered, end))
 }
 
-/// Returns whether this release can decode the snapshot and all commands of the log in `directory`.
-/// The log is not modified.
-pub(super) fn is_decodable(directory: &Path) -> Result<bool, DiskError> {
+/// Returns the content of the log in `directory`. The log is not modified.
+pub(super) fn read(directory: &Path) -> Result<PersistentState, DiskError> {
     let path = directory.join("log");
     if !path.exists() {
         return Err(damaged(&path, 0, LogDamage::Missing));
     }
     let bytes = std::fs::read(&path).map_err(io_error("read", &path))?;
     let (recovered, _) = replay(&path, &bytes)?;
-    // The snapshot of an empty log has no state.
-    if let Some(snapshot) = &recovered.snapshot
-        && snapshot.index.0 > 0
-        && ReplicatedState::from_stored(&snapshot.state).is_err()
-    {
-        return Ok(false);
-    }
-    for entry in &recovered.entries {
-        if let Payload::Command(command) = &entry.payload
-            && LogCommand::from_stored(command).is_err()
-        {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+    Ok(recovered)
 }
 
 fn state_bytes(snapshot: &Option<Arc<Snapshot>>) -> u64 {

@@ -44,3 +44,4 @@ pub use self::journal::Journal;
 mod layout_test;
 #[cfg(test)]
 pub(crate) mod tests;
+mod upgrade;

@@ -266,7 +266,7 @@ impl Coordinator {
                 TasksFinished(_)
                 | JobCommand::DropRows { .. }
                 | DropHeldRows { .. }
-                | AddPage(_)
+                | JobCommand::Reserved
                 | AddSplits(_)
                 | CommitPart(_)
                 | Fail { .. }

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::types::{KeptField, KeptType, Representation, TimeUnit};
-use crate::stored::since_v3;
+use crate::stored::since;
 
 /// Each width of a float, with the bits of the integers that it holds exactly.
 const FLOAT_BITS: [(u8, u8); 3] = [(16, 11), (32, 24), (64, 53)];
@@ -23,7 +23,7 @@ pub struct Extent {
     time_bits: u8,
     /// The bit length of the largest element count of any value. A value's count is the total over
     /// all its nested lists.
-    #[serde(deserialize_with = "since_v3")]
+    #[serde(deserialize_with = "since::<3, _, _>")]
     element_bits: u8,
 }
 

@@ -13,7 +13,6 @@ use dlc_protocol::omissions::Skipped;
 use dlc_protocol::parts::{Identity, ReplacedRows};
 use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::selection::Selection;
-use dlc_protocol::stored::since_v3;
 use dlc_protocol::types::{Blob, BlobId};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
@@ -50,7 +49,6 @@ pub struct StoredInputs {
     /// The local paths that the upload of the dataset has skipped.
     pub skipped: Skipped,
     /// The rows of earlier runs that this job's rows replace, in input order.
-    #[serde(deserialize_with = "since_v3")]
     pub replaced: Vec<ReplacedRows>,
 }
 

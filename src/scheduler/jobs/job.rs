@@ -19,7 +19,6 @@ use dlc_protocol::results::LoggedPart;
 use dlc_protocol::scheduler::{ControlInput, FinishedTask};
 use dlc_protocol::selection::Format;
 use dlc_protocol::stages::JobStages;
-use dlc_protocol::stored::since_v3;
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
@@ -105,7 +104,6 @@ pub struct Job {
     /// kept after the job ends.
     skipped_by_upload: Skipped,
     /// The rows that each worker has in memory and has not written yet. No entry is empty.
-    #[serde(deserialize_with = "since_v3")]
     pub held: BTreeMap<NodeId, HeldRows>,
 }
 
@@ -153,10 +151,9 @@ impl Job {
     /// of any other job are [held](dlc_protocol::held) in their workers' memory.
     pub fn logs_rows(&self) -> bool {
         // A logged row has only the index of its input, and only the node that reads a shard knows
-        // the names of the images in it. Jobs of release 0.2 are exempt: their names are in SDFS.
+        // the names of the images in it.
         let format = self.inputs.listing().map(|listing| listing.source.selection.format());
-        let lacks_names =
-            matches!(format, Some(Format::Tar | Format::Parquet)) && !self.spec.is_from_v2;
+        let lacks_names = matches!(format, Some(Format::Tar | Format::Parquet));
         self.writing.is_none() && self.spec.output.has_small_rows() && !lacks_names
     }
 

@@ -16,7 +16,6 @@ use dlc_protocol::listing::{Cursor, CursorId, Source};
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::selection::join_glob;
 use dlc_protocol::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::stored::from_v2;
 use dlc_protocol::types::{BlobId, Digest};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
@@ -31,7 +30,6 @@ pub struct Listing {
     pub(crate) labelled_files: u64,
     /// The listed ranges of inputs whose rows are not all in the output table yet, by their first
     /// inputs.
-    #[serde(deserialize_with = "from_v2::<super::v2::Pages, _, _>")]
     pub splits: BTreeMap<u32, Split>,
     /// Where the root and each shard continue. The listing is complete when no cursor is left.
     pub(crate) cursors: BTreeMap<CursorId, Cursor>,
@@ -124,8 +122,7 @@ impl Listing {
 
     /// Returns whether the range of inputs `split` begins at the listing's current cursor and, if
     /// it has a page number, whether that number is the next in sequence. This rejects splits after
-    /// the job has reached its `--limit`, which removes all cursors. It also rejects the duplicate
-    /// pages that a Raft log written by dlc 0.2 may contain.
+    /// the job has reached its `--limit`, which removes all cursors.
     pub(super) fn is_continued_by(&self, split: &LoggedSplit) -> bool {
         let is_in_order = match split.content {
             SplitContent::Page { number, .. } => number == self.page_count,

@@ -36,9 +36,8 @@ impl Job {
         self.row_count += added;
         task.controls.iter().for_each(|control| self.controls.push_front(control.clone()));
         self.controls.truncate(CONTROLS_MAX);
-        let computed = added + super::v2::buffered_rows(task);
-        if computed > 0 {
-            self.record_statistics(task, computed, uptime);
+        if added > 0 {
+            self.record_statistics(task, added, uptime);
         }
         added
     }
@@ -53,7 +52,7 @@ impl Job {
             if is_repeated || u64::from(*input) >= self.total {
                 continue;
             }
-            let Some(outcome) = self.prefixes.apply(row) else { continue };
+            let outcome = self.prefixes.apply(row);
             self.errors += u64::from(outcome.is_error());
             self.rows.insert(*input, outcome);
             self.done.insert(*input..*input + 1);
@@ -184,7 +183,6 @@ impl Job {
 
     /// Drops all rows that are not in the job's table, because its writer has finished.
     pub(super) fn drop_unwritten_rows(&mut self) {
-        self.forget_segments();
         while let Some(part) = self.parts.keys().next() {
             self.drop_rows(*part);
         }

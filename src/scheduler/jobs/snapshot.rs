@@ -78,8 +78,6 @@ impl<'de> Deserialize<'de> for Jobs {
         };
         for JobSnapshot { job, list } in snapshot.jobs {
             let mut job = job.into_owned();
-            // This only affects jobs that were submitted under release 0.2.
-            job.end_last_page();
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
                 let Some(list) = list.filter(|list| list.files.len() as u64 == job.total) else {

@@ -92,10 +92,6 @@ impl Job {
     /// are in the job's table. Returns the SDFS files that listed those ranges.
     pub(super) fn forget_splits(&mut self, written: &InputSet) -> Vec<BlobId> {
         let Inputs::Listed(listing) = &mut self.inputs else { return Vec::new() };
-        // A member that replays the log of release 0.2 must reach the state in its snapshots.
-        if self.spec.is_from_v2 {
-            return Vec::new();
-        }
         // A part can be lost until it is in the table.
         let unwritten = self.parts.values().flat_map(|part| part.inputs.iter().cloned());
         let unwritten = InputSet::from_iter(unwritten);

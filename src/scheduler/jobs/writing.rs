@@ -11,7 +11,6 @@ use std::time::Duration;
 use dlc_protocol::leases::TableRun;
 use dlc_protocol::parts::{Opened, PartsProgress, PartsSummary, WriterEvent};
 use dlc_protocol::selection::{Format, Run, Selection};
-use dlc_protocol::stored::since_v3;
 use dlc_protocol::types::{BlobId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -44,14 +43,11 @@ pub struct Writing {
     /// none to move.
     caught_up: Duration,
     /// The index of the job's dataset directory among the directories that the table has rows from.
-    #[serde(deserialize_with = "since_v3")]
     pub(crate) root_index: u64,
     /// The number of the job's Parquet files that were ever committed.
-    #[serde(deserialize_with = "since_v3")]
     part_count: u32,
     /// For each of [`Job::parts`], the number in the name that it gets in the table. The log fixes
     /// that name, so that a new writer can see what its predecessor has renamed.
-    #[serde(deserialize_with = "since_v3")]
     pub sequences: BTreeMap<BlobId, u32>,
 }
 

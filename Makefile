@@ -11,38 +11,40 @@ SHELL := /bin/bash
 CARGO ?= cargo
 BIN := $(or $(CARGO_TARGET_DIR),target)$(addprefix /,$(CARGO_BUILD_TARGET))/release
 # Everything uses one profile and one lock file, so that nothing is compiled twice.
-FLAGS := --release --locked
+PROFILE := --release --locked
+FLAGS := $(PROFILE) --features dlc-torch/libtorch
+# Plain `cargo test` leaves out the suite `cluster`, and ignores the other tests that need a download.
+ALL_RUST_TESTS := $(CARGO) test $(FLAGS) --no-fail-fast --tests --test cluster
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
 FETCH := . bin/scripts/common.sh && fetch >/dev/null
 WITH_MINIO := PATH="$$PATH:$$(tests/support/minio.sh)"
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
-FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
+FAILPOINT_TESTS := $(CARGO) test $(PROFILE) --package dlc-sim --package dlc-raft --features failpoints
 BENCHMARKS := bench-pytorch bench-peers bench-scale bench-membership bench-sdfs bench-takeover bench-jobs
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
-.PHONY: help demo run-introducer run-node build dist wheel bundle image libtorch gpu-libraries data data-flowers samples models graphs \
+.PHONY: help demo run-introducer run-node build dist wheel bundle image prerequisites deps libtorch gpu-libraries data data-flowers samples models graphs \
 	test full-test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: libtorch models ## classifies digits and flowers on a local cluster of 5 nodes, and kills two of them meanwhile
+demo: deps models ## classifies digits and flowers on a local cluster of 5 nodes, and kills two of them meanwhile
 	@FLOWERS="$(FLOWERS)" data/fetch.sh mnist flowers-optional
 	@$(CARGO) build $(FLAGS) --bin introducer --bin node --bin torch-runner --bin dlc --example demo
 	@$(BIN)/examples/demo
 
-# It needs `libtorch` only for .cargo/config.toml: without that, `run-node` would compile `dlc` again.
-run-introducer: libtorch ## starts an introducer; LISTEN=127.0.0.1:6000
-	@$(CARGO) build $(FLAGS) --bin introducer --bin dlc
+run-introducer: prerequisites ## starts an introducer; LISTEN=127.0.0.1:6000
+	@$(CARGO) build $(PROFILE) --bin introducer --bin dlc
 	@exec $(BIN)/introducer --listen $(or $(LISTEN),127.0.0.1:6000) $(ARGS)
 
 run-node: build samples models ## starts a node with its console; NAME=, LISTEN=, INTRODUCER=127.0.0.1:6000, DATA_DIR=, ARGS=
 	@exec $(BIN)/node $(if $(NAME),--name '$(NAME)') $(if $(LISTEN),--listen $(LISTEN)) \
 		$(if $(INTRODUCER),--introducer $(INTRODUCER)) $(if $(DATA_DIR),--data-dir '$(DATA_DIR)') $(ARGS)
 
-build: libtorch ## builds the executables introducer, node, torch-runner, dlc and train in target/release
+build: deps ## builds the executables introducer, node, torch-runner, dlc and train in target/release
 	@$(CARGO) build $(FLAGS) --bins
 
 dist: build models ## packs the programs, libraries and models into target/dist, for machines without a compiler
@@ -58,8 +60,16 @@ bundle: build
 image: dist ## builds the container image with Podman or Docker; IMAGE=localhost/dlc:latest, BASE=debian:12-slim
 	@bin/scripts/image.sh
 
-libtorch: ## downloads libtorch (540 MB), ONNX Runtime and libjpeg-turbo into the user's cache; LIBTORCH=DIR uses your own
-	@bin/scripts/libtorch.sh
+prerequisites: ## lists what the build needs and this machine lacks; each download runs this check first
+	@bin/scripts/prerequisites.sh
+
+deps gpu-libraries data samples data-flowers models wheel sim sim-failpoints fuzz: prerequisites
+
+deps: ## downloads libtorch (540 MB), ONNX Runtime and libjpeg-turbo into the user's cache; LIBTORCH=DIR uses your own
+	@bin/scripts/deps.sh
+
+# The name of `deps` until release 0.3.
+libtorch: deps
 
 gpu-libraries: ## downloads what ONNX models need to run on GPUs (1.5 GB) into the user's cache; PROVIDERS= (cuda webgpu)
 	@$(FETCH) $(or $(PROVIDERS),webgpu cuda)
@@ -80,22 +90,22 @@ graphs: build ## exports and verifies the graphs that `dlc` ships, which models/
 	@PYTHONPATH=src/python tests/models/python.sh -m dlc_export.shipping models/graphs.txt models/graphs.tar.gz $(DLC_BIN)/dlc
 
 # The tests on real processes often wait, so many run at once, and those of Python beside them.
-test extended-test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((4 * $$(nproc))))
+test extended-test cluster-test: export RUST_TEST_THREADS = $(shell echo $$((4 * $$(nproc 2>/dev/null || echo 1))))
 extended-test cluster-test: FULL := 1
 test: test-inputs ## runs the fast tests, with a test of each guarantee; with ALL_TESTS=1 a skipped test fails
-	@$(WITH_MINIO) tests/run.sh $(CARGO) test $(FLAGS) --no-fail-fast --tests -- --skip extended_
+	@$(WITH_MINIO) tests/run.sh $(ALL_RUST_TESTS) -- --include-ignored --skip extended_
 
 full-test: ## runs `test` together with the slow tests in tests/slow.txt, as CI does
 	@$(MAKE) --no-print-directory test FULL=1
 
 extended-test: test-inputs ## runs what `full-test` leaves out: comparisons with torch, rarer faults, a minute of chaos, and more seeds of the simulator
-	$(WITH_MINIO) LIBCUDA=$$(tests/support/libcuda.sh) $(CARGO) test $(FLAGS) --no-fail-fast --tests -- extended_
+	$(WITH_MINIO) LIBCUDA=$$(tests/support/libcuda.sh) $(ALL_RUST_TESTS) -- --include-ignored extended_
 	$(CARGO) test $(FLAGS) --doc
 	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
 
 # Only slow tests need the archive. Packing it uses one core, so the tests are compiled meanwhile.
 test-inputs: build data models
-	@set -o pipefail; $(if $(FULL),bin/scripts/dist.sh $(BIN) >&2 |) $(CARGO) test $(FLAGS) --no-run --tests
+	@set -o pipefail; $(if $(FULL),bin/scripts/dist.sh $(BIN) >&2 |) $(ALL_RUST_TESTS) --no-run
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 
@@ -126,7 +136,7 @@ gpu-test: build data-flowers ## compares the results and the speed of your GPU w
 	@$(or $(PYTHON),python3) -B tests/gpu.py $(or $(DEVICE),cuda) $(or $(MODEL),target/resnet18/resnet18.onnx) $(or $(IMAGES),data/flowers)
 
 chaos: build ## runs ten real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
-	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos
+	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos -- --include-ignored
 
 arm-test: build samples ## runs three nodes of the Arm wheel under QEMU, and compares their labels with this machine's (needs Debian 12)
 	@bin/scripts/wheel.sh aarch64
@@ -149,10 +159,10 @@ fuzz: ## fuzzes the decoders, each for 10 minutes; DECODER=image, SECONDS_EACH=6
 docs: build ## writes the reference of the commands from their help texts
 	@WRITE_DOCS=1 $(CARGO) test --quiet $(FLAGS) --test cluster the_reference_of_the_commands
 
-lint: libtorch ## checks formatting, lints, documentation and dependencies
+lint: deps ## checks formatting, lints, documentation and dependencies
 	@bin/scripts/lint.sh
 
-train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EPOCHS=
+train-lenet: deps data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EPOCHS=
 	@$(TRAIN) lenet --data $(or $(DATA),data/mnist) $(if $(EPOCHS),--epochs $(EPOCHS)) $(ARGS)
 	@cd models && sha256sum lenet.safetensors >SHA256SUMS
 

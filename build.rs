@@ -31,7 +31,7 @@ fn git(arguments: &[&str]) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().into())
 }
 
-/// The library directories come from the variables that `make libtorch` configures for cargo.
+/// The library directories come from `.cargo/config.toml`, and need not exist yet.
 /// `$ORIGIN/../lib` is where the `make dist` archive keeps them.
 fn rpath() -> String {
     let mut path = String::from("$ORIGIN/../lib");

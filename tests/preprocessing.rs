@@ -52,6 +52,7 @@ fn read_floats(path: &Path) -> Vec<f32> {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn extended_preprocessing_matches_torchvision() {
     let photographs = test_support::sample_images(PHOTOGRAPHS);
     if photographs.is_empty() {

@@ -87,7 +87,7 @@ python_environment() {
         { "$PYTHON" -m venv --clear "$directory" &&
             install_requirements "$directory" "$2"; } >&2 ||
             fail "the packages in $2 could not be installed (the reason is above)" \
-                "They need Python 3.11 or newer, with its module venv."
+                "They need Python 3.10 to 3.13 for \`make test\`, and Python 3.11 for the other suites."
         cp "$2" "$directory/installed"
     fi
     echo "$directory"

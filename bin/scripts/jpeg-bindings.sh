@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Regenerates the Rust bindings of libjpeg-turbo. Run it after upgrading Pillow's wheel, from which
-# libtorch.sh installs the library.
+# deps.sh installs the library.
 #
 # Usage: jpeg-bindings.sh INCLUDE_DIR
 #

@@ -9,10 +9,10 @@ BIOME=@biomejs/biome@2.6.11
 
 check_rust() {
     # The release profile reuses libtorch's C++ wrapper from `make build`.
-    local flags=(--release --locked --workspace)
+    local flags=(--release --locked --workspace --features dlc-torch/libtorch)
     "$CARGO" fmt --all --check || fail "some files are not formatted" "Run: cargo fmt --all"
     # With failpoints, because the simulator requires them. Clippy writes no executables.
-    "$CARGO" clippy "${flags[@]}" --all-targets --all-features -- -D warnings
+    "$CARGO" clippy "${flags[@]}" --all-targets --test cluster --all-features -- -D warnings
     RUSTDOCFLAGS="-D warnings" "$CARGO" doc "${flags[@]}" --no-deps --document-private-items
 }
 

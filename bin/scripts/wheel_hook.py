@@ -17,7 +17,8 @@ class BundleHook(BuildHookInterface):
             raise RuntimeError("the package needs its programs: use `pip install .` without -e")
         self.bundle = tempfile.TemporaryDirectory()
         command = ["make", "--no-print-directory", "bundle", f"BUNDLE={self.bundle.name}"]
-        subprocess.run([*command, f"PYTHON={sys.executable}"], cwd=self.root, check=True)
+        command += [f"PYTHON={sys.executable}", "PYTHON_MIN=3.9"]
+        subprocess.run(command, cwd=self.root, check=True)
         glibc = os.environ.get("WHEEL_GLIBC")
         system = f"manylinux_{glibc.replace('.', '_')}" if glibc else "linux"
         machine = os.environ.get("DLC_ARCH") or os.uname().machine

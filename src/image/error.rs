@@ -23,7 +23,10 @@ pub enum ImageError {
     #[error("HEIC and AVIF images are not decoded directly: convert the file to JPEG")]
     Heif,
     /// libjpeg-turbo could not be loaded, for the given reason.
-    #[error("this node cannot decode JPEG files ({0}): reinstall it")]
+    #[error(
+        "this node cannot decode JPEG files ({0}): run `make deps` and restart the node, or \
+         reinstall it"
+    )]
     NoDecoder(String),
     /// The file has no known image signature.
     #[error("not an image: use JPEG, PNG, WebP, GIF, BMP, TIFF, PNM, TGA or HEIC")]

@@ -35,7 +35,7 @@ use crate::resample::{Resampling, reduction_max};
 
 mod bindings;
 
-/// The file name of libjpeg-turbo. `make libtorch` and `make dist` install this library on the
+/// The file name of libjpeg-turbo. `make deps` and `make dist` install this library on the
 /// executable's rpath.
 const LIBRARY_FILE: &str = "libjpeg.so.62";
 /// Maximum number of scans. A progressive JPEG usually has about 10, or 18 with four components.

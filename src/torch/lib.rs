@@ -1,7 +1,10 @@
 //! LeNet and ResNet-50 on libtorch, through `tch`.
 //!
 //! This is a separate crate so that only the programs `torch-runner` and `train` link libtorch,
-//! which takes 0.7 s and 150 MiB to load.
+//! which takes 0.7 s and 150 MiB to load. Without the feature `libtorch` the crate is empty, so
+//! that the workspace builds without any download.
+
+#![cfg(feature = "libtorch")]
 
 mod layers;
 mod lenet;

@@ -28,6 +28,7 @@ use self::nemesis::Nemesis;
 use self::run::Run;
 
 #[test]
+#[ignore = "needs downloads"]
 fn extended_guarantees_hold_under_random_faults() {
     if machines::libfaketime().is_none() {
         return test_support::skipped("the chaos test needs libfaketime");

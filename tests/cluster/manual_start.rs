@@ -56,7 +56,7 @@ impl Step {
         let target = self.input.strip_prefix("$ make ").expect("a make command");
         let mut make = Command::new("make");
         make.current_dir(dir).arg("--file").arg(root().join("Makefile")).args(target.split(' '));
-        for prerequisite in ["libtorch", "build", "samples", "models"] {
+        for prerequisite in ["prerequisites", "build", "samples", "models"] {
             make.args(["--assume-old", prerequisite]);
         }
         let bin = executable("node").parent().unwrap().display().to_string();

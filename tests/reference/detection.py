@@ -7,7 +7,7 @@ Usage: detection.py cases COUNT FILE.json
 src/client/evaluation/detection/tests.rs. They are full of ties, crowds, and areas and overlaps that
 lie on a threshold. Run that test with:
 
-    cargo test --release --lib pycocotools
+    cargo test --release --lib pycocotools -- --include-ignored
 
 `job` checks the output of `dlc --json evaluate` for the rows of a real job.
 """

@@ -46,7 +46,7 @@ impl SimulatedGpus {
     pub fn attach(self, command: &mut Command, dir: &Path) {
         let libraries = dir.join("cuda");
         std::fs::create_dir_all(&libraries).expect("create the directory");
-        let real = std::env::var_os("ONNXRUNTIME").expect("`make libtorch` has set ONNXRUNTIME");
+        let real = std::env::var_os("ONNXRUNTIME").expect(".cargo/config.toml sets ONNXRUNTIME");
         let real = PathBuf::from(real).join("lib").join(ONNX_RUNTIME);
         let mut compiler = Command::new("cc");
         compiler.args(["-std=gnu17", "-Wall", "-shared", "-fPIC", "-o"]);

@@ -171,6 +171,7 @@ fn a_malformed_file_is_refused_with_its_fault() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn random_cases_agree_with_pycocotools() {
     let python = test_support::Reference::Data.program("python");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/reference/detection.py");

@@ -95,6 +95,7 @@ fn find_size_difference(class: &str, rows: &[[u32; 4]]) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn extended_tensors_match_python() {
     let python = test_support::Reference::Models.program("python");
     let directory = tempfile::tempdir().expect("temporary directory");

@@ -191,6 +191,7 @@ fn any_output_is_returned_by_its_name() {
 const TOLERANCE: f32 = 1e-3;
 
 #[test]
+#[ignore = "needs downloads"]
 fn extended_logits_match_onnx_runtime_in_python() {
     let python = test_support::Reference::Models.program("python");
     let dir = tempfile::tempdir().expect("temporary directory");

@@ -28,7 +28,7 @@ pub enum BackendError {
     #[error(transparent)]
     Signature(#[from] SignatureError),
     /// The ONNX Runtime library cannot be loaded. Holds the dynamic linker's diagnostic.
-    #[error("cannot load ONNX Runtime ({0}): run `make libtorch`, or reinstall this node")]
+    #[error("cannot load ONNX Runtime ({0}): run `make deps`, or reinstall this node")]
     OnnxRuntimeMissing(String),
     /// The program that runs LeNet and ResNet-50 cannot start, for this reason.
     #[error(

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ask};
 use dlc_protocol::accuracy::Accuracy;
-use dlc_protocol::client::{JobStatus, JobSummary, ReadRequest, Reply};
+use dlc_protocol::client::{JobInfo, JobStatus, JobSummary, ReadRequest, Reply};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use dlc_util::terminal::{counted, notice};
@@ -127,22 +127,32 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
     }
     let mut text = tables::from_objects(&rows, &columns);
     for JobSummary { info, .. } in &jobs {
-        let verb = if info.status.has_ended() { "has failed" } else { "waits" };
-        if let Some(problem) = &info.problem {
-            text += &format!("\njob {} {verb}: {problem}", info.job);
-        }
+        text += &describe_problem(info, info.problem.as_ref());
     }
     command_output(text, json)
 }
 
-/// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.
+/// `job_stats`: lists the latency, throughput and assigned nodes of all jobs, and says why a job
+/// waits.
 pub(crate) fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
-    let describe = |JobSummary { info, stats, stages, .. }| {
-        let mut job = json!(stats);
-        stages::add_to_json(&mut job, &stages, &info.output);
-        job
-    };
-    let jobs = Vec::from_iter(jobs.into_iter().map(describe));
-    command_output(tables::from_objects(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
+    let mut rows = Vec::new();
+    let mut problems = String::new();
+    for JobSummary { info, stats, stages, loading, .. } in &jobs {
+        let problem = info.problem.as_ref().or(loading.as_ref());
+        problems += &describe_problem(info, problem);
+        let mut row = json!(stats);
+        row["problem"] = json!(problem);
+        stages::add_to_json(&mut row, stages, &info.output);
+        rows.push(row);
+    }
+    command_output(tables::from_objects(&rows, &STATS_COLUMNS) + &problems, json!({ "jobs": rows }))
+}
+
+/// Returns the line below a table that says why `job` waits or has failed, after a line break.
+/// Returns an empty string if there is no `problem`.
+fn describe_problem(job: &JobInfo, problem: Option<&String>) -> String {
+    let Some(problem) = problem else { return String::new() };
+    let verb = if job.status.has_ended() { "has failed" } else { "waits" };
+    format!("\njob {} {verb}: {problem}", job.job)
 }

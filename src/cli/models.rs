@@ -20,9 +20,9 @@ use crate::{CommandError, CommandOutput, command_output, tables};
 /// on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
-/// Stores trained models in the cluster, so that jobs can use them: the model that `only` names, or
-/// LeNet and ResNet-50 if it is `None`. A model whose files are missing is skipped, as long as
-/// another model is published.
+/// Publishes trained models, and has every node load them: the model that `only` names, or LeNet and
+/// ResNet-50 if it is `None`. A model whose files are missing is skipped, as long as another model is
+/// published.
 pub(crate) fn train(
     client: &mut Client,
     only: Option<&str>,
@@ -44,7 +44,13 @@ pub(crate) fn train(
         let (_, error) = skipped.swap_remove(0);
         return Err(error.into());
     }
+    let not_loaded = registry::preload(client, &published)?;
     let mut text = String::from("Models are ready for inference");
+    let mut late = Vec::new();
+    for (node, reason) in not_loaded {
+        text += &format!("\nwarning: {node} {reason}");
+        late.push(json!({ "name": node, "why": reason.to_string() }));
+    }
     for (name, error) in &skipped {
         text += &format!("\nskipped {name}: {error}");
     }
@@ -54,7 +60,7 @@ pub(crate) fn train(
     let skipped = skipped.iter().map(|(name, _)| name);
     command_output(
         text,
-        json!({ "models": published.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>() }),
+        json!({ "models": published.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>(), "late": late }),
     )
 }
 

@@ -156,8 +156,8 @@ pub enum NodeRequest {
     LogState,
     /// Forces a new cluster from this node's log, without the voters that are permanently lost.
     ForceNewCluster,
-    /// Loads a model that is not registered in the cluster yet, to check that it works. The reply
-    /// is `Done` if it does, or `Pending` if the client must send the request again.
+    /// Loads a model without a job, to check that it works or to have it ready. The reply is `Done`
+    /// once it is loaded, or `Pending` if the client must send the request again.
     TryModel(Box<ModelFiles>),
     /// Lists the replicas in one of the [`BLOB_SHARDS`] shard directories on this node's disk,
     /// according to the state machine.
@@ -590,6 +590,8 @@ pub struct JobSummary {
     pub info: JobInfo,
     /// The job's progress, latency and throughput.
     pub stats: JobStats,
+    /// Which load of a model holds the job up on some or all nodes, as text for the user.
+    pub loading: Option<String>,
     /// The durations of the job's finished tasks.
     pub task_times: TaskTimes,
     /// The time that the job's tasks have spent in each stage.

@@ -337,6 +337,9 @@ pub struct WorkerStatus {
     pub models: BTreeMap<ModelKey, DeviceName>,
     /// The models that failed to load.
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
+    /// The models of unfinished jobs that have failed to load, or have been loading for too long.
+    /// The node takes tasks of other jobs meanwhile.
+    pub overdue_models: BTreeSet<ModelKey>,
     /// The number of images that the node processes concurrently. A smaller task underutilizes it.
     pub parallelism: u16,
     /// Whether the node runs models and decoders without their sandbox.

@@ -134,8 +134,9 @@ impl Scheduler {
         size.min(LARGE_TASK_INPUTS_MAX as u32).max(job.largest_task)
     }
 
+    /// Iterates over the nodes that have no task, and are not in a [load wait](crate::load_waits).
     pub(super) fn free_nodes(&self) -> impl Iterator<Item = (&NodeId, &WorkerRecord)> {
-        self.nodes.iter().filter(|(_, node)| node.task.is_none())
+        self.nodes.iter().filter(|(_, node)| node.task.is_none() && !node.is_in_load_wait())
     }
 
     /// Updates which jobs some node can run (runnable) and all working nodes can run (competing). A
@@ -145,12 +146,17 @@ impl Scheduler {
             return;
         }
         self.competition_stale = false;
+        for node in self.nodes.values_mut() {
+            node.update_load_wait(now, &self.jobs);
+        }
         let with_work: Vec<&ActiveJob> =
             self.jobs.values().filter(|active| active.has_work()).collect();
-        // A node counts as working if its task is not overdue and it can run some job with work.
-        // Other nodes favor no job, and counting them would leave no job competing.
+        // A node counts as working if it takes tasks, and can run some job with work. Other nodes
+        // favor no job, and counting them would leave no job competing.
         let is_working = |node: &WorkerRecord| {
-            !node.is_late() && with_work.iter().any(|active| node.can_run(active))
+            !node.is_late()
+                && !node.is_in_load_wait()
+                && with_work.iter().any(|active| node.can_run(active))
         };
         let working = Vec::from_iter(self.nodes.iter().filter(|(_, node)| is_working(node)));
         let mut entering = Vec::new();

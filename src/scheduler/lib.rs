@@ -24,7 +24,7 @@
 //! | plan | [`Scheduler::poll_output`] assigns tasks, and `visit` runs all other steps |
 //! | find the inputs | `listing` for the root, `shard_reads` for shards, and `new_splits` for the log |
 //! | lease them | `leases` has the four states of an input; `leasing` and `stealing` change them |
-//! | compute them | `dispatch` and `fairness` assign tasks, and `results` accepts their rows |
+//! | compute them | `dispatch`, `fairness` and `load_waits` assign tasks, and `results` accepts their rows |
 //! | store the rows | [`part_orders`] for held rows, `sealing` for all others, `writers` for a table |
 //! | survive failures | `retries`, `blame` and `controls` for inputs, `suspects` for crashes |
 //! | recover files | `losses` detects the parts, pages and models that have lost all replicas |
@@ -60,6 +60,7 @@ mod latency;
 mod leases;
 mod leasing;
 mod listing;
+mod load_waits;
 pub(crate) mod loaded_models;
 pub mod lookup;
 mod losses;
@@ -88,6 +89,7 @@ mod writers;
 use crate::active_job::NodeStats;
 use crate::controls::{Controls, FailedReads};
 use crate::leases::Leases;
+use crate::load_waits::MissingModels;
 use crate::new_splits::NewSplits;
 use crate::retries::Retries;
 use crate::settled::SettledRows;
@@ -231,6 +233,10 @@ struct WorkerRecord {
     /// When the node continues with the images whose tiles or crops a task has left unfinished.
     /// Until then, other jobs have priority.
     continue_at: Time,
+    /// The models of the running jobs that the node has not loaded.
+    missing_models: MissingModels,
+    /// When the node's [load wait](load_waits) ends at the latest. `None` if it does not wait.
+    load_wait_end: Option<Time>,
 }
 
 impl WorkerRecord {
@@ -248,6 +254,36 @@ impl WorkerRecord {
         let has_access =
             matches!(self.access(job.id), Some(Access::Ready | Access::Unconfirmed(_)));
         self.has_loaded(&job.model) && (has_access || !job.is_listed) && !self.is_draining()
+    }
+
+    /// Begins or ends the node's [load wait](load_waits).
+    fn update_load_wait(&mut self, now: Time, jobs: &BTreeMap<JobId, ActiveJob>) {
+        let Some(status) = &self.status else { return };
+        let mut missing = Vec::new();
+        for job in jobs.values() {
+            // Waiting is of no use to a job that would get no task on this node anyway.
+            if !self.has_loaded(&job.model) && !job.paused && self.may_have_access(job) {
+                missing.push(job.model.clone());
+            }
+        }
+        self.missing_models.update(now, missing.into_iter());
+        for model in &status.overdue_models {
+            self.missing_models.stop_waiting(model);
+        }
+        self.load_wait_end = self.missing_models.longest_wait(now).map(|(_, end)| end);
+    }
+
+    /// Returns whether the node can access the job's dataset, or has not checked that yet.
+    fn may_have_access(&self, job: &ActiveJob) -> bool {
+        // A job that is not `is_listed` reads from SDFS, and needs no directory.
+        !job.is_listed
+            || self.access(job.id).is_none_or(|access| {
+                matches!(access, Access::Ready | Access::Unconfirmed(_) | Access::Listable(_))
+            })
+    }
+
+    fn is_in_load_wait(&self) -> bool {
+        self.load_wait_end.is_some()
     }
 
     fn is_late(&self) -> bool {
@@ -322,8 +358,9 @@ struct ActiveJob {
     is_ahead_of_writer: bool,
     /// Whether the job has waiting inputs, and at least one node could start a task with them.
     runnable: bool,
-    /// Whether the job is runnable on every node, not counting nodes whose task is overdue or that
-    /// can run no job with waiting inputs. Fair query rates are guaranteed only between such jobs.
+    /// Whether the job is runnable on every node, not counting nodes whose task is overdue, that
+    /// are in a [load wait](load_waits), or that can run no job with waiting inputs. Fair query
+    /// rates are guaranteed only between such jobs.
     competing: bool,
 }
 
@@ -550,7 +587,12 @@ impl Scheduler {
             self.revoke_leases(&node);
         }
         self.needs_visit |= self.visit_timer.deadline().is_some_and(|at| at <= now);
-        if self.speculate_at.is_some_and(|at| at <= now) {
+        let mut has_wait_ended = false;
+        for node in self.nodes.values_mut() {
+            has_wait_ended |= node.load_wait_end.take_if(|end| *end <= now).is_some();
+        }
+        self.competition_stale |= has_wait_ended;
+        if has_wait_ended || self.speculate_at.is_some_and(|at| at <= now) {
             self.wake();
         }
     }
@@ -638,7 +680,8 @@ impl Scheduler {
         // a time in the past, would make the driver spin.
         let grace = if self.nothing_to_assign { None } else { self.grace_end() };
         let others = [grace, self.speculate_at, self.proposal_due(), self.visit_timer.deadline()];
-        task_timers.chain(others).flatten().min()
+        let load_waits = self.nodes.values().map(|node| node.load_wait_end);
+        task_timers.chain(load_waits).chain(others).flatten().min()
     }
 
     /// Returns when this new leader stops waiting for the nodes' first reports ([`REPORT_GRACE`]),

@@ -15,6 +15,7 @@ use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::types::Time;
 
 use crate::jobs::Jobs;
+use crate::load_waits::MissingModels;
 
 /// Delay before retrying a failed load. It is constant if the files were unreadable, and doubles
 /// with each attempt if the model was rejected.
@@ -54,9 +55,11 @@ pub struct LoadedModels {
     /// The loaded and failed models that no job needs and no client is testing, and since when.
     idle: BTreeMap<ModelKey, Time>,
     next_idle_check: Time,
-    /// The [`Jobs::revision`] at which the models of all jobs were found loaded. Unloading a model
+    /// The models of unfinished jobs that are not loaded.
+    missing: MissingModels,
+    /// The [`Jobs::revision`] for which `missing` is up to date. Loading or unloading a model
     /// resets this field.
-    complete_at: Option<u64>,
+    missing_at: Option<u64>,
 }
 
 impl LoadedModels {
@@ -71,6 +74,24 @@ impl LoadedModels {
         let failed = self.failed.iter();
         let failed = failed.filter(move |(_, failure)| now < failure.retry_at);
         failed.map(|(key, failure)| (key, &failure.cause))
+    }
+
+    /// Returns the models whose loads are [overdue](crate::load_waits).
+    pub(crate) fn overdue(&self, now: Time) -> BTreeSet<ModelKey> {
+        self.missing.overdue(now)
+    }
+
+    fn update_missing(&mut self, now: Time, jobs: &Jobs) {
+        // This runs after every event, and must not visit all jobs each time.
+        if self.missing_at == Some(jobs.revision()) {
+            return;
+        }
+        self.missing_at = Some(jobs.revision());
+        let needed = jobs.unfinished().map(|job| job.model.key());
+        self.missing.update(now, needed.filter(|model| !self.loaded.contains_key(model)));
+        for model in self.failed.keys() {
+            self.missing.stop_waiting(model);
+        }
     }
 
     /// Returns whether this model is neither loaded nor in backoff.
@@ -111,6 +132,7 @@ impl LoadedModels {
         jobs: &Jobs,
         locate: impl Fn(&Model) -> Option<ModelFiles>,
     ) -> Option<(ModelFiles, BTreeSet<ModelKey>)> {
+        self.update_missing(now, jobs);
         if self.loading.is_some() {
             return None;
         }
@@ -120,14 +142,10 @@ impl LoadedModels {
         let files = if let Some(files) = trial {
             files.clone()
         } else {
-            // This runs after every event, and must not visit all jobs each time.
-            if self.complete_at == Some(jobs.revision()) {
+            if self.missing.is_empty() {
                 return None;
             }
-            let needed = jobs.unfinished().map(|job| &job.model);
-            let mut needed =
-                needed.filter(|model| !self.loaded.contains_key(&model.key())).peekable();
-            self.complete_at = if needed.peek().is_none() { Some(jobs.revision()) } else { None };
+            let mut needed = jobs.unfinished().map(|job| &job.model);
             let model = needed.find(|model| self.is_due(now, &model.key()))?;
             let Some(files) = locate(model) else {
                 // Recording a failure informs the leader, and the backoff lets the next model load.
@@ -186,7 +204,7 @@ impl LoadedModels {
         // A job may still need one of these models. Make `next_load` look at the jobs again,
         // although their revision is unchanged.
         if !models.is_empty() {
-            self.complete_at = None;
+            self.missing_at = None;
         }
         self.loaded.retain(|key, _| !models.contains(key));
     }
@@ -199,6 +217,7 @@ impl LoadedModels {
         result: Result<DeviceName, LoadFailure>,
     ) {
         self.loading.take_if(|loading| *loading == key);
+        self.missing_at = None;
         self.mark_needed(&key);
         // A failure is kept beyond its backoff, so that the next failure can double the backoff.
         self.failed.retain(|_, failure| now < failure.retry_at + failure.backoff);

@@ -10,6 +10,7 @@ use dlc_protocol::types::{NodeId, Time};
 
 use crate::jobs::Job;
 use crate::listing::describe_nodes;
+use crate::load_waits::LOAD_WAIT_MAX;
 use crate::{ActiveJob, Scheduler};
 
 /// A job without progress for this long is stalled. That is longer than a normal round of retries.
@@ -52,6 +53,29 @@ impl Scheduler {
         Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
     }
 
+    /// Says which load of a model holds `job` up, if any. Every job begins with such a wait, so it
+    /// counts as a problem only if it stalls the job.
+    pub fn explain_loading(&self, job: &Job, now: Time) -> Option<String> {
+        let active = self.jobs.get(&job.id).filter(|_| !job.paused && !job.is_final())?;
+        if let Some(cause) = self.explain_model(job, active) {
+            return Some(cause);
+        }
+        let mut waits = self.nodes.iter().filter_map(|(name, node)| {
+            let (model, _) = node.missing_models.longest_wait(now)?;
+            Some((name, &model.name))
+        });
+        let (node, model) = waits.next()?;
+        let nodes = match waits.filter(|(_, other)| *other == model).count() {
+            0 => format!("{node} is"),
+            others => format!("{} nodes are", others + 1),
+        };
+        Some(format!(
+            "{nodes} loading model `{model}`. To keep the rates equal, a node that loads a model \
+             takes no task for up to {} s",
+            LOAD_WAIT_MAX.as_secs()
+        ))
+    }
+
     /// Returns a message that says how many tiles or boxes are left in the job's unfinished images.
     fn describe_regions(&self, active: &ActiveJob) -> String {
         let stats = self.nodes.keys().filter_map(|node| active.node_stats.get(node));
@@ -67,14 +91,9 @@ impl Scheduler {
             return None;
         }
         for node in self.nodes.values() {
-            // A job that is not `is_listed` reads from SDFS, and needs no directory. A node that
-            // has not checked the directory yet counts as having access, or every job would begin
-            // with an outage.
-            let has_access = !active.is_listed
-                || node.access(job.id).is_none_or(|access| {
-                    matches!(access, Access::Ready | Access::Unconfirmed(_) | Access::Listable(_))
-                });
-            if has_access && node.cut_off(job.id).is_none() {
+            // A node that has not checked the directory yet counts as having access, or every job
+            // would begin with an outage.
+            if node.may_have_access(active) && node.cut_off(job.id).is_none() {
                 return None;
             }
         }

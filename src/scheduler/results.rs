@@ -22,6 +22,7 @@ use dlc_protocol::types::{NodeId, Time};
 
 use crate::blame::Attempt;
 use crate::jobs::{Job, Jobs};
+use crate::load_waits::MissingModels;
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 use crate::{ActiveJob, AssignedTask, Scheduler, WorkerRecord};
 
@@ -48,6 +49,7 @@ impl Scheduler {
         // Every node reports twice a second. Only a change is worth planning all jobs again.
         let competition_stale = record.status.as_ref().is_none_or(|earlier| {
             earlier.models != status.models
+                || earlier.overdue_models != status.overdue_models
                 || earlier.sources != status.sources
                 || earlier.is_draining != status.is_draining
         });
@@ -60,6 +62,7 @@ impl Scheduler {
             previous.is_some_and(|old| old.token >> INCARNATION_SHIFT < token >> INCARNATION_SHIFT);
         // A node can crash and return before the failure detector notices.
         if has_restarted {
+            record.missing_models = MissingModels::default();
             self.suspect_leases(node);
             self.revoke_leases(node);
         }

@@ -400,6 +400,7 @@ impl Worker {
             failed_models: failed
                 .map(|(model, failure)| (model.clone(), failure.clone()))
                 .collect(),
+            overdue_models: self.models.overdue(now),
             parallelism: self.parallelism,
             is_unconfined: self.is_unconfined,
             shares: self.sources.shares.clone(),

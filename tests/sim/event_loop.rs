@@ -23,6 +23,7 @@ use crate::connections::Connections;
 use crate::host::{Host, PingInput};
 use crate::invariants::{InvariantChecker, Violation};
 use crate::long_inputs::LongInputs;
+use crate::model_loads::ModelLoads;
 use crate::network::{HostId, Network};
 use crate::node_io::Devices;
 use crate::parts::Parts;
@@ -121,6 +122,7 @@ pub struct Sim {
     pub parts: Parts,
     pub poison: Poison,
     pub long_inputs: LongInputs,
+    pub model_loads: ModelLoads,
     pub clients: Clients,
     pub plan: Plan,
     pub streams: RngStreams,
@@ -181,6 +183,7 @@ impl Sim {
             parts: Parts::default(),
             poison: Poison::for_seed(seed),
             long_inputs: LongInputs::for_seed(seed),
+            model_loads: ModelLoads::for_seed(seed),
             clients: Clients::default(),
             checker: InvariantChecker::new(plan.node_count),
             plan,

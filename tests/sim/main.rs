@@ -27,6 +27,7 @@ mod deletions;
 mod disk;
 mod disk_faults;
 mod event_loop;
+mod fairness;
 mod faults;
 mod host;
 mod invariants;
@@ -34,6 +35,7 @@ mod job_controls;
 mod job_results;
 mod large_cluster;
 mod long_inputs;
+mod model_loads;
 #[cfg(feature = "failpoints")]
 mod mutations;
 mod network;

@@ -1,4 +1,4 @@
-//! A node's slow operations: log writes, blob transfers, model loading and inference.
+//! A node's slow operations: log writes, blob transfers and inference.
 //!
 //! This module models their latency and failures. `disk_faults` does the same for disks, and
 //! `disk` decides what survives a crash. The simulated models derive a label from the input's
@@ -13,9 +13,7 @@ use dlc_node::io::{JobFileUpload, NodeEvent};
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::leases::InputRef;
 use dlc_protocol::listing::{ListedFile, Locator};
-use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::task::{Task, TaskInput, TaskResult};
@@ -322,7 +320,9 @@ impl Sim {
         let task = assignment.id;
         // Occasionally the model's sandbox process exits. That would lose the progress of suspended
         // inputs, so it happens only if there are none.
-        let has_exited = self.streams.devices.below(50) == 0 && suspended.is_empty();
+        let has_exited = self.streams.devices.below(50) == 0
+            && suspended.is_empty()
+            && !self.model_loads.is_scripted();
         let exited_model = has_exited.then(|| assignment.model.clone());
         self.after_in_process(elapsed, boot, move |sim| {
             let process = sim.hosts[id].process_mut().expect("node is running");
@@ -335,39 +335,6 @@ impl Sim {
             let result =
                 TaskResult { unfinished: suspended, ..TaskResult::new(task, rows, Duration::ZERO) };
             sim.handle_node(id, NodeEvent::TaskDone(result));
-        });
-    }
-
-    /// Reads and loads a published model. Half of the time memory is low, and all models outside
-    /// `needed` are evicted.
-    pub fn load_model(&mut self, id: HostId, files: ModelFiles, needed: BTreeSet<ModelKey>) {
-        self.trace.host_event(self.now, id, "load", || format!("{files:?}"));
-        let load_time = self
-            .streams
-            .devices
-            .duration_between(Duration::from_millis(5), Duration::from_millis(300));
-        let requested = [files.manifest.clone(), files.weights.clone()];
-        let (read_time, found) = self.read_blobs(id, &requested);
-        let is_read = found.iter().all(Option::is_some);
-        let result = if is_read {
-            Ok("the CPU".into())
-        } else {
-            Err(LoadFailure::Unavailable("no replica could be read".to_string()))
-        };
-        let is_low_on_memory = self.streams.devices.below(2) == 0;
-        let boot = self.boot_id(id);
-        let loaded_models =
-            &mut self.hosts[id].process_mut().expect("node is running").loaded_models;
-        let should_evict = |model: &ModelKey| is_low_on_memory && !needed.contains(model);
-        let unloaded = loaded_models.extract_if(.., should_evict).collect();
-        self.handle_node(id, NodeEvent::ModelsEvicted(unloaded));
-        self.after_in_process(load_time + read_time, boot, move |sim| {
-            let model = files.key();
-            let process = sim.hosts[id].process_mut().expect("node is running");
-            if is_read {
-                process.loaded_models.insert(model.clone());
-            }
-            sim.handle_node(id, NodeEvent::ModelLoaded { model, result });
         });
     }
 }

@@ -8,6 +8,7 @@
 //! | `identify` | finds the identity by which tables know a model |
 //! | [`saved_probes`] | saves the linear probes that this user has trained |
 //! | [`local`] | publishes models from a node's model directory |
+//! | `preload` | has all nodes load published models |
 //! | [`probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 //!
@@ -21,6 +22,7 @@ mod composite;
 mod identify;
 pub(crate) mod import;
 pub(crate) mod local;
+mod preload;
 pub mod probes;
 pub mod saved_probes;
 mod stored;
@@ -43,6 +45,7 @@ use dlc_util::terminal;
 pub use self::composite::JobModels;
 pub use self::identify::identify;
 pub use self::local::LocalModelError;
+pub use self::preload::{NotLoaded, preload};
 use self::stored::{ModelContent, during_publication};
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, transfer};

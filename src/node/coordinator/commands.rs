@@ -184,9 +184,12 @@ impl Coordinator {
         if let Err(refusal) = self.validate_change(ctx, &request) {
             return send_reply(ctx, to, Reply::Refused(refusal));
         }
-        // A cancelled job takes no more rows, so the finished tasks that wait for a log entry are
-        // proposed before this command.
-        if let Change::Job(JobCommand::Control { .. } | JobCommand::CancelAll) = request {
+        // The finished tasks that wait for a log entry are proposed before these commands. A
+        // cancelled job takes no more rows, and to a new job those rows would look like a lead.
+        if let Change::Job(
+            JobCommand::Control { .. } | JobCommand::CancelAll | JobCommand::Submit { .. },
+        ) = request
+        {
             while let Some(tasks) = self.scheduler.take_proposal() {
                 ctx.propose(None, JobCommand::TasksFinished(tasks));
             }

@@ -238,6 +238,7 @@ impl Coordinator {
         JobSummary {
             info: self.scheduler.info(job, ctx.now, ctx.uptime()),
             stats: self.scheduler.stats(job, ctx.now, ctx.uptime()),
+            loading: self.scheduler.explain_loading(job, ctx.now),
             task_times: job.task_times.clone(),
             stages: job.stages.clone(),
             has_unstored_rows: self.scheduler.has_unstored_rows(job),

@@ -1,0 +1,151 @@
+//! Scenarios in which two jobs must keep equal rates (guarantee P9) while models load, nodes join
+//! and the coordinator fails. They see only what a user of `job_stats` sees.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use dlc_protocol::client::{JobSummary, ReadRequest, Reply};
+use dlc_protocol::job::JobSpec;
+
+use crate::clients::model_key;
+use crate::event_loop::Sim;
+use crate::faults::Fault;
+use crate::model_loads::{Load, ModelLoads};
+use crate::network::HostId;
+use crate::workload::Operation;
+
+/// These seeds have no poisoned or long inputs.
+const SEEDS: [u64; 3] = [0, 4, 8];
+const NODES: usize = 4;
+const BATCH_SIZE: u64 = 2;
+/// How far two fair jobs can be apart: one task per node, and the task that takes the lead.
+const LEAD_MAX: u64 = (NODES as u64 + 1) * BATCH_SIZE;
+/// When the last node starts, if it is to join running jobs.
+const LATE_START: Duration = seconds(30);
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+struct Scenario(Sim);
+
+impl Scenario {
+    /// Returns a cluster at second 12, with a dataset that lasts for the whole scenario.
+    fn new(seed: u64, last_start: Duration, resnet_load: fn(HostId) -> Load) -> Scenario {
+        let mut sim = Sim::with_plan(seed, std::env::var_os("SHOW").is_some(), |plan| {
+            plan.node_count = NODES;
+            plan.start_times = vec![Duration::ZERO; NODES];
+            plan.start_times[NODES - 1] = last_start;
+            plan.operations = vec![(seconds(8), Operation::PutMatching("set.png".into(), 1_000))];
+            plan.faults.clear();
+            plan.disk_latency_factor = 1;
+            plan.service_time = Duration::from_millis(80);
+        });
+        sim.model_loads = ModelLoads::Scripted(resnet_load);
+        sim.schedule_plan();
+        let mut scenario = Scenario(sim);
+        scenario.run_for(seconds(12));
+        scenario
+    }
+
+    fn run_until_finished(&mut self) {
+        self.0.finished = false;
+        self.0.run();
+        if let Some(violation) = &self.0.violation {
+            panic!("{violation}");
+        }
+    }
+
+    fn run_for(&mut self, time: Duration) {
+        self.0.after(time, |sim| sim.finished = true);
+        self.run_until_finished();
+    }
+
+    fn submit(&mut self, model: &str) {
+        let spec = JobSpec::new(model_key(model), "set.png");
+        self.0.submit_job(0, JobSpec { batch_size: Some(BATCH_SIZE as u32), ..spec });
+        self.run_for(Duration::from_millis(500));
+    }
+
+    /// Lets `time` pass, and returns the two jobs as `job_stats` then shows them.
+    fn stats_after(&mut self, time: Duration) -> [JobSummary; 2] {
+        self.run_for(time);
+        let received = Rc::new(RefCell::new(None));
+        let sender = received.clone();
+        let host = self.0.random_member().expect("a node is up");
+        self.0.send_request(host, ReadRequest::Jobs, move |sim, reply| {
+            sender.replace(reply);
+            sim.finished = true;
+        });
+        self.run_until_finished();
+        let Some(Reply::Jobs(jobs)) = received.take() else { panic!("job_stats has failed") };
+        jobs.try_into().expect("there are two jobs")
+    }
+
+    fn counts_after(&mut self, time: Duration) -> [u64; 2] {
+        self.stats_after(time).map(|job| job.stats.count)
+    }
+
+    /// Returns how many rows each job gains during `time`.
+    fn gains_in(&mut self, time: Duration) -> [u64; 2] {
+        let before = self.counts_after(Duration::ZERO);
+        let after = self.counts_after(time);
+        [after[0] - before[0], after[1] - before[1]]
+    }
+}
+
+#[test]
+fn no_job_runs_away_while_nodes_load_the_model_of_another_job() {
+    for seed in SEEDS {
+        let load = |host| Load::Succeeds(seconds(2 + 2 * host as u64));
+        let mut scenario = Scenario::new(seed, Duration::ZERO, load);
+        scenario.submit("lenet");
+        scenario.submit("resnet50");
+        let [lenet, resnet] = scenario.gains_in(seconds(12));
+        assert!(
+            resnet > 50 && lenet.abs_diff(resnet) <= LEAD_MAX,
+            "seed {seed}: {lenet}, {resnet}"
+        );
+    }
+}
+
+#[test]
+fn a_node_that_joins_waits_for_its_models_and_the_others_go_on() {
+    for seed in SEEDS {
+        let mut scenario = Scenario::new(seed, LATE_START, |_| Load::Succeeds(seconds(8)));
+        scenario.submit("lenet");
+        scenario.submit("resnet50");
+        scenario.run_for(seconds(17));
+        let [lenet, resnet] = scenario.gains_in(seconds(7));
+        assert!(
+            resnet > 40 && lenet.abs_diff(resnet) <= LEAD_MAX,
+            "seed {seed}: {lenet}, {resnet}"
+        );
+        for job in scenario.stats_after(seconds(6)) {
+            assert_eq!(job.stats.assigned_nodes.len(), NODES, "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_slow_or_failing_load_delays_another_job_once() {
+    let hangs: fn(HostId) -> Load = |_| Load::Succeeds(seconds(1_000));
+    let fails: fn(HostId) -> Load = |_| Load::Fails(seconds(6));
+    for (load, delay_max) in [(hangs, seconds(10)), (fails, seconds(7))] {
+        let mut scenario = Scenario::new(0, Duration::ZERO, load);
+        scenario.submit("lenet");
+        scenario.submit("resnet50");
+        for job in scenario.stats_after(Duration::from_millis(500)) {
+            assert!(job.loading.is_some_and(|text| text.contains("loading model `resnet50`")));
+        }
+        assert!(scenario.gains_in(delay_max - seconds(1))[0] > 0, "the wait is too long");
+        // Neither a retry of the load nor a new coordinator makes the job wait again.
+        for round in 0..8 {
+            if round == 3 {
+                scenario.0.inject(Fault::CrashLeader(seconds(100)));
+            }
+            assert!(scenario.gains_in(seconds(2))[0] > LEAD_MAX, "round {round}");
+        }
+    }
+}

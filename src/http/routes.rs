@@ -8,7 +8,7 @@ use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, ReadRequest, Refusal, Reply, Role};
 use dlc_protocol::types::MemberState;
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::auth::Clearance;
 use crate::message::Response;
@@ -50,6 +50,7 @@ impl Routes {
         let key = (path.to_vec(), has_token);
         let segments: Vec<&str> = path.iter().map(String::as_str).collect();
         match segments[..] {
+            ["api", "rates"] => self.cached(key, rate_chart),
             ["api", _, ..] => self.cached(key, |client| {
                 let (status, json) = (self.run_command)(client, path, has_token);
                 Response::json(status, &json)
@@ -166,6 +167,15 @@ fn collect_cluster_metrics(client: &mut Client) -> Result<ClusterSnapshot, Clien
     let files = ask!(client.request(ReadRequest::UnderReplicated), Reply::UnderReplicated)?;
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     Ok(ClusterSnapshot { files, jobs })
+}
+
+/// `/api/rates`: the data of the dashboard's chart. It names only jobs and nodes, so nothing in it is
+/// redacted.
+fn rate_chart(client: &mut Client) -> Response {
+    match ask!(client.request(NodeRequest::RateChart), Reply::RateChart) {
+        Ok(chart) => Response::json(200, &json!(chart)),
+        Err(error) => Response::json(503, &json!({ "error": error.to_string() })),
+    }
 }
 
 /// `/livez`: 200 if the node's state machine responds, also without a cluster or a quorum.

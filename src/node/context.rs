@@ -38,7 +38,7 @@ pub(crate) struct Context {
     pub(super) started: Time,
     /// When the node started, by the wall clock.
     pub(super) started_wall: WallTime,
-    /// When the last log entry was applied.
+    /// When the last command or snapshot was applied.
     pub(super) applied_at: Time,
     /// This node's Raft instance.
     pub(crate) raft: Raft,
@@ -62,7 +62,7 @@ impl Context {
         WallTime(self.started_wall.0 + self.now.since(self.started).as_millis() as u64)
     }
 
-    /// Returns the cluster's uptime: the value in the last applied log entry, plus the time since.
+    /// Returns the cluster's uptime: the value in the last applied command, plus the time since.
     /// It therefore continues across changes of the leader.
     pub(crate) fn uptime(&self) -> Duration {
         self.state.jobs.uptime + self.now.since(self.applied_at)

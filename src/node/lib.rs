@@ -20,6 +20,7 @@
 //! | `writers` | drives this node's writers of Parquet parts |
 //! | `salvage` | salvages the files of a log that `rebuild` has replaced |
 //! | `joining`, `leaving`, `shutdown` | joining, decommissioning and graceful shutdown |
+//! | `rate_history` | keeps the recent rates and failures for the dashboard |
 //! | `health` | reports this node's disk and link health, and tracks unreachable members |
 //!
 //! # Driving a node
@@ -40,6 +41,7 @@ pub mod io;
 mod joining;
 mod leaving;
 mod model_files;
+mod rate_history;
 mod replicas;
 mod requests;
 mod salvage;
@@ -64,7 +66,7 @@ use dlc_protocol::task::{Listed, Task};
 use dlc_protocol::types::{
     BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
 };
-use dlc_raft::{CORRUPT_LOG_ADVICE, Raft};
+use dlc_raft::{CORRUPT_LOG_ADVICE, Payload, Raft};
 use dlc_scheduler::worker::{Worker, WorkerOutput};
 use dlc_sdfs::local_replicas::LocalReplicas;
 
@@ -75,6 +77,7 @@ use self::held_rows::Drain;
 use self::io::{NodeEvent, Output, RequestToken, StartupState};
 use self::joining::Joining;
 use self::leaving::Leaving;
+use self::rate_history::RateHistory;
 use self::state::ReplicatedState;
 use self::writers::Writers;
 use crate::coordinator::Coordinator;
@@ -95,6 +98,7 @@ pub struct Node {
     worker: Worker,
     writers: Writers,
     gateway: Gateway,
+    rate_history: RateHistory,
     replicas: LocalReplicas,
     /// When to next report to the leader where the replicas on this disk differ from the catalog.
     report_at: Time,
@@ -169,6 +173,7 @@ impl Node {
             worker,
             writers: Writers::default(),
             gateway: Gateway::new(seeds.next_u64(), now),
+            rate_history: RateHistory::default(),
             replicas,
             report_at: now,
             report_id: seeds.next_u64(),
@@ -395,6 +400,7 @@ impl Node {
         self.advance_leave();
         self.advance_stop();
         self.compact_log();
+        self.rate_history.sample(self.ctx.now, &self.ctx.state.jobs, self.ctx.uptime());
     }
 
     fn unload_idle_models(&mut self) {
@@ -539,6 +545,7 @@ impl Node {
     }
 
     fn handle_view(&mut self, view: View) {
+        self.rate_history.handle_view(self.ctx.now, &self.ctx.view, &view);
         let members = || view.storage_nodes();
         let live = members().map(Member::server_id).collect();
         self.ctx.raft.handle_members(self.ctx.now, live);
@@ -647,7 +654,11 @@ impl Node {
                 entry.index.0
             )
         });
-        self.ctx.applied_at = self.ctx.now;
+        // Only a command has the uptime. If the empty entry of a new leader counted too, the time of
+        // the failover would be missing from the uptime, and so from the rates.
+        if let Payload::Command(_) = entry.payload {
+            self.ctx.applied_at = self.ctx.now;
+        }
         self.remove_deleted();
         self.with_coordinator(|coordinator, ctx| coordinator.handle_applied(ctx, entry, outcome));
     }
@@ -669,6 +680,7 @@ impl Node {
         let now = self.ctx.now;
         match &leader {
             Some(leader) => {
+                self.rate_history.handle_coordinator(now, &leader.node);
                 self.ctx.outputs.push_back(Output::NewCoordinator(leader.node.clone(), term));
             }
             None => log::info!("no coordinator is known, term {}", term.0),

@@ -39,6 +39,9 @@ impl Node {
             Request::Node(NodeRequest::HeldRows { job, before, count }) => {
                 self.held_rows(job, before, count)
             }
+            Request::Node(NodeRequest::RateChart) => {
+                Reply::RateChart(self.rate_history.chart(self.ctx.now))
+            }
             Request::Node(NodeRequest::LogState) => Reply::LogState(self.log_state()),
             Request::Node(NodeRequest::ForceNewCluster) => return self.rebuild(token),
             Request::Node(NodeRequest::TryModel(files)) => {

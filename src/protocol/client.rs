@@ -26,6 +26,7 @@ use crate::log::Change;
 use crate::model::{HubCommit, Model, ModelFiles, ModelSlot};
 use crate::omissions::{Omissions, Tally};
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
+use crate::rate_chart::RateChart;
 use crate::results::{FileLocation, Row, RowSpan, SharedLocation};
 use crate::sdfs::{LocatedBlob, LocatedVersion, Placement};
 use crate::stages::JobStages;
@@ -152,6 +153,8 @@ pub enum NodeRequest {
         /// How many of the file's newest versions to locate.
         max_versions: u64,
     },
+    /// Returns the jobs' rates and the failures of the last five minutes, as this node saw them.
+    RateChart,
     /// Describes this node's replica of the log.
     LogState,
     /// Forces a new cluster from this node's log, without the voters that are permanently lost.
@@ -686,6 +689,8 @@ pub enum Reply {
     Events(Vec<String>),
     /// Reply to `LocalModels`.
     LocalModels(Vec<LocalModel>),
+    /// Reply to `RateChart`.
+    RateChart(RateChart),
     /// Reply to `LogState`.
     LogState(LogState),
     /// Reply to `ListShard`: the node, and its blobs in that shard.

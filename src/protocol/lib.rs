@@ -66,6 +66,7 @@ pub mod patterns;
 pub mod peer;
 pub mod publication;
 pub mod raft;
+pub mod rate_chart;
 mod redaction;
 pub mod results;
 pub mod scheduler;

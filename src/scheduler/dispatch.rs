@@ -185,7 +185,6 @@ impl Scheduler {
             }
         }
         for (id, runnable, competing) in entering {
-            self.last_admission = now;
             let smallest = self.furthest_behind();
             if let Some(active) = self.jobs.get_mut(&id) {
                 active.fairness.enter(smallest.as_ref());

@@ -256,13 +256,27 @@ impl Jobs {
     /// Records a task's rows, and returns how many were new. Rows of unknown jobs, of unknown
     /// inputs, and of inputs that already have a row are ignored.
     pub fn record_rows(&mut self, task: &FinishedTask) -> u64 {
-        let added = match self.jobs.get_mut(&task.job) {
-            Some(job) => job.record_rows(task, self.uptime),
-            None => 0,
-        };
+        let Some(job) = self.jobs.get_mut(&task.job) else { return 0 };
+        let had_begun = job.has_begun();
+        let added = job.record_rows(task, self.uptime);
+        // A job begins with its first task, because until then it may wait for its model or source.
+        if job.has_begun() && !had_begun {
+            self.restart_rate_windows(
+                self.uptime.saturating_sub(Duration::from_nanos(task.elapsed)),
+            );
+        }
         // A new revision makes the leader visit all jobs, which mere statistics do not need.
         self.revision += u64::from(added > 0);
         added
+    }
+
+    /// Makes the recent rates of all running jobs cover the same interval, which begins at `start`.
+    /// Otherwise the time in which a job had the cluster to itself would make a fair schedule look
+    /// unfair for 10 s.
+    fn restart_rate_windows(&mut self, start: Duration) {
+        for job in self.jobs.values_mut().filter(|job| !job.is_final()) {
+            job.restart_rate_window(start);
+        }
     }
 
     /// Pauses, resumes, cancels or reweights `job`. Idempotent.
@@ -290,13 +304,14 @@ impl Jobs {
                 record.paused = false;
                 // The pause must not count as a stall.
                 record.progress_uptime = self.uptime;
+                self.restart_rate_windows(self.uptime);
             }
             JobControl::Resume => {}
             JobControl::Cancel => record.cancelled = true,
             JobControl::Weight(weight) => record.spec.weight = weight.clamp(1, WEIGHT_MAX),
         }
         self.revision += 1;
-        Ok(record.status(false))
+        Ok(self.jobs[&job].status(false))
     }
 
     /// Ends `job`. Returns `false` if it is unknown, [cannot end](Job::may_end) yet, or has already

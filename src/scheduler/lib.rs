@@ -406,9 +406,6 @@ pub struct Scheduler {
     competition_stale: bool,
     /// The number of runnable jobs.
     runnable_count: usize,
-    /// When a job was last admitted to fair sharing, because it started, resumed or changed its
-    /// weight.
-    last_admission: Time,
     /// Set when no free node can get a task until something changes.
     nothing_to_assign: bool,
     /// When a free node may next start a speculative task, which duplicates the work of a slow
@@ -452,19 +449,11 @@ impl Scheduler {
     }
 
     /// Returns the `job_stats` row of `job`. `uptime` is the value of [`Jobs::uptime`] at `now`.
-    ///
-    /// The recent rates of all running jobs cover the same interval, which begins no earlier than
-    /// the last admission of a job. Otherwise the time in which an older job had the cluster to
-    /// itself would make a fair schedule look unfair for 10 s.
     pub fn stats(&self, job: &Job, now: Time, uptime: Duration) -> JobStats {
         let mut stats = job.stats(uptime, self.assigned_recently(job.id, now));
         // The log remembers a node for 10 s after its last task, even if it has died since.
         stats.assigned_nodes.retain(|node| self.nodes.contains_key(node));
         stats.served = self.jobs.get(&job.id).map_or(stats.count, |active| active.fairness.served);
-        if !job.is_final() {
-            let since = uptime.saturating_sub(now.since(self.last_admission));
-            stats.rate_10s = job.rate_since(since, uptime);
-        }
         stats
     }
 

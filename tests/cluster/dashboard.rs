@@ -250,6 +250,40 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
 }
 
 #[test]
+fn the_dashboard_that_is_opened_after_a_failover_has_it_in_its_chart() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    if write_digits(&dir.join("digits"), Split::Test, 20).is_none() {
+        return;
+    }
+    let mut cluster = Cluster::with_nodes(dir, 3);
+    cluster.upload_with_unreadable("n1", "digits/digit.png", 20);
+    cluster.ok("n1", &["infer", "lenet", "digit.png", "1"]);
+    let first = cluster.wait_for_coordinator("n1");
+    let survivor = if first == "n1" { "n2" } else { "n1" };
+    let (addr, _) = address_and_token(dir, survivor);
+    wait_until("the node has sampled the job twice", TIMEOUT, || {
+        let chart: Value = serde_json::from_str(&get(addr, "/api/rates").1).unwrap();
+        chart["jobs"]["0"][1].is_object()
+    });
+    cluster.kill(&first);
+    cluster.wait_for_members(2);
+    let second = cluster.wait_for_coordinator(survivor);
+    // The page sees no running job, so it can have the job's line only from the node.
+    cluster.ok(survivor, &["cancel", "all"]);
+
+    let Some(mut page) = Browser::open(&format!("http://{addr}/"), 1280) else {
+        return test_support::skipped("chromium is not installed");
+    };
+    page.wait_for(&format!("rates.textContent.includes('{first} failed')"));
+    page.wait_for(&format!("rates.textContent.includes('{second} took over')"));
+    let left = |selector| format!("rates.querySelector('{selector}').getBBox().x");
+    let begins_earlier = format!("{} < {}", left("[data-job]"), left(".incident line"));
+    assert_eq!(page.evaluate(&begins_earlier), true);
+    assert!(page.console.is_empty(), "{:?}", page.console);
+}
+
+#[test]
 fn the_status_names_a_failed_coordinator_its_successor_and_the_lack_of_failover() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::with_nodes(dir.path(), 3);

@@ -149,3 +149,33 @@ fn a_slow_or_failing_load_delays_another_job_once() {
         }
     }
 }
+
+#[test]
+fn the_recent_rate_covers_ten_seconds_across_a_join_and_a_failover() {
+    for seed in SEEDS {
+        let mut scenario = Scenario::new(seed, LATE_START, |_| Load::Succeeds(seconds(1)));
+        scenario.submit("lenet");
+        scenario.submit("resnet50");
+        scenario.run_for(seconds(3));
+        // The times and the counts of the first job, ten times per second.
+        let mut counts = Vec::new();
+        for round in 0..230 {
+            if round == 170 {
+                scenario.0.inject(Fault::PauseLeader(seconds(6)));
+            }
+            let [JobSummary { stats, .. }, _] = scenario.stats_after(Duration::from_millis(100));
+            let now = scenario.0.now;
+            counts.push((now, stats.count));
+            let Some((_, earlier)) = counts.iter().rfind(|(at, _)| now.since(*at) >= seconds(10))
+            else {
+                continue;
+            };
+            let gain = stats.count - earlier;
+            let shown = (10.0 * stats.rate_10s) as u64;
+            assert!(
+                shown.abs_diff(gain) <= LEAD_MAX,
+                "seed {seed}, {now}: {shown} for {gain} rows"
+            );
+        }
+    }
+}

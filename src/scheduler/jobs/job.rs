@@ -19,6 +19,7 @@ use dlc_protocol::results::LoggedPart;
 use dlc_protocol::scheduler::{ControlInput, FinishedTask};
 use dlc_protocol::selection::Format;
 use dlc_protocol::stages::JobStages;
+use dlc_protocol::stored::since;
 use dlc_protocol::task_times::TaskTimes;
 use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
@@ -105,6 +106,10 @@ pub struct Job {
     skipped_by_upload: Skipped,
     /// The rows that each worker has in memory and has not written yet. No entry is empty.
     pub held: BTreeMap<NodeId, HeldRows>,
+    /// The cluster's uptime when this job or another job last began or resumed. The window of
+    /// [`Job::recent_rate`] begins no earlier.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    rate_window_start: Duration,
 }
 
 impl Job {
@@ -253,19 +258,28 @@ impl Job {
             p25: self.latency.percentile(25),
             p75: self.latency.percentile(75),
             p99: self.latency.percentile(99),
-            rate_10s: self.throughput.rate(millis(self.submitted_uptime), millis(uptime)),
+            rate_10s: self.recent_rate(uptime),
             rate_total: self.row_count as f64 * 1_000.0 / run_time as f64,
             seconds: run_time as f64 / 1_000.0,
             assigned_nodes: if self.is_final() { Vec::new() } else { Vec::from_iter(assigned) },
         }
     }
 
-    /// Returns the queries per second in the 10 s before `uptime`, excluding those before `since`.
-    pub(crate) fn rate_since(&self, since: Duration, uptime: Duration) -> f64 {
-        // The bucket that contains `since` may also contain earlier queries.
-        let bucket =
-            since.max(self.submitted_uptime).as_millis() as u64 / SlidingWindowRate::BUCKET_MS;
-        self.throughput.rate((bucket + 1) * SlidingWindowRate::BUCKET_MS, uptime.as_millis() as u64)
+    /// Returns the queries per second in the 10 s before `uptime`, or since a job last began or
+    /// resumed if that is later.
+    pub fn recent_rate(&self, uptime: Duration) -> f64 {
+        let mut start = self.rate_window_start.as_millis() as u64;
+        // The bucket that contains the start may also have rows from the time when this job ran
+        // alone, and much faster. It may have all rows of a job that has ended.
+        if !self.is_final() {
+            start = start.next_multiple_of(SlidingWindowRate::BUCKET_MS);
+        }
+        self.throughput.rate(start, uptime.as_millis() as u64)
+    }
+
+    /// Returns whether a task of the job has added rows.
+    pub(super) fn has_begun(&self) -> bool {
+        self.largest_task > 0
     }
 }
 
@@ -300,6 +314,7 @@ impl Job {
             sealed: InputSet::default(),
             parts: BTreeMap::new(),
             held: BTreeMap::new(),
+            rate_window_start: uptime,
             drop_count: 0,
             controls: VecDeque::new(),
             rows: BTreeMap::new(),
@@ -331,6 +346,11 @@ impl Job {
         self.stages.add(&task.node, rows, &task.stages);
         self.largest_task = self.largest_task.max(rows as u32);
         self.throughput.add(uptime.as_millis() as u64, rows);
+    }
+
+    /// Makes [`Job::recent_rate`] leave out the time before the uptime `start`.
+    pub(super) fn restart_rate_window(&mut self, start: Duration) {
+        self.rate_window_start = self.rate_window_start.max(start);
     }
 
     pub(super) fn fail(&mut self, reason: String) -> bool {

@@ -1,4 +1,4 @@
-// The dashboard: polls `/api/status` and renders the overview or the page of a job.
+// The dashboard: polls `/api/status` and `/api/rates`, and renders the overview or the page of a job.
 
 import { request } from "../api.js";
 import { $ } from "../dom.js";
@@ -53,14 +53,19 @@ function render(status) {
   $("failover").className = status.survives_failure ? "dim" : "warn";
   renderLoad(status);
   renderJobs(status);
-  renderRates(status.jobs);
+  renderRates(status.rates, status.jobs);
   renderFiles(status.files);
   renderEvents(status.events);
   renderHealth(status, departed);
 }
 
+async function requestStatus() {
+  const status = await request("status");
+  return { ...status, rates: await request("rates") };
+}
+
 async function poll() {
-  const status = await request("status").catch((error) => {
+  const status = await requestStatus().catch((error) => {
     // `fetch` reports a network failure as a `TypeError`.
     const unreachable = "this node does not respond: open the dashboard of another node";
     setHealth("bad", error instanceof TypeError ? unreachable : error.message);

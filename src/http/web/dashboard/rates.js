@@ -1,8 +1,8 @@
 // The throughput chart. Rates are divided by job weight, so a fair schedule keeps all lines within
-// a band that is 10 % wide.
+// a band that is 10 % wide. The node keeps the history, so the chart is complete when a page opens.
 
 import { $, svgElement } from "../dom.js";
-import { formatNumber, jobColor } from "./format.js";
+import { formatList, formatNumber, jobColor } from "./format.js";
 
 const WINDOW_MS = 300_000;
 /** The time between two samples from which the chart's line is interrupted. */
@@ -10,22 +10,15 @@ const GAP_MS = 5000;
 const HEIGHT = 200;
 const PLOT_TOP = 8;
 const PLOT_BOTTOM = HEIGHT - 18;
-
-/** The samples `{ time, rate }` of each job, oldest first. */
-const series = new Map();
+/** Marks that follow each other within this time are one incident, and share a line. */
+const INCIDENT_MS = 5000;
+/** The label of an incident names at most this many nodes. */
+const NODES_NAMED = 3;
+/** Only the latest incidents get a label, each in a row of its own. The others have a tooltip. */
+const LABELS_MAX = 4;
+const LABEL_HEIGHT = 14;
 
 const weightedRate = (job) => job.rate_10s / job.weight;
-
-function recordSamples(running, now) {
-  for (const job of running) {
-    if (!series.has(job.job)) series.set(job.job, []);
-    series.get(job.job).push({ time: now, rate: weightedRate(job) });
-  }
-  for (const [id, samples] of series) {
-    while (samples.length && samples[0].time < now - WINDOW_MS) samples.shift();
-    if (!samples.length) series.delete(id);
-  }
-}
 
 function fairnessBand(running, { width, y }) {
   if (running.length < 2) return [];
@@ -39,25 +32,58 @@ function fairnessBand(running, { width, y }) {
 }
 
 function jobLine(id, samples, { x, y }) {
-  const commands = samples.map(({ time, rate }, index) => {
-    const isConnected = index > 0 && time - samples[index - 1].time < GAP_MS;
-    return `${isConnected ? "L" : "M"}${x(time).toFixed(1)},${y(rate).toFixed(1)}`;
+  const commands = samples.map(({ age_ms, rate }, index) => {
+    const isConnected = index > 0 && samples[index - 1].age_ms - age_ms < GAP_MS;
+    return `${isConnected ? "L" : "M"}${x(age_ms).toFixed(1)},${y(rate).toFixed(1)}`;
   });
   const stroke = { fill: "none", stroke: jobColor(id), "stroke-width": 2 };
   return svgElement("path", { d: commands.join(""), "data-job": id, ...stroke });
 }
 
-/** Records the current rates of `jobs`, and redraws the chart. */
-export function renderRates(jobs) {
-  const now = Date.now();
+/** Groups `marks` into incidents, and returns the latest incident first. */
+function groupIncidents(marks) {
+  const incidents = [];
+  for (const mark of marks) {
+    const current = incidents[0];
+    if (current && current[0].age_ms - mark.age_ms < INCIDENT_MS) current.push(mark);
+    else incidents.unshift([mark]);
+  }
+  return incidents;
+}
+
+function describeIncident(marks) {
+  const failed = marks.filter((mark) => mark.kind === "failure").map((mark) => mark.node);
+  const takeover = marks.findLast((mark) => mark.kind === "takeover");
+  const phrases = [];
+  if (failed.length) phrases.push(`${formatList(failed.sort(), ", ", NODES_NAMED)} failed`);
+  if (takeover) phrases.push(`${takeover.node} took over`);
+  return phrases.join("; ");
+}
+
+function incidentLine(marks, row, { x, width }) {
+  const left = x(marks[0].age_ms);
+  const text = describeIncident(marks);
+  const line = svgElement("line", { x1: left, x2: left, y1: PLOT_TOP, y2: PLOT_BOTTOM });
+  const group = svgElement("g", { class: "incident" }, svgElement("title", {}, text), line);
+  if (row >= LABELS_MAX) return group;
+  // The label goes to the side of the line that has more room.
+  const side = left > width / 2 ? { x: left - 4, "text-anchor": "end" } : { x: left + 4 };
+  group.append(svgElement("text", { ...side, y: PLOT_BOTTOM - 6 - row * LABEL_HEIGHT }, text));
+  return group;
+}
+
+/** Draws `chart`, the response of `/api/rates`, with a band around the current rates of `jobs`. */
+export function renderRates(chart, jobs) {
   const running = jobs.filter((job) => job.status === "IN_PROGRESS");
-  recordSamples(running, now);
-  $("rates").toggleAttribute("hidden", !series.size);
-  $("rates-title").hidden = !series.size;
-  if (!series.size) return;
+  const series = Object.entries(chart.jobs);
+  const isEmpty = !series.length && !chart.marks.length;
+  $("rates").toggleAttribute("hidden", isEmpty);
+  $("rates-title").hidden = isEmpty;
+  if (isEmpty) return;
   const width = $("rates").clientWidth || 600;
-  const rateMax = 1.15 * Math.max(1, ...[...series.values()].flat().map((sample) => sample.rate));
-  const x = (time) => width - (width * (now - time)) / WINDOW_MS;
+  const rates = series.flatMap(([, samples]) => samples.map((sample) => sample.rate));
+  const rateMax = 1.15 * Math.max(1, ...rates);
+  const x = (age) => width - (width * age) / WINDOW_MS;
   const y = (rate) => PLOT_BOTTOM - ((PLOT_BOTTOM - PLOT_TOP) * rate) / rateMax;
   const gridLine = (rate) =>
     svgElement("line", { x1: 0, x2: width, y1: y(rate), y2: y(rate), stroke: "var(--border)" });
@@ -65,7 +91,8 @@ export function renderRates(jobs) {
   $("rates").replaceChildren(
     ...[0, rateMax / 2, rateMax].map(gridLine),
     ...fairnessBand(running, { width, y }),
-    ...[...series].map(([id, samples]) => jobLine(id, samples, { x, y })),
+    ...series.map(([id, samples]) => jobLine(id, samples, { x, y })),
+    ...groupIncidents(chart.marks).map((marks, row) => incidentLine(marks, row, { x, width })),
     svgElement("text", { x: 4, y: HEIGHT - 4 }, "5 min ago"),
     svgElement("text", { x: width - 4, y: HEIGHT - 4, "text-anchor": "end" }, "now"),
     svgElement("text", { x: width - 4, y: 18, "text-anchor": "end" }, formatNumber(rateMax)),

@@ -33,7 +33,8 @@ fn main() -> ExitCode {
     dlc_inference::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
     dlc_daemon::run_if_sandboxed();
-    terminal::init_logging("info");
+    // Every member logs the audited requests of all clients, which would clutter each console.
+    terminal::init_logging("info,audit=off");
     let mut arguments = parse_arguments::<NodeArguments>(env!("DLC_VERSION"));
     let status = match run(&mut arguments) {
         Ok(()) => 0,

@@ -49,7 +49,10 @@ impl History {
     /// Records and logs an event that concerns `node`.
     pub(crate) fn record(&self, at: WallTime, node: &NodeId, topic: Topic, event: impl Display) {
         let event = event.to_string().replace('\n', " ");
-        log::info!("{event}");
+        match topic {
+            Topic::Membership => log::info!("{event}"),
+            Topic::Audit => log::info!(target: "audit", "{event}"),
+        }
         let mut lines = self.0.lock();
         let date = at.format_datetime();
         lines.entries.push_back(format!("{node}\t{}\t{date} {event}", topic.tag()));

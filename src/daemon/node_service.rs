@@ -324,7 +324,7 @@ impl NodeService {
             return Ok(());
         }
         let upstream = connect(addr, CONNECT_TIMEOUT)?;
-        log::info!("relaying {} to {addr}", connection.from);
+        log::debug!("relaying {} to {addr}", connection.from);
         send_reply(connection, &())?;
         let client = connection.channel.stream().clone();
         client.set_read_timeout(None)?;

@@ -85,6 +85,7 @@ fn files_outlive_the_logs_of_all_nodes() {
     });
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("no coordinator"), "{error}");
+    assert!(error.find("--stale").unwrap() < error.find("rebuild").unwrap(), "{error}");
     assert_eq!(rebuild(&cluster, "n2", "yes"), Some(2));
     cluster.wait_for_voters();
     cluster.ok("n1", &["get", "a", "out"]);

@@ -56,6 +56,8 @@ fn a_leaving_node_hands_off_its_replicas_first() {
         let events = &cluster.json(&survivor, &["why", &leaver])["events"];
         events.to_string().contains(&expected)
     });
+    let log = std::fs::read_to_string(cluster.dir.join(format!("{survivor}.log"))).unwrap();
+    assert!(log.contains("is the coordinator") && !log.contains(&expected), "{log}");
 }
 
 /// A successful `leave` would tell the operator that the node's data directory is safe to delete.

@@ -135,7 +135,7 @@ impl Scrubber {
             }
         }
         if count > 0 {
-            log::info!("checked the trailers of {count} replicas");
+            log::debug!("checked the trailers of {count} replicas");
         }
     }
 

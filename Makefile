@@ -31,7 +31,7 @@ export DLC_BIN = $(abspath $(BIN))
 help: ## lists the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: deps models ## classifies digits and flowers on a local cluster of 5 nodes, and kills two of them meanwhile
+demo: deps models ## classifies digits and flowers on a local cluster of 7 nodes, checks the rates, and kills three nodes at once
 	@FLOWERS="$(FLOWERS)" data/fetch.sh mnist flowers-optional
 	@$(CARGO) build $(FLAGS) --bin introducer --bin node --bin torch-runner --bin dlc --example demo
 	@$(BIN)/examples/demo

@@ -110,11 +110,11 @@ fetch_flowers() {
     fi
 }
 
-# Generates the samples unless they are newer than the flowers. Once they exist, a failed download
-# of the flowers is not retried here, so that `make run-node` starts quickly.
+# Generates the samples unless they are newer than the flowers and their generator. Once they exist, a
+# failed download of the flowers is not retried here, so that `make run-node` starts quickly.
 write_samples() {
     [ -z "$FLOWERS" ] || copy_flowers
-    if [ samples/labels.csv -nt flowers ]; then
+    if [ samples/labels.csv -nt flowers ] && [ samples/labels.csv -nt ../tests/support/write_samples.rs ]; then
         return
     fi
     if ! is_replaceable samples; then

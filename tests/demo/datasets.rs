@@ -7,9 +7,11 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use test_support::digits::{Split, write_digits};
 use test_support::models::has_pretrained_resnet;
+use test_support::synthetic_flowers::draw_flower;
 
-/// Number of synthetic images to generate if the flowers dataset is not installed.
-const SYNTHETIC_IMAGES: usize = 200;
+/// The smallest number of flowers. The job must outlast the comparison of the rates, so that the
+/// failure hits it. A smaller dataset is repeated.
+const FLOWERS_MIN: usize = 400;
 
 /// A local directory of numbered images.
 pub struct Dataset {
@@ -18,9 +20,9 @@ pub struct Dataset {
     pub name: &'static str,
     /// The label of each image, indexed by the number in its file name.
     pub labels: Vec<String>,
-    /// The lowest acceptable accuracy, in percent. `None` for synthetic images and random weights,
-    /// where accuracy is meaningless.
-    pub accuracy_min: Option<f64>,
+    /// The lowest acceptable accuracy, in percent. An error says why the dataset gets no true
+    /// labels, and so has no accuracy.
+    pub accuracy_min: Result<f64, &'static str>,
 }
 
 impl Dataset {
@@ -38,7 +40,6 @@ impl Dataset {
                 other => panic!("{input}: expected a label, got {other:?}"),
             }
         }
-        println!("{name}: {expected} rows, each input exactly once");
         correct
     }
 
@@ -52,7 +53,10 @@ impl Dataset {
             "{name}: {correct} of {total} rows are correct, but `evaluate` says {evaluation}"
         );
         let accuracy = evaluation["accuracy"].as_f64().map(|ratio| 100.0 * ratio);
-        assert!(accuracy >= self.accuracy_min, "the accuracy on {name} is too low: {evaluation}");
+        assert!(
+            accuracy >= self.accuracy_min.ok(),
+            "the accuracy on {name} is too low: {evaluation}"
+        );
     }
 }
 
@@ -63,7 +67,7 @@ pub fn digits(dir: &Path) -> Result<Dataset> {
         model: "lenet",
         name: "digit.png",
         labels: labels.iter().map(u8::to_string).collect(),
-        accuracy_min: Some(98.9),
+        accuracy_min: Ok(98.9),
     })
 }
 
@@ -71,30 +75,22 @@ pub fn digits(dir: &Path) -> Result<Dataset> {
 /// is not installed, with a `labels.csv` if the accuracy on them means something.
 pub fn flowers(root: &Path, dir: &Path) -> Result<Dataset> {
     std::fs::create_dir_all(dir)?;
-    let source = root.join("data/flowers");
-    let mut labels = Vec::new();
-    let mut add = |label: &str, bytes: &[u8]| {
-        let path = dir.join(format!("flower{}.jpg", labels.len()));
-        labels.push(label.to_string());
-        std::fs::write(&path, bytes).with_context(|| path.display().to_string())
-    };
-    let has_photographs = source.is_dir();
-    if has_photographs {
-        for (label, bytes) in test_support::test_split(&source) {
-            add(&label, &bytes)?;
-        }
-    } else {
-        println!(
-            "data/flowers is missing (run `make data-flowers`, or set FLOWERS=DIR):\nusing \
-             synthetic drawings, which have no accuracy\n"
-        );
-        for index in 0..SYNTHETIC_IMAGES {
-            let (label, bytes) = test_support::synthetic_flowers::draw_flower(index);
-            add(label, &bytes)?;
-        }
+    let mut images = test_support::test_split(&root.join("data/flowers"));
+    let mut accuracy_min = Ok(92.0);
+    if images.is_empty() {
+        accuracy_min = Err("its flowers are drawings (`make data-flowers` gets photographs)");
+        let drawings = (0..FLOWERS_MIN).map(draw_flower);
+        images = drawings.map(|(label, bytes)| (label.to_string(), bytes)).collect();
+    } else if !has_pretrained_resnet() {
+        accuracy_min = Err("its weights are random (`make models` gets the real weights)");
     }
-    let accuracy_min = (has_photographs && has_pretrained_resnet()).then_some(92.0);
-    if accuracy_min.is_some() {
+    let mut labels = Vec::new();
+    for (label, bytes) in images.iter().cycle().take(images.len().max(FLOWERS_MIN)) {
+        let path = dir.join(format!("flower{}.jpg", labels.len()));
+        std::fs::write(&path, bytes).with_context(|| path.display().to_string())?;
+        labels.push(label.clone());
+    }
+    if accuracy_min.is_ok() {
         let row = |(index, label)| format!("flower{index}.jpg,{label}\n");
         let rows: String = labels.iter().enumerate().map(row).collect();
         std::fs::write(dir.join("labels.csv"), format!("file,label\n{rows}"))?;

@@ -63,7 +63,7 @@ image: dist ## builds the container image with Podman or Docker; IMAGE=localhost
 prerequisites: ## lists what the build needs and this machine lacks; each download runs this check first
 	@bin/scripts/prerequisites.sh
 
-deps gpu-libraries data samples data-flowers models wheel sim sim-failpoints fuzz: prerequisites
+deps gpu-libraries data samples data-flowers models wheel: prerequisites
 
 deps: ## downloads libtorch (540 MB), ONNX Runtime and libjpeg-turbo into the user's cache; LIBTORCH=DIR uses your own
 	@bin/scripts/deps.sh

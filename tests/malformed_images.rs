@@ -466,6 +466,7 @@ fn check_bombs(harness: &mut Harness) {
 
 // This must be the only test in this file, because it measures the memory of the whole process.
 #[test]
+#[ignore = "needs downloads"]
 fn malformed_images_are_handled_in_bounded_memory_and_time() {
     let mut harness = Harness::new();
     check_bombs(&mut harness);

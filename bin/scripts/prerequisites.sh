@@ -10,8 +10,8 @@ cd "$(dirname "$0")/../.." || exit
 # The tests need this version. The wheel's build backend sets the wheel's own minimum instead.
 PYTHON_MIN=${PYTHON_MIN:-3.10}
 # What `make demo` and `make test` write at their peak, in gigabytes.
-BUILD_GB=6
-CACHE_GB=4
+BUILD_GB=3
+CACHE_GB=3
 
 problems=()
 
@@ -90,8 +90,8 @@ check_space() {
 check_disk() {
     local build=${CARGO_TARGET_DIR:-$PWD/target} cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/dlc
     # A later run reuses the space that the first run has taken.
-    [ ! -e "$build/release/node" ] || BUILD_GB=0
-    ! compgen -G "$cache/libtorch-*/lib" >/dev/null || CACHE_GB=0
+    [ ! -e "$build/release/deps" ] || BUILD_GB=0
+    ! compgen -G "$cache/onnxruntime-*/lib" >/dev/null || CACHE_GB=0
     build=$(existing_ancestor "$build")
     cache=$(existing_ancestor "$cache")
     if [ "$(stat -L -c %d "$build")" = "$(stat -L -c %d "$cache")" ]; then

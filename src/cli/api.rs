@@ -103,7 +103,7 @@ fn redact_names(value: Value, key: &str) -> Value {
         }
         // A node's diagnostic can contain any path or label.
         Value::String(_) if key == "why" => "is slow or stalled: `dlc status` says why".into(),
-        Value::String(_) if key == "problem" => "`dlc job_info` says why".into(),
+        Value::String(_) if key == "problem" => "`dlc job_stats` says why".into(),
         Value::String(_) if !PUBLIC_KEYS.contains(&key) => Value::Null,
         value => value,
     }

@@ -2,7 +2,8 @@
 //!
 //! To *publish* a model is to store its weights and its *manifest* in the cluster, under a name
 //! that jobs can use. The manifest is the TOML file that describes the preprocessing, outputs and
-//! labels. Without a FOLDER, `train` trains nothing: it publishes weights that are trained already.
+//! labels. Without a FOLDER, `train` trains nothing: it publishes weights that are trained already,
+//! and has every node load them.
 
 use std::path::Path;
 
@@ -45,11 +46,15 @@ pub(crate) fn train(
         return Err(error.into());
     }
     let not_loaded = registry::preload(client, &published)?;
-    let mut text = String::from("Models are ready for inference");
-    let mut late = Vec::new();
+    let mut text = String::from(if not_loaded.iter().all(|(_, reason)| reason.is_final()) {
+        "Models are ready for inference"
+    } else {
+        "Models are published, but some nodes have not loaded them yet"
+    });
+    let mut warnings = Vec::new();
     for (node, reason) in not_loaded {
         text += &format!("\nwarning: {node} {reason}");
-        late.push(json!({ "name": node, "why": reason.to_string() }));
+        warnings.push(json!({ "name": node, "why": reason.to_string() }));
     }
     for (name, error) in &skipped {
         text += &format!("\nskipped {name}: {error}");
@@ -60,7 +65,7 @@ pub(crate) fn train(
     let skipped = skipped.iter().map(|(name, _)| name);
     command_output(
         text,
-        json!({ "models": published.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>(), "late": late }),
+        json!({ "models": published.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>(), "not_loaded": warnings }),
     )
 }
 

@@ -25,6 +25,7 @@
 //! | [`downloads`] | the URLs of a list, which nodes download ahead of their tasks |
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
+//! | [`rate_chart`] | the recent rates and failures that the dashboard draws |
 //! | [`stored`] | the versioned encodings of values in the log and in SDFS |
 //! | [`patterns`] | dataset patterns and natural sort order |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |

@@ -151,8 +151,8 @@ impl Scheduler {
         }
         let with_work: Vec<&ActiveJob> =
             self.jobs.values().filter(|active| active.has_work()).collect();
-        // A node counts as working if it takes tasks, and can run some job with work. Other nodes
-        // favor no job, and counting them would leave no job competing.
+        // A node counts as working if it is neither late nor in a load wait, and can run some job
+        // with work. Other nodes favor no job, and counting them would leave no job competing.
         let is_working = |node: &WorkerRecord| {
             !node.is_late()
                 && !node.is_in_load_wait()

@@ -89,7 +89,7 @@ mod writers;
 use crate::active_job::NodeStats;
 use crate::controls::{Controls, FailedReads};
 use crate::leases::Leases;
-use crate::load_waits::MissingModels;
+use crate::load_waits::LoadWaits;
 use crate::new_splits::NewSplits;
 use crate::retries::Retries;
 use crate::settled::SettledRows;
@@ -233,8 +233,7 @@ struct WorkerRecord {
     /// When the node continues with the images whose tiles or crops a task has left unfinished.
     /// Until then, other jobs have priority.
     continue_at: Time,
-    /// The models of the running jobs that the node has not loaded.
-    missing_models: MissingModels,
+    load_waits: LoadWaits,
     /// When the node's [load wait](load_waits) ends at the latest. `None` if it does not wait.
     load_wait_end: Option<Time>,
 }
@@ -259,18 +258,14 @@ impl WorkerRecord {
     /// Begins or ends the node's [load wait](load_waits).
     fn update_load_wait(&mut self, now: Time, jobs: &BTreeMap<JobId, ActiveJob>) {
         let Some(status) = &self.status else { return };
-        let mut missing = Vec::new();
-        for job in jobs.values() {
-            // Waiting is of no use to a job that would get no task on this node anyway.
-            if !self.has_loaded(&job.model) && !job.paused && self.may_have_access(job) {
-                missing.push(job.model.clone());
-            }
-        }
-        self.missing_models.update(now, missing.into_iter());
+        // Waiting is of no use to a job that would get no task on this node anyway.
+        let served = jobs.values().filter(|job| !job.paused && self.may_have_access(job));
+        let needed = served.map(|job| &job.model).collect();
+        self.load_waits.update(now, needed, &status.models);
         for model in &status.overdue_models {
-            self.missing_models.stop_waiting(model);
+            self.load_waits.stop_waiting(model);
         }
-        self.load_wait_end = self.missing_models.longest_wait(now).map(|(_, end)| end);
+        self.load_wait_end = self.load_waits.longest(now).map(|(_, end)| end);
     }
 
     /// Returns whether the node can access the job's dataset, or has not checked that yet.

@@ -1,5 +1,5 @@
-//! Tracks the models on one node: those of unfinished jobs, and those that a client is validating
-//! before it publishes them.
+//! Tracks the models on one node: those of unfinished jobs, and those of *trials*. A trial is a
+//! load that a client has asked for, to test a model before publishing it, or to have it ready.
 //!
 //! This module selects the next model to load, and retries failed loads with exponential backoff.
 //! It also selects the idle models to unload, so the node's status, which lists every loaded model,
@@ -15,17 +15,16 @@ use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::types::Time;
 
 use crate::jobs::Jobs;
-use crate::load_waits::MissingModels;
+use crate::load_waits::LoadWaits;
 
 /// Delay before retrying a failed load. It is constant if the files were unreadable, and doubles
 /// with each attempt if the model was rejected.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Upper bound of the backoff.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
-/// Maximum number of concurrent trial loads, by which clients test a model before publishing it.
+/// Maximum number of concurrent trials.
 const TRIALS_MAX: usize = 16;
-/// A client's test load of an unpublished model is abandoned if the client has not polled for this
-/// long.
+/// A trial is abandoned if its client has not polled for this long.
 const TRIAL_TTL: Duration = Duration::from_secs(10);
 /// A model is unloaded when nothing has needed it for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,17 +48,15 @@ pub struct LoadedModels {
     failed: BTreeMap<ModelKey, Failure>,
     /// The model being loaded. Only one loads at a time.
     loading: Option<ModelKey>,
-    /// The models that clients have asked this node to load as a test before publishing them, and
-    /// when each client last polled.
+    /// The models of the trials, and when each client last polled.
     trials: Vec<(ModelFiles, Time)>,
     /// The loaded and failed models that no job needs and no client is testing, and since when.
     idle: BTreeMap<ModelKey, Time>,
     next_idle_check: Time,
-    /// The models of unfinished jobs that are not loaded.
-    missing: MissingModels,
-    /// The [`Jobs::revision`] for which `missing` is up to date. Loading or unloading a model
+    waits: LoadWaits,
+    /// The [`Jobs::revision`] for which `waits` is up to date. Loading or unloading a model
     /// resets this field.
-    missing_at: Option<u64>,
+    waits_revision: Option<u64>,
 }
 
 impl LoadedModels {
@@ -78,19 +75,27 @@ impl LoadedModels {
 
     /// Returns the models whose loads are [overdue](crate::load_waits).
     pub(crate) fn overdue(&self, now: Time) -> BTreeSet<ModelKey> {
-        self.missing.overdue(now)
+        let mut overdue = self.waits.overdue(now);
+        // A load that hangs blocks all later loads, and must not cost a new wait for each of them.
+        if let Some(loading) = &self.loading
+            && overdue.contains(loading)
+            && !self.failed.contains_key(loading)
+        {
+            overdue.extend(self.waits.missing().map(|(model, _)| model.clone()));
+        }
+        overdue
     }
 
-    fn update_missing(&mut self, now: Time, jobs: &Jobs) {
+    fn update_waits(&mut self, now: Time, jobs: &Jobs) {
         // This runs after every event, and must not visit all jobs each time.
-        if self.missing_at == Some(jobs.revision()) {
+        if self.waits_revision == Some(jobs.revision()) {
             return;
         }
-        self.missing_at = Some(jobs.revision());
-        let needed = jobs.unfinished().map(|job| job.model.key());
-        self.missing.update(now, needed.filter(|model| !self.loaded.contains_key(model)));
+        self.waits_revision = Some(jobs.revision());
+        let needed = Vec::from_iter(jobs.unfinished().map(|job| job.model.key()));
+        self.waits.update(now, needed.iter().collect(), &self.loaded);
         for model in self.failed.keys() {
-            self.missing.stop_waiting(model);
+            self.waits.stop_waiting(model);
         }
     }
 
@@ -100,7 +105,7 @@ impl LoadedModels {
         !self.loaded.contains_key(key) && !is_in_backoff
     }
 
-    /// Polls the trial load of an unpublished model, and queues it if necessary.
+    /// Polls the trial of a model, and queues it if necessary.
     ///
     /// Returns `Done` if the model is loaded and `Pending` until then. Returns `Refused` if the
     /// load failed, or if too many trials are in progress.
@@ -132,17 +137,17 @@ impl LoadedModels {
         jobs: &Jobs,
         locate: impl Fn(&Model) -> Option<ModelFiles>,
     ) -> Option<(ModelFiles, BTreeSet<ModelKey>)> {
-        self.update_missing(now, jobs);
+        self.update_waits(now, jobs);
         if self.loading.is_some() {
             return None;
         }
-        // Trials go first: only this node runs them, whereas a job can start on other nodes.
+        // Trials go first: their clients wait for this very node, whereas a job can start on others.
         let mut trials = self.trials.iter().map(|(files, _)| files);
         let trial = trials.find(|files| self.is_due(now, &files.key()));
         let files = if let Some(files) = trial {
             files.clone()
         } else {
-            if self.missing.is_empty() {
+            if self.waits.missing().count() == 0 {
                 return None;
             }
             let mut needed = jobs.unfinished().map(|job| &job.model);
@@ -159,8 +164,7 @@ impl LoadedModels {
         Some((files, self.needed(jobs)))
     }
 
-    /// Returns the models of unfinished jobs and the models that clients are testing before
-    /// publishing them.
+    /// Returns the models of unfinished jobs and of trials.
     fn needed(&self, jobs: &Jobs) -> BTreeSet<ModelKey> {
         let trials = self.trials.iter().map(|(files, _)| files.key());
         jobs.unfinished().map(|job| job.model.key()).chain(trials).collect()
@@ -204,7 +208,7 @@ impl LoadedModels {
         // A job may still need one of these models. Make `next_load` look at the jobs again,
         // although their revision is unchanged.
         if !models.is_empty() {
-            self.missing_at = None;
+            self.waits_revision = None;
         }
         self.loaded.retain(|key, _| !models.contains(key));
     }
@@ -217,7 +221,7 @@ impl LoadedModels {
         result: Result<DeviceName, LoadFailure>,
     ) {
         self.loading.take_if(|loading| *loading == key);
-        self.missing_at = None;
+        self.waits_revision = None;
         self.mark_needed(&key);
         // A failure is kept beyond its backoff, so that the next failure can double the backoff.
         self.failed.retain(|_, failure| now < failure.retry_at + failure.backoff);

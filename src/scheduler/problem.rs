@@ -53,18 +53,18 @@ impl Scheduler {
         Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
     }
 
-    /// Says which load of a model holds `job` up, if any. Every job begins with such a wait, so it
-    /// counts as a problem only if it stalls the job.
+    /// Says which load of a model holds `job` up, if any. Every job begins with such a wait, so
+    /// only `job_stats` shows it, and a client that waits for the job stays silent.
     pub fn explain_loading(&self, job: &Job, now: Time) -> Option<String> {
         let active = self.jobs.get(&job.id).filter(|_| !job.paused && !job.is_final())?;
         if let Some(cause) = self.explain_model(job, active) {
             return Some(cause);
         }
         let mut waits = self.nodes.iter().filter_map(|(name, node)| {
-            let (model, _) = node.missing_models.longest_wait(now)?;
+            let (model, _) = node.load_waits.longest(now)?;
             Some((name, &model.name))
         });
-        let (node, model) = waits.next()?;
+        let Some((node, model)) = waits.next() else { return self.explain_overdue_load(active) };
         let nodes = match waits.filter(|(_, other)| *other == model).count() {
             0 => format!("{node} is"),
             others => format!("{} nodes are", others + 1),
@@ -74,6 +74,19 @@ impl Scheduler {
              takes no task for up to {} s",
             LOAD_WAIT_MAX.as_secs()
         ))
+    }
+
+    /// Names a node that works without the job's model, so that the job can fall behind other jobs.
+    fn explain_overdue_load(&self, active: &ActiveJob) -> Option<String> {
+        let model = &active.model;
+        let (node, status) =
+            self.statuses().find(|(_, status)| status.overdue_models.contains(model))?;
+        Some(match status.failed_models.get(model) {
+            Some(failure) => {
+                format!("{node} cannot load model `{}`: {}", model.name, failure.reason())
+            }
+            None => format!("{node} is still loading model `{}`", model.name),
+        })
     }
 
     /// Returns a message that says how many tiles or boxes are left in the job's unfinished images.

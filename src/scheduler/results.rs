@@ -22,7 +22,7 @@ use dlc_protocol::types::{NodeId, Time};
 
 use crate::blame::Attempt;
 use crate::jobs::{Job, Jobs};
-use crate::load_waits::MissingModels;
+use crate::load_waits::LoadWaits;
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 use crate::{ActiveJob, AssignedTask, Scheduler, WorkerRecord};
 
@@ -62,7 +62,7 @@ impl Scheduler {
             previous.is_some_and(|old| old.token >> INCARNATION_SHIFT < token >> INCARNATION_SHIFT);
         // A node can crash and return before the failure detector notices.
         if has_restarted {
-            record.missing_models = MissingModels::default();
+            record.load_waits = LoadWaits::default();
             self.suspect_leases(node);
             self.revoke_leases(node);
         }

@@ -197,6 +197,15 @@ fn a_node_without_libtorch_runs_onnx_models_and_says_what_lenet_needs() {
     cluster.ok("n1", &INFER_ONNX);
     let error = cluster.refused("n1", &INFER_LENET);
     assert!(error.contains("and libtorch") && error.contains("libtorch_not.so"), "{error}");
+
+    // `train` waits for every node, and passes on why a node cannot load the model.
+    cluster.start("n2");
+    cluster.start("n3");
+    cluster.wait_for_members(3);
+    let output = cluster.ok("n2", &["train", "lenet"]);
+    let expected = "Models are ready for inference\nwarning: n1 cannot load lenet";
+    assert!(output.starts_with(expected) && output.contains("libtorch_not.so"), "{output}");
+    assert_eq!(cluster.nodes["n3"].subprocesses().len(), 1, "n3 has a runner");
 }
 
 fn loader() -> ModelLoader {

@@ -188,7 +188,7 @@ fn a_data_directory_with_values_of_release_0_2_is_refused_and_unchanged() {
     let dir = unpack("0.2.0");
     let cluster = Cluster::without_models(dir.path());
     let refusal = refusal_to_start(&cluster);
-    assert!(refusal.contains("upgrade through release 0.3"), "{refusal}");
+    assert!(refusal.contains("each release up to 0.3"), "{refusal}");
 
     // Release 0.3 claims a directory at its start, and leaves the old entries in the log.
     fs::write(dir.path().join(NODE).join("format"), "dlc data directory, format 20\n").unwrap();

@@ -18,15 +18,15 @@ use self::datasets::Dataset;
 const NODES: usize = 7;
 const FAILURES: usize = 3;
 const REPLICAS: usize = 4;
-const BATCH_SIZE: u64 = 2;
+const BATCH_SIZE: u64 = 1;
 /// The rates are compared once either job has gained this many rows.
-const COMPARED_ROWS: u64 = 250;
+const COMPARED_ROWS: u64 = 200;
 const GAP_MAX_PERCENT: u64 = 10;
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 // Running tasks must not fail the comparison. A fair job is behind by at most one task per node, and
-// by the task with which the other job has taken the lead.
-const _: () = assert!(100 * (NODES as u64 + 1) * BATCH_SIZE < GAP_MAX_PERCENT * COMPARED_ROWS);
+// by the task with which the other job has taken the lead. That holds at both ends of the comparison.
+const _: () = assert!(100 * 2 * (NODES as u64 + 1) * BATCH_SIZE < GAP_MAX_PERCENT * COMPARED_ROWS);
 
 fn main() {
     std::panic::set_hook(Box::new(|panic| {

@@ -246,4 +246,4 @@ def _write(name, content):
         path.symlink_to("unmounted")
         return
     path.write_bytes(content)
-    os.utime(path, (0, int.from_bytes(hashlib.sha256(content).digest()[:4]) >> 1))
+    os.utime(path, (0, int.from_bytes(hashlib.sha256(content).digest()[:4], "big") >> 1))

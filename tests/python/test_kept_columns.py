@@ -4,6 +4,7 @@ import csv
 import datetime
 import json
 import subprocess
+import sys
 import uuid
 from decimal import Decimal
 from pathlib import Path
@@ -68,6 +69,11 @@ def test_every_type_survives_writing_and_rewriting():
         f"c{index}": pa.array([value, None], kind)
         for index, (kind, value, _) in enumerate(EXAMPLES)
     }
+    # The last pyarrow for Python 3.10 cannot read a null list of a fixed size from its own files.
+    if sys.version_info < (3, 11):
+        for name, column in columns.items():
+            if pa.types.is_fixed_size_list(column.type):
+                columns[name] = column.take([0, 0])
     keep = ",".join([*columns, "later"])
     write("data/0.parquet", [1, 2], **columns, later=[None, None])
     run("data/*.parquet", keep)

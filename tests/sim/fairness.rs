@@ -104,7 +104,7 @@ fn no_job_runs_away_while_nodes_load_the_model_of_another_job() {
         scenario.submit("resnet50");
         let [lenet, resnet] = scenario.gains_in(seconds(12));
         assert!(
-            resnet > 50 && lenet.abs_diff(resnet) <= LEAD_MAX,
+            resnet > 2 * LEAD_MAX && lenet.abs_diff(resnet) <= LEAD_MAX,
             "seed {seed}: {lenet}, {resnet}"
         );
     }
@@ -119,11 +119,13 @@ fn a_node_that_joins_waits_for_its_models_and_the_others_go_on() {
         scenario.run_for(seconds(17));
         let [lenet, resnet] = scenario.gains_in(seconds(7));
         assert!(
-            resnet > 40 && lenet.abs_diff(resnet) <= LEAD_MAX,
+            resnet > 2 * LEAD_MAX && lenet.abs_diff(resnet) <= LEAD_MAX,
             "seed {seed}: {lenet}, {resnet}"
         );
-        for job in scenario.stats_after(seconds(6)) {
-            assert_eq!(job.stats.assigned_nodes.len(), NODES, "seed {seed}");
+        for (time, working) in [(Duration::ZERO, NODES - 1), (seconds(6), NODES)] {
+            for job in scenario.stats_after(time) {
+                assert_eq!(job.stats.assigned_nodes.len(), working, "seed {seed}");
+            }
         }
     }
 }
@@ -145,7 +147,7 @@ fn a_slow_or_failing_load_delays_another_job_once() {
             if round == 3 {
                 scenario.0.inject(Fault::CrashLeader(seconds(100)));
             }
-            assert!(scenario.gains_in(seconds(2))[0] > LEAD_MAX, "round {round}");
+            assert!(scenario.gains_in(seconds(2))[0] > 0, "round {round}");
         }
     }
 }

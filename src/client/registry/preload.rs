@@ -1,9 +1,11 @@
 //! Has every node load models before a job needs them, so that the job starts on all nodes at once.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::client::{MemberInfo, NodeRequest, PublishedModel, Refusal, Reply};
+use dlc_protocol::client::{NodeRequest, PublishedModel, Refusal, Reply};
 use dlc_protocol::model::ModelFiles;
 use dlc_protocol::types::{ModelName, NodeId};
 use dlc_util::terminal;
@@ -30,8 +32,15 @@ pub enum NotLoaded {
     Unreachable,
 }
 
-/// Waits until every member has loaded `models` or has said why it cannot, but at most a minute.
-/// Returns what is not loaded by then.
+impl NotLoaded {
+    /// Returns whether the node has said why it cannot load the model, so that waiting is of no use.
+    pub fn is_final(&self) -> bool {
+        matches!(self, NotLoaded::Failed(..))
+    }
+}
+
+/// Waits until every member has loaded `models` or has said why it cannot, and gives up after a
+/// minute. Returns what is not loaded by then.
 ///
 /// # Errors
 /// This client's node does not list the members.
@@ -39,21 +48,29 @@ pub fn preload(
     client: &mut Client,
     models: &[PublishedModel],
 ) -> Result<Vec<(NodeId, NotLoaded)>, ClientError> {
+    // A load briefly needs several times the model's size, so the largest model goes first, while
+    // no other model takes memory.
+    let mut models = models.to_vec();
+    models.sort_by_key(|model| Reverse(model.weights.blob.bytes));
     let started = Instant::now();
     let mut nodes: BTreeMap<NodeId, NodeLoads> = BTreeMap::new();
     let mut has_noticed = false;
     loop {
         // A node that fails is no longer waited for, and a node that joins is.
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
-        nodes.retain(|name, _| members.iter().any(|member| member.name == *name));
-        let mut loading = 0;
+        nodes.retain(|name, node| {
+            members.iter().any(|member| member.name == *name && member.addr == node.addr)
+        });
         for member in &members {
-            let node = nodes
-                .entry(member.name.clone())
-                .or_insert_with(|| NodeLoads::connect(client, member));
-            node.poll(models);
-            loading += u64::from(node.is_loading());
+            nodes.entry(member.name.clone()).or_insert_with(|| NodeLoads::new(member.addr));
         }
+        // In parallel, so that the timeouts of silent nodes do not add up.
+        std::thread::scope(|scope| {
+            for node in nodes.values_mut() {
+                scope.spawn(|| node.poll(client, &models));
+            }
+        });
+        let loading = nodes.values().filter(|node| !node.has_finished()).count() as u64;
         if loading == 0 || started.elapsed() >= WAIT_MAX {
             return Ok(nodes.into_iter().flat_map(|(name, node)| node.report(name)).collect());
         }
@@ -67,26 +84,27 @@ pub fn preload(
 
 /// The loads of one node.
 struct NodeLoads {
-    /// The connection to the node, or `None` if the node does not answer.
+    addr: SocketAddr,
+    /// The connection to the node, or `None` if the node has not answered the last poll.
     client: Option<Client>,
     missing: BTreeMap<ModelName, NotLoaded>,
 }
 
 impl NodeLoads {
-    fn connect(client: &Client, member: &MemberInfo) -> NodeLoads {
-        NodeLoads {
-            client: client.of_member(member.addr, CONNECT_TIMEOUT),
-            missing: BTreeMap::new(),
-        }
+    fn new(addr: SocketAddr) -> NodeLoads {
+        NodeLoads { addr, client: None, missing: BTreeMap::new() }
     }
 
     /// Asks for each model that has not failed. That starts its load, or keeps it from being
     /// unloaded as idle while slower nodes still load it.
-    fn poll(&mut self, models: &[PublishedModel]) {
+    fn poll(&mut self, own: &Client, models: &[PublishedModel]) {
+        if self.client.is_none() {
+            self.client = own.of_member(self.addr, CONNECT_TIMEOUT);
+        }
         for PublishedModel { model, manifest, weights, .. } in models {
             let Some(client) = &mut self.client else { return };
             let name = &model.name;
-            if let Some(NotLoaded::Failed(..)) = self.missing.get(name) {
+            if self.missing.get(name).is_some_and(NotLoaded::is_final) {
                 continue;
             }
             let files = ModelFiles {
@@ -114,9 +132,8 @@ impl NodeLoads {
         }
     }
 
-    fn is_loading(&self) -> bool {
-        self.client.is_some()
-            && self.missing.values().any(|reason| matches!(reason, NotLoaded::Loading(_)))
+    fn has_finished(&self) -> bool {
+        self.client.is_some() && self.missing.values().all(NotLoaded::is_final)
     }
 
     fn report(self, name: NodeId) -> Vec<(NodeId, NotLoaded)> {

@@ -78,7 +78,7 @@ pub enum DiskError {
     /// Release 0.2 or 0.1 has written the data directory. It was not modified.
     #[error(
         "{0} was written by release 0.2 of dlc or earlier, and this release opens only the data of \
-         0.3 and later. Nothing was changed: upgrade through release 0.3, as \
+         0.3 and later. Nothing was changed: upgrade through each release up to 0.3, as \
          bin/docs/how-to/upgrade.md describes. To start with an empty node instead, use another \
          --data-dir"
     )]

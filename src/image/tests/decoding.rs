@@ -12,6 +12,7 @@ fn decoder_panic_becomes_an_error() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn truncated_files_are_rejected() {
     let input = cropped(3, 64, 64, 64);
     let jpeg = jpeg(&gradient(200, 150).into());
@@ -27,6 +28,7 @@ fn truncated_files_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn all_eight_orientations_are_applied() {
     let upright = DynamicImage::from(textured(61, 40));
     // `inverse[n - 1]` is the orientation that undoes orientation n.
@@ -55,6 +57,7 @@ fn all_eight_orientations_are_applied() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn grayscale_jpegs_work_with_one_and_three_channels() {
     let image = DynamicImage::from(DynamicImage::from(textured(28, 28)).into_luma8());
     let file = jpeg(&image);
@@ -91,6 +94,7 @@ fn palettes_are_expanded_and_animations_use_the_first_frame() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn four_component_jpegs_decode_as_adobe_inverted_cmyk() {
     let flat = |values: &[i8], adobe| {
         let file = forge::FlatJpeg { adobe, ..forge::FlatJpeg::new(24, 16, values) };
@@ -108,6 +112,7 @@ fn four_component_jpegs_decode_as_adobe_inverted_cmyk() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn progressive_and_subsampled_jpegs_work_with_one_and_three_channels() {
     for (progressive, sampling) in [
         (false, (1, 1)),
@@ -167,6 +172,7 @@ fn gif_bmp_tiff_pnm_and_tga_round_trip() {
 
 /// Phones and editors write JPEG files that deviate from the standard.
 #[test]
+#[ignore = "needs downloads"]
 fn nonconforming_jpegs_decode_like_conforming_ones() {
     let plain = jpeg(&textured(64, 48).into());
     let expected = decode(&plain).expect("accepted");
@@ -194,6 +200,7 @@ fn nonconforming_jpegs_decode_like_conforming_ones() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn orientation_is_found_in_every_metadata_location() {
     let stored = DynamicImage::from(textured(20, 12));
     let rotated = stored.rotate90();
@@ -254,6 +261,7 @@ fn png_with_a_damaged_pixel_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn raw_files_use_their_largest_preview() {
     let small = textured(16, 8);
     let large = DynamicImage::from(textured(64, 40));
@@ -295,6 +303,7 @@ fn other_files_are_not_taken_for_pnm_or_tga() {
 
 /// The first page of each fixture is red above blue, in six tiles or three strips.
 #[test]
+#[ignore = "needs downloads"]
 fn a_jpeg_compressed_tiff_gives_its_first_page() {
     let files: [&[u8]; 3] = [
         include_bytes!("../../../data/fixtures/jpeg_tiled.tif"),

@@ -64,6 +64,7 @@ fn resizes_the_shorter_side_and_crops_the_center() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn any_aspect_ratio_yields_the_input_shape() {
     let input = cropped(3, 224, 224, 256);
     let tensor = preprocess_image(&jpeg(&gradient(500, 375).into()), &input).expect("accepted");
@@ -108,6 +109,7 @@ fn resizing_only_the_crop_matches_resizing_the_full_image() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn grayscale_conversion_matches_jpeg_luma() {
     let input = cropped(1, 28, 28, 28);
     // Use solid colors, because JPEG blurs chroma. The JPEG stores luma directly, whereas the PNG
@@ -121,6 +123,7 @@ fn grayscale_conversion_matches_jpeg_luma() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn jpeg_and_its_decoded_pixels_yield_the_same_tensor() {
     for (width, height) in [(45, 37), (64, 48), (15, 90), (301, 40)] {
         let file = jpeg(&textured(width, height).into());
@@ -138,6 +141,7 @@ fn jpeg_and_its_decoded_pixels_yield_the_same_tensor() {
 /// A JPEG is decoded at a reduced scale only as far as it stays at least twice as large as the
 /// resized image. Pillow calls this factor `reducing_gap`.
 #[test]
+#[ignore = "needs downloads"]
 fn dct_scaling_respects_the_reducing_gap() {
     let image = DynamicImage::from(gradient(1200, 800));
     let file = jpeg(&image);
@@ -163,6 +167,7 @@ fn dct_scaling_respects_the_reducing_gap() {
 
 /// The last pixel of a reduced image stands for fewer pixels than the others.
 #[test]
+#[ignore = "needs downloads"]
 fn a_reduced_jpeg_with_odd_sides_is_not_stretched() {
     let checkers =
         RgbImage::from_fn(523, 393, |x, y| Rgb([((x / 24 + y / 24) % 2 * 255) as u8; 3]));
@@ -203,6 +208,7 @@ fn every_filter_and_step_is_independent_of_the_orientation() {
 
 /// A manifest is untrusted, and its steps can be combined in any way.
 #[test]
+#[ignore = "needs downloads"]
 fn any_valid_steps_give_the_planned_tensor_or_an_error() {
     let mut rng = dlc_protocol::types::Rng::new(5);
     let mut pick = |count: usize| rng.below(count as u64) as usize;
@@ -261,6 +267,7 @@ fn any_valid_steps_give_the_planned_tensor_or_an_error() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn rows_below_the_crop_are_not_decoded() {
     for (orientation, filter) in
         [(1, Filter::Bilinear), (1, Filter::Lanczos), (6, Filter::Bilinear)]
@@ -276,6 +283,7 @@ fn rows_below_the_crop_are_not_decoded() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn a_view_survives_the_messages_of_the_sandbox() {
     let color = DynamicImage::from(textured(300, 200));
     let translucent = RgbaImage::from_fn(90, 120, |x, y| Rgba([x as u8, y as u8, 9, 2 * x as u8]));
@@ -307,6 +315,7 @@ fn a_view_survives_the_messages_of_the_sandbox() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn a_view_of_a_region_equals_cropping_first() {
     let stored = DynamicImage::from(textured(61, 50));
     let inputs =
@@ -344,6 +353,7 @@ fn a_region_must_be_within_the_upright_image() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn a_letterbox_centers_the_whole_upright_image_on_gray() {
     // Stored as 40 x 20, and shown as 20 x 40.
     let file = jpeg_with_orientation(&RgbImage::from_pixel(40, 20, Rgb([255; 3])).into(), 6);

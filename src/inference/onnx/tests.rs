@@ -51,6 +51,7 @@ fn mean(shape: [i64; 4]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn outputs_keep_input_order_with_any_thread_count() {
     let side = 4;
     let count = 7;
@@ -79,6 +80,7 @@ fn outputs_keep_input_order_with_any_thread_count() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn a_fixed_batch_size_takes_any_number_of_images() {
     for batch_size in [1, 3, 16] {
         let model = load(input(1, 1), &mean([batch_size, 1, 1, 1])).expect("valid");
@@ -91,6 +93,7 @@ fn a_fixed_batch_size_takes_any_number_of_images() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn only_a_model_that_mixes_its_images_gets_one_at_a_time() {
     for batch_size in [-1, 4] {
         let shape = [batch_size, 1, 2, 2];
@@ -115,6 +118,7 @@ fn only_a_model_that_mixes_its_images_gets_one_at_a_time() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn images_of_different_sizes_share_a_round() {
     let input = InputSpec { fit: Fit::Variable, ..input(1, 3) };
     let model = load(input.clone(), &mean([-1, 1, -1, -1])).expect("valid");
@@ -130,6 +134,7 @@ fn images_of_different_sizes_share_a_round() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn unusable_files_are_rejected_with_a_reason() {
     let simple = |node: Vec<u8>, output: Vec<u8>, extra: &[Vec<u8>]| {
         file(graph(&[node], extra, &[value("x", 1, &[-1, 3, 2, 2])], &[output]))
@@ -158,6 +163,7 @@ fn unusable_files_are_rejected_with_a_reason() {
 }
 
 #[test]
+#[ignore = "needs downloads"]
 fn any_output_is_returned_by_its_name() {
     // In ONNX, the data type 1 is float32, 7 is int64, and 10 is float16.
     let to_half = [integer("to", 10)];

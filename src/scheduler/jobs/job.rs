@@ -270,7 +270,8 @@ impl Job {
     pub fn recent_rate(&self, uptime: Duration) -> f64 {
         let mut start = self.rate_window_start.as_millis() as u64;
         // The bucket that contains the start may also have rows from the time when this job ran
-        // alone, and much faster. It may have all rows of a job that has ended.
+        // alone, and much faster. A job that has ended keeps that bucket, or a very short job would
+        // show a rate of zero.
         if !self.is_final() {
             start = start.next_multiple_of(SlidingWindowRate::BUCKET_MS);
         }

@@ -104,7 +104,8 @@ fn query_latency_is_the_latency_of_its_task() {
     let rows = vec![(0, prediction("0")), (1, prediction("0"))];
     finish(&mut jobs, &finished(0, Duration::ZERO, rows), 1_000);
     let young = jobs.job(JobId(0)).unwrap();
-    assert_near(young.stats(second(4), Default::default()).rate_10s, 2.0 / 4.0);
+    // The window begins with the first task, and not with the submission.
+    assert_near(young.stats(second(4), Default::default()).rate_10s, 2.0 / 3.0);
 }
 
 #[test]

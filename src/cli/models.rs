@@ -21,9 +21,9 @@ use crate::{CommandError, CommandOutput, command_output, tables};
 /// on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
-/// Publishes trained models, and has every node load them: the model that `only` names, or LeNet and
-/// ResNet-50 if it is `None`. A model whose files are missing is skipped, as long as another model is
-/// published.
+/// Publishes trained models, and has every node load them: the model that `only` names, or LeNet
+/// and ResNet-50 if it is `None`. A model whose files are missing is skipped, as long as another
+/// model is published.
 pub(crate) fn train(
     client: &mut Client,
     only: Option<&str>,
@@ -62,10 +62,10 @@ pub(crate) fn train(
     let published = published.iter().map(|entry| {
         json!({ "name": entry.model.name, "version": entry.version, "digest": entry.weights.blob.digest.to_string() })
     });
-    let skipped = skipped.iter().map(|(name, _)| name);
+    let skipped = Vec::from_iter(skipped.iter().map(|(name, _)| name));
     command_output(
         text,
-        json!({ "models": published.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>(), "not_loaded": warnings }),
+        json!({ "models": Vec::from_iter(published), "skipped": skipped, "not_loaded": warnings }),
     )
 }
 

@@ -169,8 +169,8 @@ fn collect_cluster_metrics(client: &mut Client) -> Result<ClusterSnapshot, Clien
     Ok(ClusterSnapshot { files, jobs })
 }
 
-/// `/api/rates`: the data of the dashboard's chart. It names only jobs and nodes, so nothing in it is
-/// redacted.
+/// `/api/rates`: the data of the dashboard's chart. It names only jobs and nodes, so nothing in it
+/// is redacted.
 fn rate_chart(client: &mut Client) -> Response {
     match ask!(client.request(NodeRequest::RateChart), Reply::RateChart) {
         Ok(chart) => Response::json(200, &json!(chart)),

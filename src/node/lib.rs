@@ -654,8 +654,8 @@ impl Node {
                 entry.index.0
             )
         });
-        // Only a command has the uptime. If the empty entry of a new leader counted too, the time of
-        // the failover would be missing from the uptime, and so from the rates.
+        // Only a command has the uptime. If the empty entry of a new leader counted too, the time
+        // of the failover would be missing from the uptime, and so from the rates.
         if let Payload::Command(_) = entry.payload {
             self.ctx.applied_at = self.ctx.now;
         }

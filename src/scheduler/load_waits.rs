@@ -1,15 +1,17 @@
 //! Keeps jobs fair while their models load (guarantee P9).
 //!
-//! A node that had only the fast model of two jobs would compute thousands of that job's rows, while
-//! the other job got none. So a node takes no task while it loads the model of a running job. That
-//! is a *load wait*. The nodes that have all models go on, and serve all jobs fairly.
+//! A node that had only the fast model of two jobs would compute thousands of that job's rows,
+//! while the other job got none. So a node takes no task while it loads the model of a running job.
+//! That is a *load wait*. The nodes that have all models go on, and serve all jobs fairly.
 //!
 //! A load is *overdue* once it has failed, or has taken [`LOAD_WAIT_MAX`]. The node then works for
 //! the other jobs, and does not wait again when it retries the load. If a runner dies, the new load
-//! gets only what is left of that time, so that a model which keeps crashing cannot starve other jobs.
+//! gets only what is left of that time, so that a model which keeps crashing cannot starve other
+//! jobs.
 //!
-//! The leader and the node both time the wait. The leader must, because it knows of a job before the
-//! node does. The node reports its overdue loads, so that a new leader does not wait for them again.
+//! The leader and the node both time the wait. The leader must, because it knows of a job before
+//! the node does. The node reports its overdue loads, so that a new leader does not wait for them
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

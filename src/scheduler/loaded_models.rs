@@ -141,7 +141,8 @@ impl LoadedModels {
         if self.loading.is_some() {
             return None;
         }
-        // Trials go first: their clients wait for this very node, whereas a job can start on others.
+        // Trials go first: their clients wait for this very node, whereas a job can start on
+        // others.
         let mut trials = self.trials.iter().map(|(files, _)| files);
         let trial = trials.find(|files| self.is_due(now, &files.key()));
         let files = if let Some(files) = trial {

@@ -218,7 +218,8 @@ fn get_image(addr: SocketAddr, path: &str) -> image::RgbImage {
 /// JavaScript that expands the status that the page fetches to 100 nodes and 100 jobs.
 const ENLARGE: &str = "const real = fetch; window.fetch = async (...request) => {
     const status = await (await real(...request)).json();
-    if (request[0] == '/api/rates') return Response.json({ jobs: { 0: [{ age_ms: 0, rate: 400 }] }, marks: [] });
+    const chart = { jobs: { 0: [{ age_ms: 0, rate: 400 }] }, marks: [] };
+    if (request[0] == '/api/rates') return Response.json(chart);
     const hundred = (make) => Array.from({ length: 100 }, (_, index) => make(index));
     status.members = hundred((index) => ({
         name: `gpu-${index}`, addr: `10.0.0.${index}:7000`, state: index == 40 ? 'suspect' : 'alive',

@@ -1,5 +1,5 @@
-//! `make demo`: shows the two promises of the specification on seven local nodes. Two jobs keep their
-//! rates within 10 % of each other, and the cluster survives three simultaneous failures.
+//! `make demo`: shows the two promises of the specification on seven local nodes. Two jobs keep
+//! their rates within 10 % of each other, and the cluster survives three simultaneous failures.
 //!
 //! The exit status is 0 only if every check passes. The checks count rows and replicas, so a busy
 //! machine only makes the demo slower.
@@ -24,8 +24,9 @@ const COMPARED_ROWS: u64 = 200;
 const GAP_MAX_PERCENT: u64 = 10;
 const TIMEOUT: Duration = Duration::from_secs(900);
 
-// Running tasks must not fail the comparison. A fair job is behind by at most one task per node, and
-// by the task with which the other job has taken the lead. That holds at both ends of the comparison.
+// Running tasks must not fail the comparison. A fair job is behind by at most one task per node,
+// and by the task with which the other job has taken the lead. That holds at both ends of the
+// comparison.
 const _: () = assert!(100 * 2 * (NODES as u64 + 1) * BATCH_SIZE < GAP_MAX_PERCENT * COMPARED_ROWS);
 
 fn main() {
@@ -133,7 +134,7 @@ fn compare_rates(cluster: &Cluster) -> Result<String> {
     let [flowers, digits] = gains;
     let gap = 100.0 * flowers.abs_diff(digits) as f64 / flowers.max(digits) as f64;
     let line = format!(
-        "a gap of {gap:.1} % (limit: {GAP_MAX_PERCENT} %), with {flowers} flowers to {digits} digits"
+        "a gap of {gap:.1} % (limit: {GAP_MAX_PERCENT} %): {flowers} flowers to {digits} digits"
     );
     ensure!(gap <= GAP_MAX_PERCENT as f64, "the rates have {line}");
     Ok(line)

@@ -1,8 +1,9 @@
 //! `write-samples DIR` generates the images of `data/samples` in DIR. It is run by `data/fetch.sh`.
 //!
 //! `lenet0.png`, `lenet1.png`, … are the MNIST test digits. `resnet0.jpg`, `resnet1.jpg`, … are the
-//! test split of `data/flowers`, or generated drawings if that is missing. `labels.csv` has the true
-//! labels. A drawing has none, because an accuracy on drawings would say nothing about the model.
+//! test split of `data/flowers`, or generated drawings if that is missing. `labels.csv` has the
+//! true labels. A drawing has none, because an accuracy on drawings would say nothing about the
+//! model.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -33,7 +33,8 @@ pub enum NotLoaded {
 }
 
 impl NotLoaded {
-    /// Returns whether the node has said why it cannot load the model, so that waiting is of no use.
+    /// Returns whether the node has said why it cannot load the model, so that waiting is of no
+    /// use.
     pub fn is_final(&self) -> bool {
         matches!(self, NotLoaded::Failed(..))
     }
@@ -114,7 +115,8 @@ impl NodeLoads {
                 weights: weights.clone(),
             };
             match client.request(NodeRequest::TryModel(files.into())) {
-                // A node that is busy with other trials, or has not finished its join, is asked again.
+                // A node that is busy with other trials, or has not finished its join, is asked
+                // again.
                 Ok(Reply::Pending)
                 | Err(ClientError::Refused(
                     Refusal::Busy | Refusal::NotJoined | Refusal::Joining(_),

@@ -1,4 +1,5 @@
-// The dashboard: polls `/api/status` and `/api/rates`, and renders the overview or the page of a job.
+// The dashboard: polls `/api/status` and `/api/rates`, and renders the overview or the page of a
+// job.
 
 import { request } from "../api.js";
 import { $ } from "../dom.js";

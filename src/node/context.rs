@@ -40,6 +40,8 @@ pub(crate) struct Context {
     pub(super) started_wall: WallTime,
     /// When the last command or snapshot was applied.
     pub(super) applied_at: Time,
+    /// The cluster's uptime at `applied_at`.
+    pub(super) applied_uptime: Duration,
     /// This node's Raft instance.
     pub(crate) raft: Raft,
     /// The state as of the last applied entry.
@@ -65,7 +67,17 @@ impl Context {
     /// Returns the cluster's uptime: the value in the last applied command, plus the time since.
     /// It therefore continues across changes of the leader.
     pub(crate) fn uptime(&self) -> Duration {
-        self.state.jobs.uptime + self.now.since(self.applied_at)
+        self.applied_uptime + self.now.since(self.applied_at)
+    }
+
+    /// Adopts the uptime of the command or snapshot that was just applied.
+    pub(super) fn synchronize_uptime(&mut self) {
+        let logged = self.state.jobs.uptime;
+        // A command has the uptime of its proposal. If the leader went back to that, the time that
+        // each commit takes would be lost, and all rates would be too high.
+        let is_leader = self.raft.leader() == Some(&self.me);
+        self.applied_uptime = if is_leader { logged.max(self.uptime()) } else { logged };
+        self.applied_at = self.now;
     }
 
     /// Proposes a change to the Raft log. `request` is the id that deduplicates a client's retries,

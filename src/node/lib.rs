@@ -189,6 +189,7 @@ impl Node {
                 started: now,
                 started_wall: start.wall_time,
                 applied_at: now,
+                applied_uptime: state.jobs.uptime,
                 raft,
                 state,
                 view: View::default(),
@@ -657,7 +658,7 @@ impl Node {
         // Only a command has the uptime. If the empty entry of a new leader counted too, the time
         // of the failover would be missing from the uptime, and so from the rates.
         if let Payload::Command(_) = entry.payload {
-            self.ctx.applied_at = self.ctx.now;
+            self.ctx.synchronize_uptime();
         }
         self.remove_deleted();
         self.with_coordinator(|coordinator, ctx| coordinator.handle_applied(ctx, entry, outcome));
@@ -665,7 +666,7 @@ impl Node {
 
     fn install_snapshot(&mut self, snapshot: &dlc_raft::Snapshot) {
         let previous = std::mem::replace(&mut self.ctx.state, decode_snapshot(snapshot));
-        self.ctx.applied_at = self.ctx.now;
+        self.ctx.synchronize_uptime();
         // An empty snapshot means that this node's log is being discarded. The files of a worker's
         // log are salvaged by the storage nodes that hold them.
         if snapshot.index.0 == 0 && !self.is_worker() {

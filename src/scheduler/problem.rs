@@ -71,7 +71,7 @@ impl Scheduler {
         };
         Some(format!(
             "{nodes} loading model `{model}`. To keep the rates equal, a node that loads a model \
-             takes no task for up to {} s",
+             takes no task for up to {} s. Nodes that have all models go on",
             LOAD_WAIT_MAX.as_secs()
         ))
     }

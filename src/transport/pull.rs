@@ -160,7 +160,7 @@ impl Puller {
                 match self.read_from(addr, &group, blobs, sink, &mut results) {
                     Ok(()) => {}
                     Err(Interruption::Connection(error)) => {
-                        log::info!("cannot read files from {addr}: {error}");
+                        log::debug!("cannot read files from {addr}: {error}");
                         let error = PullError::Connection(Arc::new(error));
                         for index in group {
                             if results[index].is_err() {

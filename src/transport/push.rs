@@ -215,7 +215,7 @@ pub fn push<S: BlobSource>(
             Err(error) => Err(error),
         };
         if let Err(error) = outcome {
-            log::info!("blob transfer to {head} failed: {error}");
+            log::debug!("blob transfer to {head} failed: {error}");
             if let Some(index) = push.handle_failure() {
                 listener(PushEvent::Reply(index, Err(TargetError::Connection(error))));
             }

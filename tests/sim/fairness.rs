@@ -181,3 +181,17 @@ fn the_recent_rate_covers_ten_seconds_across_a_join_and_a_failover() {
         }
     }
 }
+
+#[test]
+fn the_time_that_commits_take_counts_in_the_rates() {
+    let mut scenario = Scenario::new(0, Duration::ZERO, |_| Load::Succeeds(seconds(1)));
+    scenario.submit("lenet");
+    scenario.submit("resnet50");
+    for host in 0..NODES {
+        scenario.0.inject(Fault::SlowDisk(host, Duration::from_millis(50), seconds(25)));
+    }
+    let [before, _] = scenario.stats_after(Duration::ZERO);
+    let [after, _] = scenario.stats_after(seconds(20));
+    let counted = after.stats.seconds - before.stats.seconds;
+    assert!((19.5..20.5).contains(&counted), "20 s count as {counted} s");
+}

@@ -37,9 +37,9 @@ pub enum Refusal {
     /// The request may have been executed. The client may retry it with the same request id.
     #[error(
         "no coordinator with a quorum of the voters replied{}: start the missing nodes, check \
-         their disks and the network, or wait. Meanwhile, `get --stale` still downloads a file. If \
-         the nodes or their disks are permanently lost, `rebuild` continues without them. A \
-         requested change may still take effect",
+         their disks and the network, or wait. Meanwhile, `get --stale` still downloads files, but \
+         not the rows of jobs. If the nodes or their disks are permanently lost, `rebuild` \
+         continues without them. A requested change may still take effect",
         in_brackets("missing", .0)
     )]
     NoQuorum(Vec<NodeId>),

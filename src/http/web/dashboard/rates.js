@@ -52,7 +52,8 @@ function groupIncidents(marks) {
 }
 
 function describeIncident(marks) {
-  const failed = marks.filter((mark) => mark.kind === "failure").map((mark) => mark.node);
+  const failures = marks.filter((mark) => mark.kind === "failure");
+  const failed = [...new Set(failures.map((mark) => mark.node))];
   const takeover = marks.findLast((mark) => mark.kind === "takeover");
   const phrases = [];
   if (failed.length) phrases.push(`${formatList(failed.sort(), ", ", NODES_NAMED)} failed`);
@@ -63,12 +64,14 @@ function describeIncident(marks) {
 function incidentLine(marks, row, { x, width }) {
   const left = x(marks[0].age_ms);
   const text = describeIncident(marks);
-  const line = svgElement("line", { x1: left, x2: left, y1: PLOT_TOP, y2: PLOT_BOTTOM });
+  // The line ends at its own label, above the labels of later incidents.
+  const bottom = PLOT_BOTTOM - Math.min(row, LABELS_MAX) * LABEL_HEIGHT;
+  const line = svgElement("line", { x1: left, x2: left, y1: PLOT_TOP, y2: bottom });
   const group = svgElement("g", { class: "incident" }, svgElement("title", {}, text), line);
   if (row >= LABELS_MAX) return group;
   // The label goes to the side of the line that has more room.
   const side = left > width / 2 ? { x: left - 4, "text-anchor": "end" } : { x: left + 4 };
-  group.append(svgElement("text", { ...side, y: PLOT_BOTTOM - 6 - row * LABEL_HEIGHT }, text));
+  group.append(svgElement("text", { ...side, y: bottom - 3 }, text));
   return group;
 }
 

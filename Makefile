@@ -14,7 +14,8 @@ BIN := $(or $(CARGO_TARGET_DIR),target)$(addprefix /,$(CARGO_BUILD_TARGET))/rele
 PROFILE := --release --locked
 FLAGS := $(PROFILE) --features dlc-torch/libtorch
 # Plain `cargo test` leaves out the suite `cluster`, and ignores the other tests that need a download.
-ALL_RUST_TESTS := $(CARGO) test $(FLAGS) --no-fail-fast --tests --test cluster
+# `--tests` would leave that suite out too, even beside `--test cluster`.
+ALL_RUST_TESTS := $(CARGO) test $(FLAGS) --no-fail-fast --lib --test '*'
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
 FETCH := . bin/scripts/common.sh && fetch >/dev/null
 WITH_MINIO := PATH="$$PATH:$$(tests/support/minio.sh)"

@@ -12,7 +12,9 @@ check_rust() {
     local flags=(--release --locked --workspace --features dlc-torch/libtorch)
     "$CARGO" fmt --all --check || fail "some files are not formatted" "Run: cargo fmt --all"
     # With failpoints, because the simulator requires them. Clippy writes no executables.
-    "$CARGO" clippy "${flags[@]}" --all-targets --test cluster --all-features -- -D warnings
+    "$CARGO" clippy "${flags[@]}" --all-targets --all-features -- -D warnings
+    # `--all-targets` leaves this suite out, as plain `cargo test` does.
+    "$CARGO" clippy "${flags[@]}" --test cluster --all-features -- -D warnings
     RUSTDOCFLAGS="-D warnings" "$CARGO" doc "${flags[@]}" --no-deps --document-private-items
 }
 

@@ -28,3 +28,13 @@ jobs:
           cache: ${{ matrix.target }}-${{ runner.arch }}
       # The tests that need root or a missing package skip themselves, and say so.
       - run: make ${{ matrix.target }}
+  cargo:
+    name: cargo test without the downloads
+    runs-on: ubuntu-22.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/setup
+        with:
+          cache: cargo-test
+      - run: cargo test --locked

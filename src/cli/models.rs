@@ -46,7 +46,7 @@ pub(crate) fn train(
         return Err(error.into());
     }
     let not_loaded = registry::preload(client, &published)?;
-    let mut text = String::from(if not_loaded.iter().all(|(_, reason)| reason.is_final()) {
+    let mut text = String::from(if not_loaded.iter().all(|(_, reason)| reason.has_failed()) {
         "Models are ready for inference"
     } else {
         "Models are published, but some nodes have not loaded them yet"

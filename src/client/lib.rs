@@ -82,6 +82,7 @@ pub struct Client {
     /// Opens the data connections to the nodes that store replicas.
     dialer: Dialer,
     channel: Option<Channel>,
+    reply_timeout: Duration,
     /// Replaces `channel` when the client runs in the node's own process.
     handle: Option<RequestHandler>,
     /// A client of another member, used while this client's node cannot reach the coordinator.
@@ -101,6 +102,7 @@ impl Client {
             addr,
             dialer: Dialer::for_client(keyring, addr),
             channel: None,
+            reply_timeout: REPLY_TIMEOUT,
             handle: None,
             fallback: None,
             id: u128::from_le_bytes(id),
@@ -118,7 +120,8 @@ impl Client {
     /// member cannot be reached. `timeout` applies to each reply.
     pub(crate) fn of_member(&self, addr: SocketAddr, timeout: Duration) -> Option<Client> {
         let channel = self.dialer.connect_for(Purpose::Client, addr, timeout).ok()?;
-        Some(Client { channel: Some(channel), ..Client::new(addr, self.keyring().clone()) })
+        let client = Client::new(addr, self.keyring().clone());
+        Some(Client { channel: Some(channel), reply_timeout: timeout, ..client })
     }
 
     /// Returns the node's address.
@@ -150,7 +153,7 @@ impl Client {
             let addr = self.addr;
             let keyring = &self.dialer.keyring;
             let purpose = Purpose::Client;
-            let channel = dial(addr, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT);
+            let channel = dial(addr, purpose, keyring, CONNECT_TIMEOUT, self.reply_timeout);
             let channel = channel.map_err(|error| match error {
                 WireError::KeyRefused(key) => ClientError::KeyRefused { addr, key },
                 error => ClientError::NoNode { addr, cause: error },
@@ -261,9 +264,10 @@ impl Client {
         send: impl FnOnce(&mut Channel) -> Result<(), WireError>,
     ) -> Result<Reply, ClientError> {
         let addr = self.addr;
+        let timeout = self.reply_timeout;
         let channel = self.connect()?;
         let reply = send(channel)
-            .and_then(|()| wait_for_reply(channel, addr))
+            .and_then(|()| wait_for_reply(channel, addr, timeout))
             .and_then(|()| read_message(channel));
         match reply {
             Ok(reply) => refusal_to_error(reply),
@@ -311,10 +315,14 @@ macro_rules! ask {
 }
 
 /// Blocks until the first bytes of a reply arrive. Prints periodic notices meanwhile.
-fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireError> {
+fn wait_for_reply(
+    channel: &mut Channel,
+    addr: SocketAddr,
+    limit: Duration,
+) -> Result<(), WireError> {
     let started = Instant::now();
     loop {
-        let remaining = REPLY_TIMEOUT.saturating_sub(started.elapsed());
+        let remaining = limit.saturating_sub(started.elapsed());
         // The operating system treats a zero timeout as no timeout.
         let timeout = NOTICE_PERIOD.min(remaining).max(Duration::from_millis(1));
         match channel.wait_readable(Some(timeout)) {
@@ -324,14 +332,14 @@ fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireErr
                     "no reply from {addr} for {} of at most {} s: the node may be starting, hung, \
                      or without a coordinator",
                     started.elapsed().as_secs(),
-                    REPLY_TIMEOUT.as_secs()
+                    limit.as_secs()
                 ));
             }
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                 let reason = format!(
                     "no reply within {} s; a node that has just started may still be scanning its \
                      disk",
-                    REPLY_TIMEOUT.as_secs()
+                    limit.as_secs()
                 );
                 return Err(io::Error::new(io::ErrorKind::TimedOut, reason).into());
             }

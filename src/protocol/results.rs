@@ -136,11 +136,10 @@ pub struct LoggedPart {
 }
 
 /// Where the file of a [`LoggedPart`] is, and what it has.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PartKind {
     /// A Parquet file in SDFS. If the job has an output directory, its writer copies the file
     /// there.
-    #[default]
     Stored,
     /// A Parquet file that a worker has written to the output directory under a temporary name. The
     /// node that manages the table adds the file by renaming it.

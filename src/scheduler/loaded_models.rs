@@ -15,7 +15,7 @@ use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::types::Time;
 
 use crate::jobs::Jobs;
-use crate::load_waits::LoadWaits;
+use crate::load_waits::{LOAD_WAIT_MAX, LoadWaits};
 
 /// Delay before retrying a failed load. It is constant if the files were unreadable, and doubles
 /// with each attempt if the model was rejected.
@@ -46,8 +46,8 @@ struct Failure {
 pub struct LoadedModels {
     loaded: BTreeMap<ModelKey, DeviceName>,
     failed: BTreeMap<ModelKey, Failure>,
-    /// The model being loaded. Only one loads at a time.
-    loading: Option<ModelKey>,
+    /// The model being loaded, and when its load began. Only one loads at a time.
+    loading: Option<(ModelKey, Time)>,
     /// The models of the trials, and when each client last polled.
     trials: Vec<(ModelFiles, Time)>,
     /// The loaded and failed models that no job needs and no client is testing, and since when.
@@ -77,10 +77,7 @@ impl LoadedModels {
     pub(crate) fn overdue(&self, now: Time) -> BTreeSet<ModelKey> {
         let mut overdue = self.waits.overdue(now);
         // A load that hangs blocks all later loads, and must not cost a new wait for each of them.
-        if let Some(loading) = &self.loading
-            && overdue.contains(loading)
-            && !self.failed.contains_key(loading)
-        {
+        if self.loading.as_ref().is_some_and(|(_, started)| now.since(*started) >= LOAD_WAIT_MAX) {
             overdue.extend(self.waits.missing().map(|(model, _)| model.clone()));
         }
         overdue
@@ -94,7 +91,9 @@ impl LoadedModels {
         self.waits_revision = Some(jobs.revision());
         let needed = Vec::from_iter(jobs.unfinished().map(|job| job.model.key()));
         self.waits.update(now, needed.iter().collect(), &self.loaded);
-        for model in self.failed.keys() {
+        // An older failure says nothing about the load for a new job. The wait of a job that has
+        // seen the failure stays overdue.
+        for (model, _) in self.failed.iter().filter(|(_, failure)| now < failure.retry_at) {
             self.waits.stop_waiting(model);
         }
     }
@@ -161,7 +160,7 @@ impl LoadedModels {
             };
             files
         };
-        self.loading = Some(files.key());
+        self.loading = Some((files.key(), now));
         Some((files, self.needed(jobs)))
     }
 
@@ -221,7 +220,7 @@ impl LoadedModels {
         key: ModelKey,
         result: Result<DeviceName, LoadFailure>,
     ) {
-        self.loading.take_if(|loading| *loading == key);
+        self.loading.take_if(|(loading, _)| *loading == key);
         self.waits_revision = None;
         self.mark_needed(&key);
         // A failure is kept beyond its backoff, so that the next failure can double the backoff.

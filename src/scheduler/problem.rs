@@ -82,10 +82,17 @@ impl Scheduler {
         let (node, status) =
             self.statuses().find(|(_, status)| status.overdue_models.contains(model))?;
         Some(match status.failed_models.get(model) {
-            Some(failure) => {
-                format!("{node} cannot load model `{}`: {}", model.name, failure.reason())
+            Some(failure) => format!(
+                "it runs on the other nodes, but {node} cannot load model `{}`: {}",
+                model.name,
+                failure.reason()
+            ),
+            None => {
+                format!(
+                    "it runs on the other nodes, but {node} is still loading model `{}`",
+                    model.name
+                )
             }
-            None => format!("{node} is still loading model `{}`", model.name),
         })
     }
 

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use dlc_protocol::client::{JobSummary, ReadRequest, Reply};
 use dlc_protocol::job::JobSpec;
+use dlc_protocol::scheduler::JobControl;
+use dlc_protocol::types::Time;
 
 use crate::clients::model_key;
 use crate::event_loop::Sim;
 use crate::faults::Fault;
-use crate::model_loads::{Load, ModelLoads};
-use crate::network::HostId;
+use crate::model_loads::{Load, LoadScript, ModelLoads};
 use crate::workload::Operation;
 
 /// These seeds have no poisoned or long inputs.
@@ -32,7 +33,7 @@ struct Scenario(Sim);
 
 impl Scenario {
     /// Returns a cluster at second 12, with a dataset that lasts for the whole scenario.
-    fn new(seed: u64, last_start: Duration, resnet_load: fn(HostId) -> Load) -> Scenario {
+    fn new(seed: u64, last_start: Duration, resnet_load: LoadScript) -> Scenario {
         let mut sim = Sim::with_plan(seed, std::env::var_os("SHOW").is_some(), |plan| {
             plan.node_count = NODES;
             plan.start_times = vec![Duration::ZERO; NODES];
@@ -68,7 +69,12 @@ impl Scenario {
         self.run_for(Duration::from_millis(500));
     }
 
-    /// Lets `time` pass, and returns the two jobs as `job_stats` then shows them.
+    fn control(&mut self, job: u64, control: JobControl) {
+        self.0.control_random_job(0, job, control);
+        self.run_for(Duration::from_millis(500));
+    }
+
+    /// Lets `time` pass, and returns the last two jobs as `job_stats` then shows them.
     fn stats_after(&mut self, time: Duration) -> [JobSummary; 2] {
         self.run_for(time);
         let received = Rc::new(RefCell::new(None));
@@ -79,8 +85,8 @@ impl Scenario {
             sim.finished = true;
         });
         self.run_until_finished();
-        let Some(Reply::Jobs(jobs)) = received.take() else { panic!("job_stats has failed") };
-        jobs.try_into().expect("there are two jobs")
+        let Some(Reply::Jobs(mut jobs)) = received.take() else { panic!("job_stats has failed") };
+        jobs.split_off(jobs.len() - 2).try_into().expect("there are two jobs")
     }
 
     fn counts_after(&mut self, time: Duration) -> [u64; 2] {
@@ -98,7 +104,7 @@ impl Scenario {
 #[test]
 fn no_job_runs_away_while_nodes_load_the_model_of_another_job() {
     for seed in SEEDS {
-        let load = |host| Load::Succeeds(seconds(2 + 2 * host as u64));
+        let load = |host, _| Load::Succeeds(seconds(2 + 2 * host as u64));
         let mut scenario = Scenario::new(seed, Duration::ZERO, load);
         scenario.submit("lenet");
         scenario.submit("resnet50");
@@ -111,9 +117,47 @@ fn no_job_runs_away_while_nodes_load_the_model_of_another_job() {
 }
 
 #[test]
+fn a_model_that_an_earlier_job_has_left_unloaded_or_failed_gets_a_new_wait() {
+    let is_unloaded: LoadScript = |_, _| Load::Succeeds(seconds(4));
+    let has_failed: LoadScript = |_, now| {
+        if now < Time(0) + seconds(20) {
+            Load::Fails(seconds(1))
+        } else {
+            Load::Succeeds(seconds(4))
+        }
+    };
+    for load in [is_unloaded, has_failed] {
+        let mut scenario = Scenario::new(0, Duration::ZERO, load);
+        scenario.submit("lenet");
+        scenario.submit("resnet50");
+        scenario.run_for(seconds(5));
+        // LeNet stays loaded for its paused job, while ResNet-50 is idle for more than a minute.
+        scenario.control(0, JobControl::Pause);
+        scenario.control(1, JobControl::Cancel);
+        scenario.run_for(seconds(70));
+        scenario.submit("lenet");
+        scenario.submit("resnet50");
+        let [lenet, resnet] = scenario.gains_in(seconds(8));
+        assert!(resnet > 2 * LEAD_MAX && lenet.abs_diff(resnet) <= LEAD_MAX, "{lenet}, {resnet}");
+    }
+}
+
+#[test]
+fn a_load_that_hangs_beyond_its_job_costs_no_second_wait() {
+    let mut scenario = Scenario::new(0, Duration::ZERO, |_, _| Load::Succeeds(seconds(1_000)));
+    scenario.submit("lenet");
+    scenario.submit("resnet50");
+    scenario.run_for(seconds(10));
+    scenario.control(1, JobControl::Cancel);
+    scenario.submit("lenet");
+    scenario.submit("resnet50");
+    assert!(scenario.gains_in(seconds(2))[0] > LEAD_MAX);
+}
+
+#[test]
 fn a_node_that_joins_waits_for_its_models_and_the_others_go_on() {
     for seed in SEEDS {
-        let mut scenario = Scenario::new(seed, LATE_START, |_| Load::Succeeds(seconds(8)));
+        let mut scenario = Scenario::new(seed, LATE_START, |_, _| Load::Succeeds(seconds(8)));
         scenario.submit("lenet");
         scenario.submit("resnet50");
         scenario.run_for(seconds(17));
@@ -132,8 +176,8 @@ fn a_node_that_joins_waits_for_its_models_and_the_others_go_on() {
 
 #[test]
 fn a_slow_or_failing_load_delays_another_job_once() {
-    let hangs: fn(HostId) -> Load = |_| Load::Succeeds(seconds(1_000));
-    let fails: fn(HostId) -> Load = |_| Load::Fails(seconds(6));
+    let hangs: LoadScript = |_, _| Load::Succeeds(seconds(1_000));
+    let fails: LoadScript = |_, _| Load::Fails(seconds(6));
     for (load, delay_max) in [(hangs, seconds(10)), (fails, seconds(7))] {
         let mut scenario = Scenario::new(0, Duration::ZERO, load);
         scenario.submit("lenet");
@@ -155,7 +199,7 @@ fn a_slow_or_failing_load_delays_another_job_once() {
 #[test]
 fn the_recent_rate_covers_ten_seconds_across_a_join_and_a_failover() {
     for seed in SEEDS {
-        let mut scenario = Scenario::new(seed, LATE_START, |_| Load::Succeeds(seconds(1)));
+        let mut scenario = Scenario::new(seed, LATE_START, |_, _| Load::Succeeds(seconds(1)));
         scenario.submit("lenet");
         scenario.submit("resnet50");
         scenario.run_for(seconds(3));
@@ -184,7 +228,7 @@ fn the_recent_rate_covers_ten_seconds_across_a_join_and_a_failover() {
 
 #[test]
 fn the_time_that_commits_take_counts_in_the_rates() {
-    let mut scenario = Scenario::new(0, Duration::ZERO, |_| Load::Succeeds(seconds(1)));
+    let mut scenario = Scenario::new(0, Duration::ZERO, |_, _| Load::Succeeds(seconds(1)));
     scenario.submit("lenet");
     scenario.submit("resnet50");
     for host in 0..NODES {

@@ -19,13 +19,16 @@ pub enum Load {
     Fails(Duration),
 }
 
+/// Decides a load from its node and from the time at which it begins.
+pub type LoadScript = fn(HostId, Time) -> Load;
+
 /// How the models of a run load.
 pub enum ModelLoads {
     Quick,
     /// Until the faults are healed, half of the loads are slow, and half of those fail.
     Unreliable,
-    /// The function decides each load of ResNet-50 on a node. LeNet loads quickly.
-    Scripted(fn(HostId) -> Load),
+    /// The function decides each load of ResNet-50. LeNet loads quickly.
+    Scripted(LoadScript),
 }
 
 impl ModelLoads {
@@ -45,7 +48,9 @@ impl Sim {
         let rng = &mut self.streams.devices;
         let quick = rng.duration_between(Duration::from_millis(5), Duration::from_millis(300));
         match self.model_loads {
-            ModelLoads::Scripted(script) if files.name.as_str() == "resnet50" => script(id),
+            ModelLoads::Scripted(script) if files.name.as_str() == "resnet50" => {
+                script(id, self.now)
+            }
             ModelLoads::Unreliable if self.now < Time(0) + HEAL_AT && rng.chance(50) => {
                 let slow = rng.duration_between(quick, Duration::from_secs(15));
                 let load = if rng.chance(50) { Load::Fails(slow) } else { Load::Succeeds(slow) };

@@ -35,7 +35,7 @@ pub enum NotLoaded {
 impl NotLoaded {
     /// Returns whether the node has said why it cannot load the model, so that waiting is of no
     /// use.
-    pub fn is_final(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         matches!(self, NotLoaded::Failed(..))
     }
 }
@@ -98,14 +98,14 @@ impl NodeLoads {
 
     /// Asks for each model that has not failed. That starts its load, or keeps it from being
     /// unloaded as idle while slower nodes still load it.
-    fn poll(&mut self, own: &Client, models: &[PublishedModel]) {
+    fn poll(&mut self, caller: &Client, models: &[PublishedModel]) {
         if self.client.is_none() {
-            self.client = own.of_member(self.addr, CONNECT_TIMEOUT);
+            self.client = caller.of_member(self.addr, CONNECT_TIMEOUT);
         }
         for PublishedModel { model, manifest, weights, .. } in models {
             let Some(client) = &mut self.client else { return };
             let name = &model.name;
-            if self.missing.get(name).is_some_and(NotLoaded::is_final) {
+            if self.missing.get(name).is_some_and(NotLoaded::has_failed) {
                 continue;
             }
             let files = ModelFiles {
@@ -135,7 +135,7 @@ impl NodeLoads {
     }
 
     fn has_finished(&self) -> bool {
-        self.client.is_some() && self.missing.values().all(NotLoaded::is_final)
+        self.client.is_some() && self.missing.values().all(NotLoaded::has_failed)
     }
 
     fn report(self, name: NodeId) -> Vec<(NodeId, NotLoaded)> {

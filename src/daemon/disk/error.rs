@@ -88,7 +88,9 @@ pub enum DiskError {
     #[error(
         "the log in {0} still has entries of release 0.2, which this release no longer reads. \
          Nothing was changed: start release 0.3 again, and let it compact its log, as \
-         bin/docs/how-to/upgrade.md describes under \"Upgrade from 0.2\""
+         bin/docs/how-to/upgrade.md describes under \"Upgrade from 0.2\". If other nodes run this \
+         release already, start this node with an empty --data-dir, and they will copy the files \
+         to it"
     )]
     OutdatedLog(PathBuf),
     /// The cluster still stores results of release 0.2. The data directory was not modified.

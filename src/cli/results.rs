@@ -135,7 +135,7 @@ pub(crate) fn tail(
     let rows = jobs::rows_so_far(client, job)?;
     let schema = rows.schema.clone().scalars();
     let model = rows.model.clone();
-    let rows = rows.last_rows(count as usize)?;
+    let rows = rows.last_rows(jobs::RowLimit::count(count as usize))?;
     let text = if rows.is_empty() {
         format!("job {job} has no rows yet")
     } else {

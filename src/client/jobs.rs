@@ -7,6 +7,7 @@
 //! (`node --share`).
 
 mod error;
+mod last_rows;
 mod merge;
 mod parts;
 mod results;
@@ -28,6 +29,7 @@ use dlc_protocol::types::{Digest, JobId};
 use dlc_util::terminal::notice;
 
 pub use self::error::ResultsError;
+pub use self::last_rows::RowLimit;
 pub use self::parts::{find_model, find_writers};
 pub use self::results::{IfIncomplete, JobResults, await_summary, results, rows_so_far};
 pub use self::rows::Rows;

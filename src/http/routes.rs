@@ -85,10 +85,12 @@ impl Routes {
             };
             // An entry with another reference is in use by a request.
             cache.retain(|_, entry| Arc::strong_count(entry) > 1 || is_fresh(entry));
-            if cache.len() >= CACHE_ENTRIES_MAX {
-                return Response::text(503, "too many concurrent requests: try again\n");
+            if cache.len() < CACHE_ENTRIES_MAX {
+                cache.entry(key).or_default().clone()
+            } else {
+                // Bypass a full cache. A refusal would let any client make the health checks fail.
+                cache.get(&key).cloned().unwrap_or_default()
             }
-            cache.entry(key).or_default().clone()
         };
         let mut entry = entry.lock();
         if let Some((created, response)) = &*entry

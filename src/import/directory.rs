@@ -4,6 +4,7 @@
 //! therefore lead to the user's other files, and every size is bounded. Those files may be in the
 //! same directory, because people download models into their home.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::AsRawFd as _;
@@ -13,10 +14,15 @@ use std::path::{Component, Path, PathBuf};
 use dlc_model::document::{TooManyValues, check_complexity};
 use dlc_model::onnx;
 use dlc_model::onnx::{ExternalData, FILE_BYTES_MAX, OnnxError};
+use dlc_protocol::json::{self, JsonKind};
 use serde_json::Value;
 
 /// Size limit of a configuration or label file, in bytes.
 pub(crate) const CONFIG_BYTES_MAX: u64 = 32 << 20;
+/// How many times larger than its files a model may be, because its layers share weights.
+const EXPANSION_MAX: u64 = 16;
+/// A model of up to this size may repeat its weights any number of times.
+const SMALL_MODEL_BYTES: u64 = 32 << 20;
 /// The extensions that exporters give to external data, beside `onnx_data` and `onnx_data_N`.
 const WEIGHTS_EXTENSIONS: [&str; 4] = ["data", "bin", "pb", "weights"];
 /// The extensions of files that are parsed, and refused unless they describe a model. Links to such
@@ -85,11 +91,18 @@ impl ModelDirectory {
         add_to_total(length)?;
         let file = read(file, length)?;
         // Sum the sizes before reading anything: a model can reference the same data many times.
+        let mut file_sizes = BTreeMap::new();
         onnx::inline_external_data::<ReadError>(&file, &mut |external| {
-            let (_, length) = self.open_external_data(&external)?;
+            let (data, length) = self.open_external_data(&external)?;
+            let found = data.metadata().map_err(ModelFileError::from)?;
+            file_sizes.insert((found.dev(), found.ino()), found.len());
             add_to_total(length)?;
             Ok(Vec::new())
         })?;
+        let stored = length + file_sizes.values().sum::<u64>();
+        if total > stored.saturating_mul(EXPANSION_MAX).max(SMALL_MODEL_BYTES) {
+            return Err(ReadError::RepeatedWeights { stored, total });
+        }
         let packed = onnx::inline_external_data::<ReadError>(&file, &mut |external| {
             let (file, length) = self.open_external_data(&external)?;
             Ok(read(file, length)?)
@@ -171,28 +184,27 @@ impl ModelDirectory {
         read(file, length)
     }
 
-    /// Reads the configuration or label file `name`, unless it is too costly to parse.
-    pub(crate) fn read_document(&self, name: &str) -> Result<Vec<u8>, ModelFileError> {
-        let bytes = self.read(name, CONFIG_BYTES_MAX)?;
-        check_complexity(&bytes)?;
-        Ok(bytes)
-    }
-
-    /// Reads the file `name` beside the model as UTF-8, if it exists.
+    /// Reads the manifest or label file `name` beside the model as UTF-8, if it exists.
     pub(crate) fn read_text(&self, name: &str) -> Result<Option<String>, ReadError> {
         if !self.has(name) {
             return Ok(None);
         }
         let failed = |cause| ReadError::Companion { name: name.into(), cause };
-        let bytes = self.read_document(name).map_err(failed)?;
+        let bytes = self.read(name, CONFIG_BYTES_MAX).map_err(failed)?;
+        check_complexity(&bytes).map_err(|cause| failed(cause.into()))?;
         let text = String::from_utf8(bytes).map_err(|_| failed(ModelFileError::NotUtf8))?;
         Ok(Some(text.trim_start_matches('\u{feff}').into()))
     }
 
     /// Parses the file `name` beside the model as JSON. Returns `Null` if it does not exist.
     pub(crate) fn read_json(&self, name: &str) -> Result<Value, ReadError> {
-        let parsed =
-            self.read_text(name)?.map_or(Ok(Value::Null), |text| serde_json::from_str(&text));
+        if !self.has(name) {
+            return Ok(Value::Null);
+        }
+        let bytes = self.read(name, CONFIG_BYTES_MAX);
+        let bytes = bytes.map_err(|cause| ReadError::Companion { name: name.into(), cause })?;
+        let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+        let parsed = json::parse(text, JsonKind::Settings);
         parsed.map_err(|cause| ReadError::InvalidJson { name: name.into(), cause })
     }
 }
@@ -283,6 +295,18 @@ pub enum ReadError {
     TooLarge {
         /// The size that was counted until the limit was reached.
         bytes: u64,
+    },
+    /// The tensors name the same external data very often, or more data than there is.
+    #[error(
+        "the model's tensors have {} MB, but its files have only {} MB: copy it again, or save it \
+         as one file",
+        .total / 1_000_000, .stored / 1_000_000
+    )]
+    RepeatedWeights {
+        /// The size of the model's files, in bytes.
+        stored: u64,
+        /// The size of the model with its external data inlined, in bytes.
+        total: u64,
     },
     /// The path of the external data leaves the model's directory.
     #[error(

@@ -30,6 +30,7 @@
 
 use dlc_model::manifest::{LABELS_MAX, Layout, Output};
 use dlc_model::onnx::{GraphInfo, PixelRange};
+use dlc_protocol::json::{self, JsonKind};
 use serde_json::{Value, json};
 
 use crate::directory::{ModelDirectory, ReadError};
@@ -238,7 +239,7 @@ fn parse_floats(value: &Value) -> Vec<f64> {
 
 /// Returns the `[height, width]` that Ultralytics has written.
 fn image_size(model: &GraphInfo) -> Option<Value> {
-    serde_json::from_str(model.metadata.get("imgsz")?).ok()
+    json::parse(model.metadata.get("imgsz")?.as_bytes(), JsonKind::Settings).ok()
 }
 
 fn ultralytics_settings(model: &GraphInfo) -> Option<Value> {
@@ -261,11 +262,8 @@ pub(crate) fn is_ultralytics_detr(model: &GraphInfo) -> bool {
 }
 
 fn rf_detr_record(model: &GraphInfo) -> Value {
-    let text = model.property("rfdetr_inference");
-    if dlc_model::document::check_complexity(text.as_bytes()).is_err() {
-        return Value::Null;
-    }
-    serde_json::from_str(text).unwrap_or_default()
+    json::parse(model.property("rfdetr_inference").as_bytes(), JsonKind::Settings)
+        .unwrap_or_default()
 }
 
 fn rf_detr_settings(record: &Value) -> Option<Value> {

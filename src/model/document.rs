@@ -1,8 +1,8 @@
-//! Limits the memory that parsing a model's JSON and TOML files can take. A limit on the file size
+//! Limits the memory that parsing a model's TOML and label files can take. A limit on the file size
 //! is not enough: a document of tiny tables parses to a tree that is a hundred times as large as
-//! its text.
+//! its text. JSON has its own reader, [`dlc_protocol::json`].
 
-/// The limit on the memory cost of parsing a JSON or TOML file, estimated as a weighted count of
+/// The limit on the memory cost of parsing a TOML or label file, estimated as a weighted count of
 /// its punctuation. It admits a manifest with the maximum number of labels and a linear head.
 const COST_MAX: usize = 4 << 20;
 

@@ -27,6 +27,7 @@
 //! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
 //! | [`rate_chart`] | the recent rates and failures that the dashboard draws |
 //! | [`stored`] | the versioned encodings of values in the log and in SDFS |
+//! | [`json`] | the bounded reader of untrusted JSON |
 //! | [`patterns`] | dataset patterns and natural sort order |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
@@ -54,6 +55,7 @@ mod frame;
 pub mod held;
 pub mod input_set;
 pub mod job;
+pub mod json;
 pub mod kept;
 pub mod leases;
 pub mod listing;

@@ -6,6 +6,7 @@
 //! *Deferred rows* are set aside until the end of the run, because their inputs may keep an earlier
 //! result.
 
+use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartFile};
 use serde::de::DeserializeOwned;
@@ -109,5 +110,5 @@ pub(crate) fn read_json<T: DeserializeOwned>(
     file: DestinationFile,
 ) -> Result<Option<T>, StorageError> {
     let content = storage.read(file, ByteRange { offset: 0, length: JSON_BYTES_MAX })?;
-    Ok(serde_json::from_slice(&content).ok())
+    Ok(json::parse(&content, JsonKind::Table).ok())
 }

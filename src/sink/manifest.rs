@@ -10,8 +10,10 @@
 //! version of the whole destination, and the table's settings if the lease file is lost. It never
 //! uses the manifest's list of parts.
 
+use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::parts::DestinationFile;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::contents::read_json;
@@ -28,6 +30,9 @@ pub(crate) const VERSION: u32 = 3;
 pub(crate) struct Manifest {
     format: String,
     pub(crate) version: u32,
+    /// Without this field, `flatten` would buffer the list of parts, which can be long.
+    #[serde(default, rename = "parts")]
+    _parts: IgnoredAny,
     #[serde(flatten)]
     pub(crate) settings: Option<Settings>,
 }
@@ -42,7 +47,8 @@ impl Manifest {
 
     /// Parses a manifest. Returns `None` if `content` is not a valid manifest of dlc.
     pub(crate) fn parse(content: &[u8]) -> Option<Manifest> {
-        serde_json::from_slice(content).ok().filter(|manifest: &Manifest| manifest.format == FORMAT)
+        let manifest: Manifest = json::parse(content, JsonKind::Table).ok()?;
+        (manifest.format == FORMAT).then_some(manifest)
     }
 }
 

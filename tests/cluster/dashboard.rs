@@ -375,3 +375,16 @@ fn another_account_that_takes_over_the_port_does_not_get_the_token() {
     let received = received.lock();
     assert!(received.contains("GET / ") && !received.contains(&token), "{received}");
 }
+
+#[test]
+fn a_flood_of_different_paths_does_not_fail_the_health_checks() {
+    let dir = tempfile::tempdir().unwrap();
+    let _cluster = Cluster::with_nodes(dir.path(), 1);
+    let (addr, _) = address_and_token(dir.path(), "n1");
+    for round in 0..10 {
+        for number in 0..30 {
+            assert_ne!(get(addr, &format!("/api/unknown-{round}-{number}")).0, 503);
+        }
+        assert_eq!(get(addr, "/livez").0, 200);
+    }
+}

@@ -4,7 +4,7 @@
 //! Those workers are the *holders*. A running job may also have rows in the Raft log. A *span* is
 //! the range of input indexes that the rows of a part or a holder cover.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 
 use super::error::ResultsError;
+use super::last_rows::{LastRows, RowLimit};
 use super::merge::Merge;
 use super::parts::{Parts, decode};
 use crate::failover::Failover;
@@ -129,35 +130,38 @@ impl<'a> Rows<'a> {
         self.expected.is_some()
     }
 
-    /// Returns the last `count` rows. It reads only the result files that may have them.
+    /// Returns the last rows, as many as `limit` allows. It reads only the result files that may
+    /// have them.
     ///
     /// # Errors
     /// A result file has no readable replica, or no node is reachable.
-    pub fn last_rows(mut self, count: usize) -> Result<Vec<Row>, ClientError> {
-        self.read_holders(count)?;
-        let mut last = BTreeMap::new();
+    pub fn last_rows(mut self, limit: RowLimit) -> Result<Vec<Row>, ClientError> {
+        self.read_holders(limit)?;
+        let mut last = LastRows::new(limit);
         while let Some(row) = self.merge.pop().map_err(ResultsError::TemporaryFile)? {
-            last.insert(row.index, row);
+            last.insert(row.index.into(), row);
         }
         let mut stored = Vec::from_iter(std::mem::take(&mut self.stored));
         stored.sort_by_key(|(span, _)| span.last);
-        while let Some((span, name)) = stored.pop() {
-            if last.range(span.last..).count() >= count {
-                break;
-            }
-            last.extend(self.read_stored(&name)?.into_iter().map(|row| (row.index, row)));
-            while last.len() > count {
-                last.pop_first();
+        while let Some((span, name)) = stored.pop()
+            && last.has_room_at(span.last.into())
+        {
+            for row in self.read_stored(&name)? {
+                last.insert(row.index.into(), row);
             }
         }
-        let mut rows = Vec::from_iter(last.into_values());
-        while rows.len() < count
+        // The rows of the table come before all others, so they get negative positions.
+        let mut position = -1;
+        while last.has_room_at(position)
             && let Some(table) = &mut self.table
             && let Some(file) = table.files.pop_back()
         {
-            rows.splice(..0, table.read(file, &self.output)?);
+            for row in table.read(file, &self.output)?.into_iter().rev() {
+                last.insert(position, row);
+                position -= 1;
+            }
         }
-        Ok(rows.split_off(rows.len().saturating_sub(count)))
+        Ok(last.into_rows())
     }
 
     /// Forgets the result files in SDFS that have no live replica, and returns how many rows they
@@ -170,21 +174,21 @@ impl<'a> Rows<'a> {
         Ok(dropped.map(|(span, _)| u64::from(span.rows)).sum())
     }
 
-    /// Fetches at least the last `count` of the rows that workers have in memory and have not
-    /// written yet. Later calls do nothing.
-    fn read_holders(&mut self, count: usize) -> Result<(), ClientError> {
+    /// Fetches the last rows that workers have in memory and have not written yet, at least as many
+    /// as `limit` allows. Later calls do nothing.
+    fn read_holders(&mut self, limit: RowLimit) -> Result<(), ClientError> {
         if self.holders.is_empty() {
             return Ok(());
         }
         self.holders.sort_by_key(|(_, span)| span.last);
-        // Rows with a lower input index than this cannot be among the last `count`.
+        // Rows with a lower input index than this cannot be among the last rows.
         let mut wanted_from = 0;
         while let Some((addr, span)) = self.holders.pop() {
             if span.last < wanted_from {
                 continue;
             }
-            let rows = self.read_held(addr, span, count);
-            if rows.len() >= count
+            let rows = self.read_held(addr, span, limit);
+            if limit.is_reached_by(&rows)
                 && let Some(first) = rows.first()
             {
                 wanted_from = wanted_from.max(first.index);
@@ -201,14 +205,14 @@ impl<'a> Rows<'a> {
         decode(name.as_str(), content, &self.output)
     }
 
-    /// Reads the last `count` rows within `span` from a worker. A worker that does not answer has
+    /// Reads the last rows within `span` from a worker. A worker that does not answer has
     /// probably lost its rows, so they are left out without an error.
-    fn read_held(&self, addr: SocketAddr, span: RowSpan, count: usize) -> Vec<Row> {
+    fn read_held(&self, addr: SocketAddr, span: RowSpan, limit: RowLimit) -> Vec<Row> {
         let mut rows: Vec<Row> = Vec::new();
         let Some(mut worker) = self.client.of_member(addr, WORKER_TIMEOUT) else { return rows };
-        while rows.len() < count {
+        while !limit.is_reached_by(&rows) {
             let before = rows.first().map_or(span.last + 1, |row| row.index);
-            let count = u32::try_from(count - rows.len()).unwrap_or(u32::MAX);
+            let count = u32::try_from(limit.count - rows.len()).unwrap_or(u32::MAX);
             match worker.request(NodeRequest::HeldRows { job: self.job, before, count }) {
                 Ok(Reply::Rows(earlier)) if !earlier.is_empty() => drop(rows.splice(..0, earlier)),
                 _ => break,
@@ -218,7 +222,7 @@ impl<'a> Rows<'a> {
     }
 
     fn read_next(&mut self) -> Result<Option<Row>, ClientError> {
-        self.read_holders(usize::MAX)?;
+        self.read_holders(RowLimit::count(usize::MAX))?;
         let row = match self.next_in_table()? {
             Some(row) => Some(row),
             None => self.next_in_order()?,

@@ -23,6 +23,8 @@ const TILES: usize = 24;
 const LABELS_MAX: usize = 1_000;
 /// Maximum number of boxes per row. The most confident boxes are kept.
 const BOXES_MAX: usize = 30;
+/// Maximum size of the sampled rows, including the columns that the gallery does not show.
+const SAMPLE_BYTES_MAX: usize = 32 << 20;
 const ROW_ID_DIGITS: usize = 16;
 
 /// The gallery's filter on predictions. A detection row passes if any of its boxes passes.
@@ -86,8 +88,8 @@ impl Sample {
         let location = rows.location.clone();
         let is_final = rows.is_final();
         let kind = rows.output.kind;
-        let count = sample_size(&rows.output);
-        let tiles = rows.last_rows(count)?.into_iter().rev().map(|row| Tile::new(row, kind));
+        let limit = jobs::RowLimit::count(sample_size(&rows.output)).within(SAMPLE_BYTES_MAX);
+        let tiles = rows.last_rows(limit)?.into_iter().rev().map(|row| Tile::new(row, kind));
         Ok(Sample { location, is_final, kind, tiles: tiles.collect() })
     }
 

@@ -15,13 +15,14 @@ use std::path::Path;
 use dlc_model::manifest::{Activation, InputSpec, Manifest, Output, Role, TextEncoder};
 use dlc_model::onnx::{self, Ending, GraphInfo, GraphOutput, InputForm};
 use dlc_model::vector::is_distribution;
+use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
 use super::compare::Prediction;
 use super::error::{ExportError, invalid};
 use crate::detectors::{self, DetectorSettings, Evidence};
-use crate::directory::ModelDirectory;
+use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::exporters::ExportMetadata;
 use crate::prepare::{PrepareError, PreparedModel, check_size_input, imagenet_labels};
 use crate::roles;
@@ -105,10 +106,10 @@ impl Description {
     /// Returns the description in `directory`, and its text.
     pub(super) fn read(directory: &ModelDirectory) -> Result<(Description, Vec<u8>), ExportError> {
         let text = directory
-            .read_document(DESCRIPTION_FILE)
+            .read(DESCRIPTION_FILE, CONFIG_BYTES_MAX)
             .map_err(ExportError::file(DESCRIPTION_FILE))?;
-        let description: Description =
-            serde_json::from_slice(&text).map_err(|error| invalid(DESCRIPTION_FILE, error))?;
+        let description: Description = json::parse(&text, JsonKind::Settings)
+            .map_err(|error| invalid(DESCRIPTION_FILE, error))?;
         if !(1..=SAMPLES_MAX).contains(&description.samples.len()) {
             return Err(invalid(DESCRIPTION_FILE, "it has no test images, or too many"));
         }

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader, Read as _};
+use std::io::{self, Read as _};
 use std::path::Path;
 
+use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::model::ModelIdentity;
 use serde_json::{Value, json};
 
@@ -17,7 +18,7 @@ use crate::file_names::{CONFIG_FILES, OPEN_CLIP_CONFIG};
 use crate::identity::digest_of;
 
 /// The size limit for normalizing a JSON file before it is hashed, enough for a tokenizer. A larger
-/// file is hashed byte for byte.
+/// file is hashed byte for byte, like a file with more values than a tokenizer has.
 const JSON_BYTES_MAX: u64 = 100_000_000;
 /// Settings that are left out when a checkpoint's configuration is hashed. Settings that begin with
 /// an underscore are ignored too.
@@ -70,8 +71,12 @@ fn hash_items(name: &str, path: &Path) -> io::Result<Vec<(String, String)>> {
     {
         return Ok(tensors);
     }
-    let reader = BufReader::new(File::open(path)?.take(JSON_BYTES_MAX));
-    let digest = match serde_json::from_reader::<_, Value>(reader) {
+    let mut text = Vec::new();
+    // Weights are not JSON, and need not be read into memory to show that.
+    if !name.ends_with(".bin") && !name.ends_with(".safetensors") {
+        File::open(path)?.take(JSON_BYTES_MAX).read_to_end(&mut text)?;
+    }
+    let digest = match json::parse::<Value>(&text, JsonKind::Tokenizer) {
         Ok(mut json) => {
             // Only configurations are normalized. In a tokenizer's vocabulary, every key matters.
             if name.ends_with("config.json") {

@@ -1,9 +1,10 @@
 //! Recognizes the library that has saved a checkpoint, and refuses a checkpoint whose configuration
 //! shows that dlc cannot export it to ONNX.
 
+use dlc_protocol::json::{self, JsonKind};
 use serde_json::Value;
 
-use crate::directory::ModelDirectory;
+use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::export::error::{ExportError, invalid};
 use crate::file_names::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES, OPEN_CLIP_CONFIG, OPEN_CLIP_WEIGHTS, WEIGHTS,
@@ -157,8 +158,8 @@ pub(crate) fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value,
     if !directory.has(name) {
         return Ok(Value::Null);
     }
-    let bytes = directory.read_document(name).map_err(ExportError::file(name))?;
-    serde_json::from_slice(&bytes).map_err(|error| invalid(name, error))
+    let bytes = directory.read(name, CONFIG_BYTES_MAX).map_err(ExportError::file(name))?;
+    json::parse(&bytes, JsonKind::Settings).map_err(|error| invalid(name, error))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use dlc_model::document::check_complexity;
+use dlc_protocol::json::{self, JsonKind};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -57,8 +57,7 @@ pub(super) fn list(path: &Path) -> io::Result<Tensors> {
     }
     let mut header = Vec::new();
     file.take(u64::from_le_bytes(length).min(HEADER_BYTES_MAX)).read_to_end(&mut header)?;
-    check_complexity(&header).map_err(io::Error::other)?;
-    let mut header: BTreeMap<String, Value> = serde_json::from_slice(&header)?;
+    let mut header: BTreeMap<String, Value> = json::parse(&header, JsonKind::Settings)?;
     header.remove("__metadata__");
     let mut entries = Vec::new();
     for (name, entry) in header {

@@ -10,6 +10,9 @@ const STRIPS_PER_SIDE: u64 = 320;
 /// The approximate maximum number of rectangles in the drawing of a mask. A ragged mask is drawn
 /// with wider strips to stay near this limit.
 const RECTANGLES_MAX: usize = 1_000;
+/// The drawing of a box's keypoints ends at this size, which suffices for 200 keypoints. A whole
+/// body has 133.
+const KEYPOINTS_BYTES_MAX: usize = 16 << 10;
 /// The radius of a drawn keypoint, as a share of the image's longer side.
 const KEYPOINT_RADIUS: f32 = 0.008;
 /// The minimum confidence of a drawn keypoint. A less confident keypoint is probably occluded.
@@ -117,6 +120,9 @@ impl BoxDetail {
 fn draw_keypoints(points: &[Keypoint], radius: f32) -> String {
     let mut path = String::new();
     for Keypoint { x, y, confidence } in points {
+        if path.len() > KEYPOINTS_BYTES_MAX {
+            break;
+        }
         if *confidence >= DRAWN_CONFIDENCE_MIN {
             // SVG has no circle in a path, so two arcs make each dot.
             let arc = format!("A{radius:.2} {radius:.2} 0 0 0");

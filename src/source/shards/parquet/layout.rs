@@ -3,6 +3,7 @@
 //! output.
 
 use arrow_array::StructArray;
+use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::kept::KeptType;
 use dlc_protocol::listing::{PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
 use dlc_protocol::selection::Selection;
@@ -166,6 +167,7 @@ fn likeness(file: &mut ParquetFile, column: &Column) -> Result<Likeness, Content
 /// Returns the names of a `ClassLabel` of Hugging Face `datasets`.
 fn class_names(metadata: &FileMetaData) -> Option<Vec<String>> {
     let entry = metadata.key_value_metadata()?.iter().find(|entry| entry.key == "huggingface")?;
-    let mut value: serde_json::Value = serde_json::from_str(entry.value.as_ref()?).ok()?;
+    let mut value: serde_json::Value =
+        json::parse(entry.value.as_ref()?.as_bytes(), JsonKind::Settings).ok()?;
     serde_json::from_value(value.pointer_mut("/info/features/label/names")?.take()).ok()
 }

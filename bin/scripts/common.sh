@@ -24,7 +24,7 @@ cache_dir() {
     local remedy="Set XDG_CACHE_HOME to the absolute path of a writable directory."
     [[ $base == /* ]] ||
         fail "cannot locate the cache directory: HOME is unset, or the path is relative" "$remedy"
-    if ! mkdir -p "$base/dlc" 2>/dev/null || [ ! -w "$base/dlc" ]; then
+    if ! (umask go-w && mkdir -p "$base/dlc") 2>/dev/null || [ ! -w "$base/dlc" ]; then
         fail "cannot write to $base/dlc" "$remedy"
     fi
     echo "$base/dlc"

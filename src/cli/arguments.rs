@@ -133,6 +133,14 @@ pub(crate) fn device(word: &str) -> Result<String, <Device as FromStr>::Err> {
     word.parse::<Device>().map(|_| word.into())
 }
 
+/// Validates the URL of `infer --share`, and returns it unchanged for a node's command line.
+pub(crate) fn url_prefix(word: &str) -> Result<String, &'static str> {
+    if dlc_protocol::address::is_url(word) {
+        return Ok(word.into());
+    }
+    Err("expected http://HOST/PREFIX or https://HOST/PREFIX. Files and buckets need no --share")
+}
+
 /// Parses a value of `--also` into the column's name and the model. Splits at the first equal sign,
 /// because the model's path may contain more.
 fn extra_model(word: &str) -> Result<(String, String), &'static str> {

@@ -31,7 +31,7 @@ const HELP_SECTIONS: [(&str, &str); 6] = [
 pub enum Command {
     /// Run a model on images, and write one row per image
     #[command(after_help = "Example: infer facebook/dinov2-small photos -o embeddings/")]
-    Infer(InferArguments),
+    Infer(Box<InferArguments>),
     /// Train a classifier on your images, or prepare LeNet and ResNet
     #[command(after_help = "Example: train pets ~/pets")]
     Train {
@@ -303,11 +303,11 @@ impl Command {
     /// Returns whether the command has `--out FILE` or `--out DIR/`. Such a command is safe to
     /// retry, whereas a retry would write duplicate rows to standard output or a pipe.
     pub(crate) fn writes_table_to_file(&self) -> bool {
-        let Command::Infer(InferArguments { out, .. }) = self else { return false };
+        let Command::Infer(infer) = self else { return false };
         if self.destination().is_some() {
             return true;
         }
-        let Some(path) = out.as_ref().map(std::path::Path::new) else { return false };
+        let Some(path) = infer.out.as_ref().map(std::path::Path::new) else { return false };
         // A file needs an extension, so a path without an extension is standard output or a pipe.
         // A named pipe may have an extension too.
         path.extension().is_some() && (path.is_file() || !path.exists())

@@ -107,6 +107,11 @@ pub struct InferArguments {
     /// For tar shards, name the members txt, cls or json.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = INPUTS)]
     keep: Vec<String>,
+    /// Let a list name URLs that begin like this, even at a private address
+    ///
+    /// May be repeated. In a running cluster, `node --share` decides that.
+    #[arg(long, value_name = "URL", value_parser = arguments::url_prefix, help_heading = INPUTS)]
+    pub(crate) share: Vec<String>,
 
     #[command(flatten)]
     options: InferenceOptions,
@@ -204,6 +209,9 @@ pub(crate) fn infer(
 ) -> Result<CommandOutput, CommandError> {
     if arguments.device.is_some() && caller.node == NodeKind::Lasting {
         return Err(UsageError::DeviceOfCluster.into());
+    }
+    if !arguments.share.is_empty() && caller.node == NodeKind::Lasting {
+        return Err(UsageError::ShareOfCluster.into());
     }
     let Some(out) = &arguments.out else {
         return announce(prepare(client, arguments, SinkSpec::Sdfs, caller.node)?.submit(client)?);
@@ -401,6 +409,12 @@ pub enum UsageError {
          `--node private` to run the job on this machine alone"
     )]
     DeviceOfCluster,
+    /// `--share` was given, but the nodes of a cluster run the job.
+    #[error(
+        "--share cannot change a running cluster: start its nodes with `node --share`, or add \
+         `--node private` to run the job on this machine alone"
+    )]
+    ShareOfCluster,
     /// The report would replace the table.
     #[error("{0} is given for both --out and --report: name two files")]
     SameOutput(String),

@@ -6,12 +6,12 @@
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use dlc_client::ErrorKind;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::{self, AtomicFile, WriteError};
-use dlc_util::{dirs, progress};
+use dlc_util::{cache, progress};
 
 use crate::CommandError;
 use crate::error::Failure;
@@ -27,19 +27,22 @@ pub(crate) fn prepare(
     is_output: impl FnOnce(File) -> bool,
 ) -> Result<AtomicFile, CommandError> {
     let _watch = progress::watch(path.as_ref());
-    // `AtomicFile` refuses what is not a regular file.
-    if std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() > 0) {
-        if !File::open(path).is_ok_and(is_output) {
+    let target = AtomicFile::new(path)?;
+    if target.replaces_content() {
+        let resolved = target.path();
+        if !File::open(resolved).is_ok_and(is_output) {
             return Err(OutputFileError::ForeignOutput(path.into()).into());
         }
-        let recorded = record_path(path).and_then(|record| std::fs::read_to_string(record).ok());
-        if recorded.is_some() && recorded != digest(path) {
+        let recorded =
+            record_path(resolved).and_then(|record| std::fs::read_to_string(record).ok());
+        if recorded.is_some() && recorded != digest(resolved) {
             return Err(OutputFileError::OutputEdited(path.into()).into());
         }
     }
-    // Test that the directory is writable. Dropping the `AtomicFile` removes the test file.
-    AtomicFile::new(path)?.create()?;
-    Ok(AtomicFile::new(path)?)
+    // Test that the directory is writable.
+    target.create()?;
+    target.discard();
+    Ok(target)
 }
 
 /// Syncs the fully written temporary `file`, renames it to the path of `target`, and records its
@@ -48,12 +51,12 @@ pub(crate) fn commit(target: &AtomicFile, file: &File) -> Result<(), WriteError>
     // A network file system may report a full disk only when the file is synced.
     file.sync_all().map_err(|error| target.error(error))?;
     target.commit()?;
-    record_digest(&target.display_path);
+    record_digest(target.path());
     Ok(())
 }
 
 /// Records the digest of an output file, so that a later run does not overwrite the user's edits.
-fn record_digest(path: &str) {
+fn record_digest(path: &Path) {
     if let (Some(record), Some(digest)) = (record_path(path), digest(path))
         && atomic_file::write(&record, digest.as_bytes()).is_err()
     {
@@ -63,16 +66,14 @@ fn record_digest(path: &str) {
 }
 
 /// Returns the cache file that records the digest of the output file `path`.
-fn record_path(path: &str) -> Option<PathBuf> {
+fn record_path(path: &Path) -> Option<PathBuf> {
     // `..` and links give one file many paths.
     let path = std::fs::canonicalize(path).ok()?;
     let name = Digest::of(path.as_os_str().as_bytes()).to_string();
-    let directory = dirs::cache_dir("outputs")?;
-    dirs::create_private(&directory).ok()?;
-    Some(directory.join(name))
+    Some(cache::private_directory("outputs").ok()?.join(name))
 }
 
-fn digest(path: &str) -> Option<String> {
+fn digest(path: &Path) -> Option<String> {
     let mut hasher = blake3::Hasher::new();
     Some(hasher.update_reader(File::open(path).ok()?).ok()?.finalize().to_string())
 }

@@ -11,8 +11,8 @@ use dlc_client::{ClientError, ErrorKind};
 use dlc_model::postprocess::known_schemas;
 use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
-use dlc_util::progress;
 use dlc_util::signals::Interruptible;
+use dlc_util::{links, progress};
 
 use crate::error::Failure;
 use crate::{Caller, CommandError, output_file};
@@ -52,9 +52,7 @@ impl<'a> TablePath<'a> {
         let kind = match std::fs::metadata(path) {
             _ if path == STDOUT => PathKind::Stdout,
             Ok(found) if is_stdout(&found) => PathKind::Stdout,
-            Ok(found) if found.file_type().is_fifo() || found.file_type().is_char_device() => {
-                PathKind::Pipe
-            }
+            Ok(found) if is_pipe(&found) => PathKind::Pipe,
             Ok(found) if found.is_dir() => return Err(WriteError::IsDirectory(path.into()).into()),
             _ => PathKind::File,
         };
@@ -91,9 +89,7 @@ impl<'a> TablePath<'a> {
         let destination = match self.kind {
             PathKind::Stdout => Destination::Stdout,
             PathKind::Pipe => {
-                let pipe = File::options().write(true).open(self.path);
-                let pipe = pipe.map_err(|error| WriteError::Io(self.path.into(), error))?;
-                Destination::Pipe { path: self.path.into(), pipe }
+                Destination::Pipe { path: self.path.into(), pipe: open_pipe(self.path)? }
             }
             PathKind::File => {
                 let mut known = known_schemas();
@@ -104,6 +100,23 @@ impl<'a> TablePath<'a> {
         };
         Ok(TableOutput { format: self.format, destination })
     }
+}
+
+fn is_pipe(found: &Metadata) -> bool {
+    found.file_type().is_fifo() || found.file_type().is_char_device()
+}
+
+/// Opens a named pipe or a character device for writing.
+fn open_pipe(path: &str) -> Result<File, WriteError> {
+    // The resolved path is of no use, because the target of `/dev/fd/63` has no path.
+    links::resolve(path.as_ref())?;
+    let failed = |error| WriteError::Io(path.into(), error);
+    let pipe = File::options().write(true).open(path).map_err(failed)?;
+    // Another user may have replaced the pipe with a link to a file since the check.
+    if !is_pipe(&pipe.metadata().map_err(failed)?) {
+        return Err(failed(io::Error::other("it is no longer a pipe")));
+    }
+    Ok(pipe)
 }
 
 /// Recognizes `/dev/stdout` and its aliases, also if they lead to a regular file.

@@ -49,16 +49,16 @@ const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
 /// A placeholder port for `--introducer`, on which nothing is expected to listen. A node that
 /// starts its own cluster needs no introducer.
 const NO_INTRODUCER_PORT: u16 = 1;
-/// The environment variables of a deployed node that a temporary node must not inherit.
-const IGNORED_VARIABLES: [&str; 8] = [
-    "DLC_PARENT",
-    "DLC_NAME",
-    "DLC_ADVERTISE",
-    "DLC_HOST_INTRODUCER",
-    "DLC_JOIN",
-    "DLC_HTTP",
-    "DLC_SHARE",
-    "DLC_WRITABLE",
+/// The variables of dlc that a temporary node inherits. They describe this machine, whereas all
+/// others describe a deployed node and its cluster.
+const INHERITED_VARIABLES: [&str; 7] = [
+    "DLC_DEVICE",
+    "DLC_GPU_LIBRARIES",
+    "DLC_LOW_PRIORITY",
+    "DLC_MODELS",
+    "DLC_SANDBOX",
+    "DLC_THREADS",
+    "DLC_WHEEL_PYTHON",
 ];
 /// Prefix of each data directory's name.
 const DIRECTORY_PREFIX: &str = "dlc-node-";
@@ -341,13 +341,15 @@ fn node_command(program: &Path, cluster: &Cluster, served: &command::Command) ->
         command.args(["--share", &share]);
     }
     command.args(served.destination().iter().flat_map(|root| ["--writable", root]));
-    if let command::Command::Infer(infer) = served
-        && let Some(device) = &infer.device
-    {
-        command.args(["--device", device]);
+    if let command::Command::Infer(infer) = served {
+        command.args(infer.device.iter().flat_map(|device| ["--device", device]));
+        command.args(infer.share.iter().flat_map(|url| ["--share", url]));
     }
-    for name in IGNORED_VARIABLES {
-        command.env_remove(name);
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("DLC_") && !INHERITED_VARIABLES.contains(&text.as_ref()) {
+            command.env_remove(name);
+        }
     }
     // Ctrl-C in the terminal is meant for the command.
     command.process_group(0);

@@ -30,19 +30,34 @@ pub struct Snapshot<'a> {
 
 impl<'a> Snapshot<'a> {
     /// Resolves the repository's newest commit. If the hub does not answer, falls back on the
-    /// commit of the cached model.
+    /// commit of the model in dlc's cache, or else in the cache of the Hugging Face libraries.
     ///
     /// # Errors
-    /// The hub is unreachable or lacks the repository, and no export is cached.
+    /// The hub is unreachable or lacks the repository, and neither cache has the model.
     pub fn newest(repository: Repository<'a>) -> Result<Snapshot<'a>, DownloadError> {
         let Some(cached) = export::last_commit(repository) else {
-            let commit = repository.commit(None).map_err(|cause| repository.error(cause))?;
-            return Ok(Snapshot { repository, commit });
+            return Snapshot::newest_or_copy(repository);
         };
         Snapshot::refresh(repository).or_else(|error| {
             notice(&format!("{error}. Using the cached commit {cached}"));
             Ok(Snapshot { repository, commit: Some(cached) })
         })
+    }
+
+    /// Resolves the repository's newest commit. If the hub does not answer, falls back on a
+    /// complete copy in the cache of the Hugging Face libraries.
+    pub(crate) fn newest_or_copy(
+        repository: Repository<'a>,
+    ) -> Result<Snapshot<'a>, DownloadError> {
+        let copy = repository.complete_cached_commit();
+        match (repository.commit(copy.as_ref().map(|_| REFRESH_TIMEOUT)), copy) {
+            (Ok(commit), _) => Ok(Snapshot { repository, commit }),
+            (Err(cause), Some(commit)) if cause.is_outage() => Ok(Snapshot {
+                repository: repository.fall_back(&cause, &commit),
+                commit: Some(commit),
+            }),
+            (Err(cause), _) => Err(repository.error(cause)),
+        }
     }
 
     /// Resolves the repository's newest commit with a short timeout, for a caller that has an

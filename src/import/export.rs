@@ -208,6 +208,8 @@ struct Export {
     revision: String,
     /// The checkpoint's commit, if it comes from the hub.
     commit: Option<HubCommit>,
+    /// The [verb](Repository::verb) for the notice, if the checkpoint comes from the hub.
+    verb: Option<&'static str>,
     entry: Entry,
 }
 
@@ -218,6 +220,7 @@ impl Export {
             name: name.into(),
             revision: revision.into(),
             commit: None,
+            verb: None,
             entry: Entry::new(
                 "exports",
                 name,
@@ -228,7 +231,11 @@ impl Export {
 
     fn of_commit(repository: Repository, commit: &str) -> Result<Export, ExportError> {
         let export = Export::new(&repository.to_string(), repository.name(), commit)?;
-        Ok(Export { commit: repository.at(commit).pinned_commit(), ..export })
+        Ok(Export {
+            commit: repository.at(commit).pinned_commit(),
+            verb: Some(repository.verb()),
+            ..export
+        })
     }
 
     fn file(&self) -> PathBuf {
@@ -262,11 +269,9 @@ impl Export {
         let identity = checkpoint.identity()?;
         checkpoint.check_unchanged()?;
         let name = &self.display_name;
-        match self.commit {
-            Some(_) => verified.announce(&format!(
-                "downloaded {name} ({}), which",
-                format_bytes(checkpoint.bytes())
-            )),
+        match self.verb {
+            Some(verb) => verified
+                .announce(&format!("{verb} {name} ({}), which", format_bytes(checkpoint.bytes()))),
             None => verified.announce(name),
         }
         let PreparedModel { file, mut manifest, note, .. } = verified.model;

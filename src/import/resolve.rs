@@ -113,6 +113,24 @@ pub fn resolve_snapshot(
     snapshot: &Snapshot,
     request: &OutputRequest,
 ) -> Result<ImportedModel, ImportError> {
+    match import_snapshot(snapshot, request) {
+        // A known commit needs no request, so an outage can show only now.
+        Err(ImportError::Download(error))
+            if error.cause.is_outage()
+                && !snapshot.repository.is_offline()
+                && let Some(commit) = snapshot.pinned().complete_cached_commit() =>
+        {
+            let repository = snapshot.repository.fall_back(&error.cause, &commit);
+            import_snapshot(&Snapshot { repository, commit: Some(commit) }, request)
+        }
+        result => result,
+    }
+}
+
+fn import_snapshot(
+    snapshot: &Snapshot,
+    request: &OutputRequest,
+) -> Result<ImportedModel, ImportError> {
     let name = snapshot.repository.to_string();
     let exported = match &snapshot.commit {
         Some(commit) => export::of_repository(snapshot.repository, commit)

@@ -81,7 +81,7 @@ impl Gpus {
 /// process sees.
 fn list_names(gpu: Gpu) -> Result<Vec<String>, BackendError> {
     let json = serde_json::to_string(&gpu).expect("plain values serialize to JSON");
-    let libraries = gpu.provider.libraries();
+    let libraries = gpu.provider.libraries()?;
     let arguments = [PROBE_WORKLOAD, &json];
     let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, libraries.as_deref())?;
     let names: Option<Vec<String>> =

@@ -12,7 +12,8 @@ pub(crate) mod webgpu;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use dlc_util::dirs::cache_dir;
+use dlc_model::backend::BackendError;
+use dlc_util::cache::{self, CacheError};
 use libloading::Library;
 use ort::environment::Environment;
 use ort::session::builder::SessionBuilder;
@@ -51,10 +52,21 @@ impl fmt::Display for Provider {
 
 impl Provider {
     /// Returns the directory of the provider's libraries, which sandbox processes search first.
-    pub(crate) fn libraries(self) -> Option<PathBuf> {
-        let chosen = std::env::var_os(LIBRARIES_VARIABLE).filter(|path| !path.is_empty());
-        let root = chosen.map(PathBuf::from).or_else(|| cache_dir("gpu"))?;
-        std::path::absolute(root.join(self.to_string().to_lowercase())).ok()
+    /// Returns `None` if the user has no cache.
+    ///
+    /// # Errors
+    /// Another user could have changed the libraries in the cache.
+    pub(crate) fn libraries(self) -> Result<Option<PathBuf>, BackendError> {
+        let root = match std::env::var_os(LIBRARIES_VARIABLE).filter(|path| !path.is_empty()) {
+            Some(chosen) => PathBuf::from(chosen),
+            None => match cache::installed_directory("gpu") {
+                Ok(root) => root,
+                // The system may have the libraries.
+                Err(CacheError::NoHome | CacheError::Io(..)) => return Ok(None),
+                Err(error) => return Err(BackendError::NotFetched(error.to_string())),
+            },
+        };
+        Ok(std::path::absolute(root.join(self.to_string().to_lowercase())).ok())
     }
 }
 

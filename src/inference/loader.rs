@@ -146,7 +146,10 @@ fn start_runner(
         return Err(BackendError::ModelOutOfMemory);
     }
     if options.architecture == Architecture::Onnx {
-        let libraries = options.gpu.and_then(|gpu| gpu.provider.libraries());
+        let libraries = match options.gpu {
+            Some(gpu) => gpu.provider.libraries()?,
+            None => None,
+        };
         return Runner::start(OWN_PROGRAM.as_ref(), libraries.as_deref(), options, weights);
     }
     let started = Runner::start(torch_runner, fetched_libtorch()?.as_deref(), options, weights);

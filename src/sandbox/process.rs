@@ -265,7 +265,7 @@ fn configure_libraries(command: &mut Command, libraries: &Path) -> io::Result<Te
     let others = others.iter().flat_map(std::env::split_paths);
     let paths = std::env::join_paths(std::iter::once(libraries.into()).chain(others));
     command.env(LIBRARY_PATH, paths.map_err(io::Error::other)?);
-    let scratch = tempfile::tempdir()?;
+    let scratch = dlc_util::dirs::temporary()?;
     command.env(SCRATCH_VARIABLE, scratch.path());
     Ok(scratch)
 }

@@ -1,5 +1,5 @@
-//! The connections to S3, to the services that issue credentials, and to web servers: TLS, timeouts
-//! and proxies.
+//! The connections to S3, to the services that issue credentials, to web servers and to the model
+//! hub: TLS, timeouts, proxies, and errors that reveal no secret.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_transport::secure::tls_provider;
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
 use rustls::CertificateError;
 use ureq::config::ConfigBuilder;
-use ureq::http::Uri;
+use ureq::http::{HeaderMap, Uri};
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::typestate::AgentScope;
 use ureq::{Agent, Proxy, ProxyProtocol};
@@ -20,14 +22,18 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// bucket.
 const IDLE_CONNECTIONS_MAX: usize = 4_096;
 
+/// A server that asks for a longer pause is given up.
+pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+
 /// Looks up an environment variable.
-pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Configures an HTTP client without a default proxy, so a request that needs a proxy must set it.
 /// `ca_bundle` is a PEM file that replaces the system's root certificates.
-pub(crate) fn config(
-    ca_bundle: Option<&Path>,
-) -> Result<ConfigBuilder<AgentScope>, HttpConfigError> {
+///
+/// # Errors
+/// The bundle is unreadable, or has no certificate.
+pub fn config(ca_bundle: Option<&Path>) -> Result<ConfigBuilder<AgentScope>, HttpConfigError> {
     let roots = ca_bundle.map(read_certificates).transpose()?;
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(tls_provider()))
@@ -63,7 +69,7 @@ fn read_certificates(path: &Path) -> Result<RootCerts, HttpConfigError> {
 
 /// The proxy variables, as Python's `urllib` and therefore boto3 read them. ureq's own rules would
 /// apply `HTTPS_PROXY` and `ALL_PROXY` to an `http://` endpoint.
-pub(crate) struct Proxies {
+pub struct Proxies {
     http: String,
     https: String,
     exceptions: String,
@@ -71,7 +77,7 @@ pub(crate) struct Proxies {
 
 impl Proxies {
     /// Reads the proxy variables. A variable in lowercase takes precedence, even if it is empty.
-    pub(crate) fn read(variables: Variables) -> Proxies {
+    pub fn read(variables: Variables) -> Proxies {
         let read = |name: &str| {
             variables(name).or_else(|| variables(&name.to_uppercase())).unwrap_or_default()
         };
@@ -83,7 +89,10 @@ impl Proxies {
     }
 
     /// Returns the proxy for requests to `url`, or `None` for a direct connection.
-    pub(crate) fn select(&self, url: &Uri) -> Result<Option<Proxy>, HttpConfigError> {
+    ///
+    /// # Errors
+    /// The variable that applies to `url` does not name an HTTP or HTTPS proxy.
+    pub fn select(&self, url: &Uri) -> Result<Option<Proxy>, HttpConfigError> {
         let (variable, address) = match url.scheme_str() {
             Some("https") => ("HTTPS_PROXY", &self.https),
             _ => ("HTTP_PROXY", &self.http),
@@ -132,8 +141,20 @@ pub(crate) fn origin(url: &Uri) -> String {
     format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
 }
 
+/// Reads `Retry-After`. A date is compared with the server's `Date` header, because the clocks may
+/// differ.
+pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let date = |name| DateTimeParser::new().parse_timestamp(text(name)?).ok();
+    if let Ok(seconds) = text("retry-after")?.trim().parse() {
+        return Duration::try_from_secs_f64(seconds).ok();
+    }
+    let pause = date("retry-after")?.duration_since(date("date").unwrap_or_else(Timestamp::now));
+    Some(pause.try_into().unwrap_or_default())
+}
+
 /// Returns why the server's certificate was refused, if that is the cause of `error`.
-pub(crate) fn certificate_error(error: &ureq::Error) -> Option<&CertificateError> {
+pub fn certificate_error(error: &ureq::Error) -> Option<&CertificateError> {
     // The handshake runs within the first write, so its failure arrives as an I/O error.
     let ureq::Error::Io(error) = error else { return None };
     match error.get_ref()?.downcast_ref()? {
@@ -143,7 +164,7 @@ pub(crate) fn certificate_error(error: &ureq::Error) -> Option<&CertificateError
 }
 
 /// Describes `error` without any text that could contain the request's URL, which may be secret.
-pub(crate) fn describe(error: ureq::Error) -> String {
+pub fn describe(error: ureq::Error) -> String {
     match error {
         ureq::Error::Timeout(_) => "timed out".into(),
         // These come from the operating system, the resolver or TLS.

@@ -10,6 +10,7 @@
 //! | [`Downloader`] | the images at the URLs of a list |
 //! | [`Labels`] | their ground-truth labels |
 //! | [`Writable`] | the directories and buckets to which a node's owner lets it write tables |
+//! | [`http`], [`Backoff`] | the settings and retries of HTTP, also for the model hub |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
 //!
 //! Jobs get their source from [`Source::open`]. Commands that read the user's own directories call
@@ -25,6 +26,7 @@
 
 mod address;
 mod alternatives;
+mod backoff;
 mod braces;
 mod bucket;
 mod content;
@@ -32,7 +34,7 @@ mod detection;
 mod directory;
 mod error;
 mod glob;
-mod http;
+pub mod http;
 mod image_files;
 mod labels;
 mod listing;
@@ -57,6 +59,7 @@ mod web;
 pub mod witnesses;
 mod writable;
 
+pub use self::backoff::Backoff;
 pub use self::content::ContentError;
 pub use self::directory::Root;
 pub use self::error::{FileError, RootError, ShareError, SourceError};

@@ -111,7 +111,7 @@ impl Shares {
 
     /// Creates the read permissions of the temporary node that `dlc infer` starts if no cluster
     /// runs. Only its own user can reach that node, so its lists of images may also name any file
-    /// and object that this user can read, and public URLs.
+    /// and object that this user can read, and public URLs beside the URLs in `paths`.
     ///
     /// # Errors
     /// A path or the AWS configuration of a shared bucket is invalid.
@@ -119,7 +119,9 @@ impl Shares {
         let shares = Shares::new(paths, &[])?;
         // A fault in the AWS configuration must not stop a job that does not use it.
         let s3 = shares.s3.clone().or_else(|| Client::from_environment().ok().map(Arc::new));
-        Shares { s3, trusts_lists: true, ..shares }.with_web(UrlShare::all_public())
+        let named = shares.urls.iter().filter_map(|url| UrlShare::parse(url));
+        let urls = named.chain(UrlShare::all_public()).collect();
+        Shares { s3, trusts_lists: true, ..shares }.with_web(urls)
     }
 
     /// Declares that the cluster will never have another machine.

@@ -3,16 +3,20 @@
 //! The file is written under a temporary name in the same directory and then renamed. It inherits
 //! the permissions, owner and extended attributes of the file that it replaces. A new file written
 //! by root belongs to the owner of its directory. Directories, devices and pipes are rejected.
+//! So are the [links of other users](crate::links).
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr};
+use rustix::fs::{Mode, OFlags, XattrFlags, fsetxattr, lgetxattr, llistxattr};
+
+use crate::links::{self, IfMissing, LinkError};
 
 /// Linux's limit on the list of extended attribute names, and on each value.
 const XATTR_BYTES_MAX: usize = 64 << 10;
@@ -32,6 +36,9 @@ pub enum WriteError {
     /// The path is a symbolic link whose target does not exist.
     #[error("{0:?} is a dangling symbolic link: remove the link, or specify another file")]
     DanglingLink(PathBuf),
+    /// The path cannot be resolved, or leads through a link of another user.
+    #[error(transparent)]
+    Link(#[from] LinkError),
     /// The path names a device, a pipe or a socket.
     #[error("{0:?} is not a regular file: specify another file")]
     NotRegular(PathBuf),
@@ -67,7 +74,7 @@ pub fn write(target_path: impl AsRef<Path>, bytes: &[u8]) -> Result<(), WriteErr
 pub struct AtomicFile {
     /// The path as the user typed it, for messages.
     pub display_path: String,
-    /// The destination, with a symbolic link resolved.
+    /// The destination, with its symbolic links resolved.
     path: PathBuf,
     temporary: PathBuf,
     /// The file that is being replaced, if there is one.
@@ -81,6 +88,7 @@ impl AtomicFile {
     /// # Errors
     ///
     /// Fails if the path has no file name, or is a directory, a special file or a dangling link.
+    /// Also fails if it leads through a link that another user may have planted.
     pub fn new(target_path: impl AsRef<Path>) -> Result<AtomicFile, WriteError> {
         let path = target_path.as_ref();
         if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
@@ -89,22 +97,46 @@ impl AtomicFile {
         if path.file_name().is_none() {
             return Err(WriteError::NoFileName(path.into()));
         }
-        let target_path = path.display().to_string();
-        let is_link = std::fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink());
-        let path = match std::fs::canonicalize(path) {
-            Ok(target) if is_link => target,
-            // A link to a pipe, such as `/dev/stdout`, has no canonical path.
-            Err(_) if is_link && !path.exists() => {
-                return Err(WriteError::DanglingLink(path.into()));
+        let display_path = path.display().to_string();
+        let resolved = links::resolve(path)?;
+        // The kernel may refuse a link for reasons of its own. It also knows where a link such as
+        // `/dev/stdout` leads, whose target has no path.
+        match std::fs::metadata(path) {
+            Ok(found) if !found.is_file() => return Err(WriteError::NotRegular(path.into())),
+            Ok(_) => {}
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(WriteError::Io(display_path, error));
             }
-            _ => path.into(),
-        };
-        let replaced = std::fs::metadata(&path).ok();
-        if replaced.as_ref().is_some_and(|found| !found.is_file()) {
-            return Err(WriteError::NotRegular(target_path.into()));
+            Err(_) if path.is_symlink() => return Err(WriteError::DanglingLink(path.into())),
+            Err(_) => {}
         }
-        let temporary = path.with_file_name(temporary_name());
-        Ok(AtomicFile { display_path: target_path, path, temporary, replaced })
+        if resolved.file_name().is_none() {
+            return Err(WriteError::NoFileName(path.into()));
+        }
+        let replaced = match links::examine(&resolved) {
+            Ok(Some(found)) if !found.is_file() => return Err(WriteError::NotRegular(path.into())),
+            Ok(replaced) => replaced,
+            Err(error) => return Err(WriteError::Io(display_path, error)),
+        };
+        let temporary = resolved.with_file_name(temporary_name());
+        Ok(AtomicFile { display_path, path: resolved, temporary, replaced })
+    }
+
+    /// Returns the destination, with its symbolic links resolved.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns whether the destination was a file with content when it was resolved.
+    pub fn replaces_content(&self) -> bool {
+        self.replaced.as_ref().is_some_and(|found| found.len() > 0)
+    }
+
+    /// Removes the temporary file, so that the write leaves no trace until the next
+    /// [`AtomicFile::create`].
+    pub fn discard(&self) {
+        // Fails harmlessly after `commit`, which has renamed the file.
+        let _ = std::fs::remove_file(&self.temporary);
     }
 
     /// Converts an I/O error into one that names the file, with advice if the disk is full.
@@ -127,11 +159,13 @@ impl AtomicFile {
     fn create_temporary(&self) -> io::Result<File> {
         UNFINISHED.lock().insert(self.temporary.clone());
         // The file exists after an earlier call, as when a download switches replicas.
-        let _ = std::fs::remove_file(&self.temporary);
+        self.discard();
         let mode = self.replaced.as_ref().map_or(0o666, Metadata::mode);
-        let mut options = File::options();
-        let file = options.write(true).create_new(true).mode(mode);
-        let file = file.open(&self.temporary)?;
+        let directory = self.open_directory()?;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let name = file_name(&self.temporary);
+        let file =
+            File::from(rustix::fs::openat(&directory, name, flags, Mode::from_raw_mode(mode))?);
         if let Some(replaced) = &self.replaced {
             let chown_result = copy_owner(&file, replaced);
             // Failing to preserve the owner is an error, but a changed group is tolerated.
@@ -142,7 +176,6 @@ impl AtomicFile {
             copy_xattrs(&self.path, &file);
         } else if rustix::process::geteuid().is_root() {
             // Some file systems do not allow even root to change the owner.
-            let directory = std::path::absolute(&self.temporary)?.with_file_name("");
             let _ = copy_owner(&file, &directory.metadata()?);
         }
         Ok(file)
@@ -155,8 +188,23 @@ impl AtomicFile {
     ///
     /// Fails if the rename fails.
     pub fn commit(&self) -> Result<(), WriteError> {
-        std::fs::rename(&self.temporary, &self.path).map_err(|error| self.error(error))
+        let directory = self.open_directory().map_err(|error| self.error(error))?;
+        rustix::fs::renameat(
+            &directory,
+            file_name(&self.temporary),
+            &directory,
+            file_name(&self.path),
+        )
+        .map_err(|error| self.error(error.into()))
     }
+
+    fn open_directory(&self) -> io::Result<File> {
+        links::open_directory(&self.path.with_file_name(""), IfMissing::Fail).map(File::from)
+    }
+}
+
+fn file_name(path: &Path) -> &OsStr {
+    path.file_name().expect("`AtomicFile::new` has checked that")
 }
 
 /// Returns a file name with 128 random bits, which no other process will choose. A process id could
@@ -182,9 +230,9 @@ fn copy_owner(file: &File, template: &Metadata) -> io::Result<()> {
 fn copy_xattrs(from: &Path, to: &File) {
     let mut names = vec![0; XATTR_BYTES_MAX];
     let mut value = vec![0; XATTR_BYTES_MAX];
-    let length = listxattr(from, &mut names[..]).unwrap_or_default();
+    let length = llistxattr(from, &mut names[..]).unwrap_or_default();
     for name in names[..length].split(|byte| *byte == 0) {
-        if let Ok(length) = getxattr(from, name, &mut value[..]) {
+        if let Ok(length) = lgetxattr(from, name, &mut value[..]) {
             let _ = fsetxattr(to, name, &value[..length], XattrFlags::empty());
         }
     }
@@ -192,8 +240,7 @@ fn copy_xattrs(from: &Path, to: &File) {
 
 impl Drop for AtomicFile {
     fn drop(&mut self) {
-        // Fails harmlessly after `commit`, which has renamed the file.
-        let _ = std::fs::remove_file(&self.temporary);
+        self.discard();
         UNFINISHED.lock().remove(&self.temporary);
     }
 }
@@ -203,6 +250,20 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn a_link_that_appears_after_the_check_is_not_followed() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        std::fs::create_dir(at("private")).unwrap();
+        std::fs::write(at("private/file"), "secret").unwrap();
+        let targets = ["file", "directory/file"].map(|name| AtomicFile::new(at(name)).unwrap());
+        std::os::unix::fs::symlink("private/file", at("file")).unwrap();
+        std::os::unix::fs::symlink("private", at("directory")).unwrap();
+        let written = targets.map(|target| target.create().and_then(|_| target.commit()).is_ok());
+        assert_eq!(written, [true, false]);
+        assert_eq!(std::fs::read_to_string(at("private/file")).unwrap(), "secret");
+    }
 
     /// The test runs itself twice as process 1 of a PID namespace. Each run leaves a file that
     /// is still being written.

@@ -5,6 +5,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use tempfile::TempDir;
+
 /// Returns the directory named by the environment variable `variable`, or else `default` under the
 /// home directory. Returns `None` if that requires `HOME` and it is not set.
 pub fn user_dir(variable: &str, default: &str) -> Option<PathBuf> {
@@ -16,9 +18,13 @@ pub fn user_dir(variable: &str, default: &str) -> Option<PathBuf> {
     }
 }
 
-/// Returns the path of this program's cache directory `name`, if the user has a home.
-pub fn cache_dir(name: &str) -> Option<PathBuf> {
-    Some(user_dir("XDG_CACHE_HOME", ".cache")?.join("dlc").join(name))
+/// Creates a directory in `TMPDIR` that no other user can enter, and that is removed on drop.
+///
+/// # Errors
+///
+/// Fails if it cannot be created.
+pub fn temporary() -> io::Result<TempDir> {
+    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()
 }
 
 /// Makes sure that `directory` exists, and that no other user can enter it.

@@ -310,7 +310,7 @@ fn a_model_is_fetched_by_name_from_hugging_face() {
     ] {
         let (rows, error) = infer(endpoint, model);
         assert!(rows.is_empty() && error.contains(expected), "{model}: {rows}{error}");
-        assert_eq!(error.lines().count(), 1, "{error}");
+        assert_eq!(error.lines().filter(|line| !line.contains("retrying")).count(), 1, "{error}");
     }
     let (rows, notice) = infer(&hub, "some/bars");
     assert!(rows.starts_with("file,label,confidence,error\nbar0.png,a,"), "{rows}{notice}");

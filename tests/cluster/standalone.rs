@@ -174,3 +174,15 @@ fn no_temporary_node_replaces_an_explicitly_chosen_one() {
         assert_eq!(output.status.code(), Some(2), "{output:?}");
     }
 }
+
+#[test]
+fn the_variables_of_a_deployed_node_do_not_reach_a_temporary_node() {
+    let home = tempfile::tempdir().unwrap();
+    if write_digits(&home.path().join("digits"), Split::Test, 1).is_none() {
+        return;
+    }
+    let mut command = dlc(home.path(), &["infer", "lenet", "digits", "--out", "-"]);
+    command.envs([("DLC_WORKER", "true"), ("DLC_SCRUB", "daily"), ("DLC_REPAIR_SHARE", "0")]);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}

@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, channel};
 use test_support::Cluster;
 
 use crate::shards::{infer, png, rows, write_model_and_photos};
+use crate::standalone::dlc;
 
 const URLS: usize = 40;
 
@@ -52,4 +53,19 @@ fn the_node_that_may_read_a_url_requests_it_once_and_hides_its_secrets() {
         assert_eq!(rows[&url(number)]["error"].is_null(), number.is_multiple_of(2), "{rows:?}");
     }
     assert_eq!(requests.try_iter().count(), URLS);
+}
+
+#[test]
+fn without_a_cluster_only_share_allows_a_private_address() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_model_and_photos(home);
+    let (server, requests) = serve();
+    fs::write(home.join("list.txt"), format!("http://{server}/2")).unwrap();
+    let share = format!("http://{server}");
+    for (options, status, count) in [(&[][..], 3, 0), (&["--share", &share], 0, 1)] {
+        let output = dlc(home, &infer("list.txt", options)).output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        assert_eq!(requests.try_iter().count(), count);
+    }
 }

@@ -13,6 +13,8 @@ use dlc_protocol::address::{is_in_bucket, normalize_root};
 use dlc_protocol::client::Refusal;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
+use dlc_util::atomic_file::WriteError;
+use dlc_util::links::{self, LinkError};
 use dlc_util::terminal::{counted, notice};
 use dlc_util::{parent, progress};
 
@@ -54,6 +56,7 @@ pub(super) fn roots(out: &str) -> Result<Vec<String>, UsageError> {
 /// first with its symbolic links, and then with the links resolved.
 pub(super) fn resolve(client: &mut Client, out: &str) -> Result<String, CommandError> {
     let roots = roots(out)?;
+    check_links(out)?;
     for root in &roots {
         match jobs::find_writers(client, root) {
             Err(ClientError::Refused(Refusal::NotWritable(_))) => {}
@@ -61,6 +64,19 @@ pub(super) fn resolve(client: &mut Client, out: &str) -> Result<String, CommandE
         }
     }
     Err(ClientError::Refused(Refusal::NotWritable(roots[0].clone())).into())
+}
+
+/// Refuses a link of another user. The nodes do that too, but cannot say why.
+fn check_links(out: &str) -> Result<(), WriteError> {
+    if is_in_bucket(out) {
+        return Ok(());
+    }
+    let _watch = progress::watch(out.as_ref());
+    match links::resolve(out.as_ref()) {
+        Err(error @ LinkError::Untrusted(_)) => Err(error.into()),
+        // Only the nodes need access to the path.
+        Ok(_) | Err(LinkError::Io(..)) => Ok(()),
+    }
 }
 
 /// Waits until a node has accepted the output directory of `job`, for at most [`OPENING_TIME_MAX`].

@@ -20,8 +20,9 @@ use dlc_client::Client;
 use dlc_protocol::client::NodeRequest;
 use dlc_protocol::types::{Digest, NodeId};
 use dlc_transport::{host_name, listen_on_wildcard, source_ip_for};
+use dlc_util::cache::{self, CacheError};
 use dlc_util::signals::Interruptible;
-use dlc_util::{dirs, terminal};
+use dlc_util::terminal;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 
@@ -48,11 +49,9 @@ static LED_MEETING: Mutex<Option<Meeting>> = Mutex::new(None);
 /// Why a Slurm task cannot take part in running the command.
 #[derive(Debug, thiserror::Error)]
 pub enum SlurmError {
-    /// The user has no cache directory.
-    #[error(
-        "the tasks of this step have no place to meet: set XDG_CACHE_HOME to a shared directory"
-    )]
-    NoCache,
+    /// The user's cache is missing or unusable.
+    #[error("the tasks of this step cannot meet in the cache, which all machines must share: {0}")]
+    Cache(#[from] CacheError),
     /// The directory in which the Slurm tasks find each other is unusable, or belongs to another
     /// user.
     #[error(
@@ -164,7 +163,7 @@ impl Task {
     /// See [`SlurmError`]. A worker whose node fails only prints a notice, because an error would
     /// make Slurm fail the step.
     pub fn take_part(&self, command: &Command) -> Result<Option<Leader>, SlurmError> {
-        let parent = dirs::cache_dir("slurm").ok_or(SlurmError::NoCache)?;
+        let parent = cache::private_directory("slurm")?;
         let meeting = Meeting::attend(&parent, self)?;
         let interruptible = Interruptible::begin();
         let grace = if self.rank == 0 { Duration::ZERO } else { FIRST_TASK_GRACE };

@@ -13,7 +13,7 @@ use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{FileName, FileRole};
 use dlc_source::LABELS_FILE;
 use dlc_transport::pull::PullError;
-use dlc_util::atomic_file;
+use dlc_util::{atomic_file, links};
 use indicatif::ProgressBar;
 use rayon::prelude::*;
 
@@ -119,6 +119,8 @@ fn save_all(
 ) -> Result<Vec<Result<(), PullError>>, ClientError> {
     let files: Vec<LocatedBlob> =
         page.files.iter().map(|entry| entry.located.file.clone()).collect();
+    // This refuses a link of another user before any directory is created where it leads.
+    links::resolve(directory).map_err(atomic_file::WriteError::from)?;
     let paths = prepare_paths(directory, &page.prefix, &files)?;
     let dialer = client.dialer();
     let save = |(files, paths)| transfer::save_each(dialer, files, paths, bar);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use dlc_protocol::types::Digest;
 use dlc_util::file_lock::FileLock;
 use dlc_util::signals::Interruptible;
-use dlc_util::{atomic_file, dirs, progress};
+use dlc_util::{atomic_file, cache, progress};
 
 use super::error::ExportError;
 
@@ -30,9 +30,7 @@ const NAME_CHARS_MAX: usize = 40;
 
 /// Returns the path of a plain file in the cache, and creates its directory.
 pub(super) fn file(kind: &str, name: &str) -> Result<PathBuf, ExportError> {
-    let root = dirs::cache_dir(ROOT).ok_or(ExportError::NoCache)?;
-    dirs::create_private(&root).map_err(ExportError::io(&root))?;
-    let directory = root.join(kind);
+    let directory = cache::private_directory(ROOT)?.join(kind);
     fs::create_dir_all(&directory).map_err(ExportError::io(&directory))?;
     Ok(directory.join(name))
 }

@@ -15,7 +15,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use dlc_model::onnx::FILE_BYTES_MAX;
-use dlc_util::terminal;
+use dlc_util::{dirs, terminal};
 
 use self::library::Library;
 pub(super) use self::library::read_json;
@@ -23,6 +23,7 @@ use self::tensors::Tensors;
 use self::towers::Tower;
 use super::cache::Entry;
 use super::error::{ExportError, invalid};
+use crate::commits::Snapshot;
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use crate::hub::Repository;
@@ -182,9 +183,7 @@ fn locate_base(
     }
     let address = format!("{name}@{}", config["revision"].as_str().unwrap_or("main"));
     let repository = Repository::parse(&address).ok_or_else(|| ExportError::NoBase(name.into()))?;
-    let commit = repository.commit(None).map_err(|cause| repository.error(cause))?;
-    let pinned = commit.as_deref().map_or(repository, |commit| repository.at(commit));
-    Ok(download(pinned)?.path().into())
+    Ok(download(Snapshot::newest_or_copy(repository)?.pinned())?.path().into())
 }
 
 fn add_files(
@@ -217,7 +216,7 @@ pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError>
     let Some(library) = Library::detect(|name| Ok(repository.has(name)?))? else {
         return Ok(false);
     };
-    let directory = tempfile::tempdir().map_err(ExportError::io(std::env::temp_dir()))?;
+    let directory = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
     fetch(repository, library.configuration_files(), directory.path(), CONFIG_BYTES_MAX)?;
     match library.check_configuration(&open_directory(directory.path())?) {
         Err(_) if repository.find_onnx_file()?.is_some() => Ok(false),
@@ -277,8 +276,12 @@ fn hash(reader: impl io::Read) -> io::Result<String> {
 pub(super) fn download(repository: Repository) -> Result<Entry, ExportError> {
     // The word "verified" in the key bypasses the entries of release 0.1, which did not check the
     // digests of downloads.
-    let entry =
-        Entry::new("checkpoints", repository.name(), &[&repository.to_string(), "verified"])?;
+    let address = repository.to_string();
+    let mut entry = Entry::new("checkpoints", repository.name(), &[&address, "verified"])?;
+    // An offline copy may lack files, so it must not stand in for a later download.
+    if let Some(files) = repository.offline_files().filter(|_| !entry.is_complete()) {
+        entry = Entry::new("checkpoints", repository.name(), &[&address, &files.join("/")])?;
+    }
     entry.ensure(|directory| {
         terminal::detail(&format!("downloading {repository}"));
         let has = |name: &str| Ok(repository.has(name)?);

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use dlc_model::backend::BackendError;
 use dlc_model::onnx::OnnxError;
+use dlc_util::cache::CacheError;
 use dlc_util::signals::Interrupted;
 
 use super::compare::Mismatch;
@@ -104,9 +105,9 @@ pub enum ExportError {
          remove NAME`, and name the model by its path again"
     )]
     Changed,
-    /// There is no cache directory.
-    #[error("there is no cache directory for the export: set HOME or XDG_CACHE_HOME")]
-    NoCache,
+    /// The user's cache is missing, or another user could have changed it.
+    #[error(transparent)]
+    Cache(#[from] CacheError),
     /// A file in the checkpoint or the cache cannot be read or written.
     #[error("cannot access {path}: {cause}")]
     Io {

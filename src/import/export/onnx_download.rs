@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use dlc_model::onnx::{self, FILE_BYTES_MAX};
-use dlc_util::progress;
 use dlc_util::units::format_bytes;
+use dlc_util::{dirs, progress};
 use tempfile::TempDir;
 
 use super::cache::Entry;
@@ -14,7 +14,7 @@ use super::error::ExportError;
 use crate::directory::{CONFIG_BYTES_MAX, is_named_like_weights};
 use crate::exporters::LABEL_FILES;
 use crate::file_names::CONFIG_FILES;
-use crate::hub::{Repository, is_offline, is_plain_path};
+use crate::hub::{Repository, is_plain_path};
 
 /// The local name of the downloaded ONNX file, whatever its name in the repository.
 const GRAPH_FILE: &str = "model.onnx";
@@ -44,12 +44,12 @@ pub(crate) fn get(repository: Repository) -> Result<Download, ExportError> {
     // In offline mode, a file that is not on this machine looks like a file that the repository
     // lacks. The copy may then be incomplete, so it must not become a new cache entry.
     if let Some(entry) = cache_entry(repository)
-        && (entry.is_complete() || !is_offline())
+        && (entry.is_complete() || !repository.is_offline())
     {
         entry.ensure(|directory| download(repository, directory))?;
         return Ok(Download { path: entry.path().join(GRAPH_FILE), _temporary: None });
     }
-    let directory = TempDir::new().map_err(ExportError::io(std::env::temp_dir()))?;
+    let directory = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
     download(repository, directory.path())?;
     Ok(Download { path: directory.path().join(GRAPH_FILE), _temporary: Some(directory) })
 }
@@ -84,7 +84,8 @@ fn download(repository: Repository, directory: &Path) -> Result<(), ExportError>
         }
     }
     progress::notice(&format!(
-        "downloaded {}:{name} ({}), which is not verified, because dlc has not exported it",
+        "{} {}:{name} ({}), which is not verified, because dlc has not exported it",
+        repository.verb(),
         repository.id(),
         format_bytes(bytes)
     ));

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::digest::FileDigest;
 use super::{HubError, parse_commit, settings};
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory, ModelFileError};
-use crate::file_names::{CONFIG_FILES, has_model};
+use crate::file_names::{ADAPTER_CONFIG, CONFIG_FILES, OPEN_CLIP_CONFIG, has_model};
 
 /// Size limit of the file that has the commit of a branch or a tag, in bytes.
 const REFERENCE_BYTES_MAX: u64 = 100;
@@ -49,6 +49,31 @@ impl CachedSnapshot {
 
     pub(super) fn has_model(&self) -> bool {
         has_model(&self.path)
+    }
+
+    /// Returns the sorted names of the files in the snapshot's own directory.
+    pub(super) fn list(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
+        let mut names =
+            Vec::from_iter(entries.map(|entry| entry.file_name().to_string_lossy().into()));
+        names.sort();
+        names
+    }
+
+    /// Returns whether the snapshot says how images are preprocessed. The libraries download only
+    /// the files that they need, so it may have the weights alone. `onnx_file` is the ONNX file
+    /// that the user has named, if any.
+    pub(super) fn has_preprocessing(&self, onnx_file: Option<&str>) -> bool {
+        let [config, preprocessor, processor] = CONFIG_FILES;
+        let beside = Path::new(onnx_file.unwrap_or_default()).with_file_name(preprocessor);
+        // An adapter has the preprocessing of its base model.
+        let names = [preprocessor, processor, OPEN_CLIP_CONFIG, ADAPTER_CONFIG];
+        if names.iter().any(|name| self.has(name)) || self.path.join(beside).exists() {
+            return true;
+        }
+        // timm has it in the model's configuration.
+        let config = self.open().ok().and_then(|directory| directory.read_json(config).ok());
+        config.is_some_and(|config| config["pretrained_cfg"].is_object())
     }
 
     /// Copies the file `name`, of at most `bytes_max`, to `path`.

@@ -9,6 +9,7 @@ use ring::digest::{Algorithm, Context, SHA1_FOR_LEGACY_USE_ONLY as SHA1, SHA256}
 use super::CHUNK_BYTES;
 
 /// A digest in lower-case hexadecimal digits.
+#[derive(Clone, PartialEq)]
 pub(super) enum FileDigest {
     /// The SHA-256 digest of a file in Git LFS.
     Lfs(String),

@@ -4,7 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dlc_source::http::HttpConfigError;
 use dlc_util::signals::Interrupted;
+use ureq::http::StatusCode;
 
 use crate::directory::ModelFileError;
 
@@ -22,13 +24,41 @@ pub struct DownloadError {
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
     /// The request got no response.
-    #[error("{endpoint} is unreachable ({cause}): {}", advise_on_connection(cause))]
+    #[error(
+        "{endpoint} is unreachable ({cause}): check the network connection, or set HF_ENDPOINT to \
+         a mirror"
+    )]
     Unreachable {
         /// The hub's URL.
         endpoint: String,
         /// The underlying error.
-        cause: Box<ureq::Error>,
+        cause: String,
     },
+    /// The server's certificate is not trusted.
+    #[error(
+        "{endpoint} is unreachable ({cause}): if your company has its own certificate authority, \
+         set SSL_CERT_FILE to a PEM file with its certificate"
+    )]
+    Certificate {
+        /// The hub's URL.
+        endpoint: String,
+        /// The underlying error.
+        cause: String,
+    },
+    /// No request can be made from the user's settings.
+    #[error("HF_ENDPOINT is not a URL, or the token is not one line of text: correct it")]
+    InvalidSettings,
+    /// A proxy variable is invalid.
+    #[error(transparent)]
+    Proxy(#[from] HttpConfigError),
+    /// The response is not what a hub sends, for this reason.
+    #[error("the response is invalid, because {0}: check HF_ENDPOINT and your proxy")]
+    Malformed(&'static str),
+    /// A file of the model names this file, whose URL could be outside the repository.
+    #[error(
+        "the model names the file {0:?}, which dlc does not request: download the model yourself"
+    )]
+    UnsafeName(String),
     /// The repository or revision is missing, or needs a token.
     #[error(
         "the repository does not exist at {endpoint}, or is private: check the name and the \
@@ -60,13 +90,21 @@ pub enum HubError {
     /// The model is in no cache, and must not be downloaded.
     #[error("HF_HUB_OFFLINE is set: unset it to get what is not in the cache")]
     Offline,
+    /// The hub is unreachable, and the cache of the Hugging Face libraries lacks a file.
+    #[error(
+        "the hub is unreachable, and the copy in the Hugging Face cache is incomplete: check the \
+         network connection"
+    )]
+    IncompleteCache,
     /// The hub responded with an unexpected status.
     #[error("{endpoint} returned {status}: try again later")]
     Status {
         /// The hub's URL.
         endpoint: String,
         /// The HTTP status.
-        status: ureq::http::StatusCode,
+        status: StatusCode,
+        /// The delay in the response's `Retry-After` header.
+        retry_after: Option<Duration>,
     },
     /// A file exceeds its size limit.
     #[error(
@@ -102,12 +140,9 @@ pub enum HubError {
     /// The hub has served this commit instead of the requested commit.
     #[error("the hub serves commit {0} instead: set HF_ENDPOINT to a hub that has earlier commits")]
     OtherCommit(String),
-    /// No data arrived for this long.
-    #[error("the download stalled for {} s: run the same command again", .0.as_secs())]
-    Stalled(Duration),
-    /// The connection failed in the middle of a file.
-    #[error("the download was interrupted: {0}. Run the same command again")]
-    Read(io::Error),
+    /// The connection has broken or stalled, for this reason.
+    #[error("the download was interrupted ({0}): run the same command again")]
+    Broken(String),
     /// The temporary directory is not writable.
     #[error("the model cannot be stored on this machine: {0}")]
     Write(io::Error),
@@ -116,10 +151,25 @@ pub enum HubError {
     Interrupted(#[from] Interrupted),
 }
 
-fn advise_on_connection(cause: &ureq::Error) -> &'static str {
-    if cause.to_string().contains("certificate") {
-        return "if your company has its own certificate authority, set SSL_CERT_FILE to a PEM file \
-                with its certificate";
+impl HubError {
+    /// Returns whether the hub was reached, and a retry may succeed.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            HubError::Status { status, .. } => {
+                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
+            }
+            HubError::Broken(_) => true,
+            _ => false,
+        }
     }
-    "check the network connection, or set HF_ENDPOINT to a mirror"
+
+    /// Returns whether the hub does not answer, or cannot serve anything at the moment.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.is_transient() || matches!(self, HubError::Unreachable { .. })
+    }
+
+    /// Returns whether the same command may succeed later.
+    pub(super) fn may_pass(&self) -> bool {
+        self.is_outage() || matches!(self, HubError::Interrupted(_))
+    }
 }

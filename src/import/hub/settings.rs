@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dlc_protocol::address::redact;
 use dlc_util::dirs;
 
 const ENDPOINT: &str = "https://huggingface.co";
@@ -23,7 +24,12 @@ pub(super) fn endpoint() -> String {
     variable("HF_ENDPOINT").as_deref().unwrap_or(ENDPOINT).trim_end_matches('/').into()
 }
 
-pub(crate) fn is_offline() -> bool {
+/// Returns the hub's URL for messages, without a mirror's user and password.
+pub(super) fn redacted_endpoint() -> String {
+    redact(&endpoint())
+}
+
+pub(super) fn is_offline() -> bool {
     let value = variable("HF_HUB_OFFLINE").unwrap_or_default().to_lowercase();
     ["1", "on", "yes", "true"].contains(&value.as_str())
 }

@@ -36,7 +36,7 @@ pub enum BackendError {
          reinstall this node"
     )]
     LibtorchMissing(String),
-    /// libtorch cannot be downloaded, for this reason.
+    /// A library cannot be downloaded, or cannot be taken from the cache, for this reason.
     #[error("{0}")]
     NotFetched(String),
     /// A caller has asked for an output that the model does not have.

@@ -52,6 +52,8 @@ class Options(RowOptions, total=False):
     column: str
     # Columns of a table, or members of tar shards, to copy into the rows.
     keep: str | Sequence[str]
+    # Without a cluster: prefixes of URLs that a list may name, even at a private address.
+    share: str | Sequence[str]
     # With `out`: keep the rows of inputs that have vanished, in this call and all later calls.
     append: bool
     # With `out`: continue the table although its "model", "dataset" or "size" has changed.
@@ -102,7 +104,7 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
             arguments.append(f"{flag}={model_argument(value)}")
         elif name == "labels":
             arguments.append(f"--labels={_labels_argument(value, scratch)}")
-        elif name in ("output", "keep", "allow_change"):
+        elif name in ("output", "keep", "share", "allow_change"):
             arguments += [f"{flag}={item}" for item in as_list(value)]
         else:
             arguments.append(f"{flag}={value}")

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;
 use dlc_sink::{Listing, Storage, StorageError, StoredFile};
+use dlc_util::links::{self, IfMissing, LinkError};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -38,6 +39,14 @@ impl DirectoryDestination {
 
     fn open(&self, path: &Path) -> Result<OwnedFd, StorageError> {
         let (handle, _) = Confinement::enter(&self.writable, path).map_err(of_root)?;
+        // The confinement follows any link that stays within it, and any link on the way to it. The
+        // directory must also be reachable without the links of other users.
+        let identify = |handle: &OwnedFd| {
+            rustix::fs::fstat(handle).map(|stat| (stat.st_dev, stat.st_ino)).map_err(of_errno)
+        };
+        if identify(&handle)? != identify(&open_by_trusted_links(path, IfMissing::Fail)?)? {
+            return Err(of_errno(Errno::ACCESS));
+        }
         open::beneath(&handle, Path::new("."), open::LIST).map_err(of_errno)
     }
 
@@ -48,8 +57,12 @@ impl DirectoryDestination {
             result => return result,
         }
         if self.writable.paths.iter().any(|root| root == path) {
+            if path.ancestors().any(|ancestor| ancestor.is_symlink() && !ancestor.exists()) {
+                // The target of a broken link is not created, because a mount may be missing.
+                return Err(of_errno(Errno::NOTDIR));
+            }
             // The parent of a writable root may be outside the confinement.
-            std::fs::create_dir_all(path).map_err(of_io)?;
+            open_by_trusted_links(path, IfMissing::Create)?;
         } else {
             let (parent, name) =
                 path.parent().zip(path.file_name()).ok_or(StorageError::Missing)?;
@@ -70,6 +83,14 @@ impl DirectoryDestination {
         let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = rustix::fs::openat(directory, file.to_string(), flags, FILE_MODE);
         Ok(opened.map_err(of_errno)?.into())
+    }
+}
+
+fn open_by_trusted_links(path: &Path, if_missing: IfMissing) -> Result<OwnedFd, StorageError> {
+    match links::resolve(path) {
+        Ok(resolved) => links::open_directory(&resolved, if_missing).map_err(of_io),
+        Err(LinkError::Untrusted(_)) => Err(of_errno(Errno::ACCESS)),
+        Err(LinkError::Io(_, cause)) => Err(of_io(cause)),
     }
 }
 

@@ -23,11 +23,12 @@ use super::responses::{
     Action, ObjectPage, Refusal, confirms_copy, error_code, is_identifier, parse_page,
 };
 use super::speed::SpeedCheck;
+use crate::backoff::Backoff;
 use crate::http::{self, TIMEOUT};
 use crate::progress::record_progress;
 
-/// The backoff before each retry. An attempt that has timed out is not retried.
-const BACKOFF_MS: [u64; 3] = [50, 200, 800];
+/// The retries of a request. An attempt that has timed out is not retried.
+const RETRIES: u32 = 3;
 /// The AWS configuration files are read again after this time, so that renewed credentials take
 /// effect.
 const CONFIG_TTL: Duration = Duration::from_secs(2);
@@ -277,19 +278,17 @@ impl Client {
             let credentials = self.credentials(&config.provider)?;
             send(&Target { bucket: &bucket, proxy: proxy.clone(), credentials })
         };
-        for pause in BACKOFF_MS {
+        let mut backoff = Backoff::new(RETRIES);
+        loop {
             let started = Instant::now();
-            match attempt() {
-                Err(error) if error.is_transient() && started.elapsed() < TIMEOUT => {
-                    log::debug!("retrying: {error}");
-                    // Jitter keeps the threads from retrying in lockstep.
-                    let jitter = u64::from(started.elapsed().subsec_nanos()) % pause;
-                    std::thread::sleep(Duration::from_millis(pause / 2 + jitter));
-                }
+            let error = match attempt() {
+                Err(error) if error.is_transient() && started.elapsed() < TIMEOUT => error,
                 result => return result,
-            }
+            };
+            let Some(pause) = backoff.next_pause(None) else { return Err(error) };
+            log::debug!("retrying: {error}");
+            std::thread::sleep(pause);
         }
-        attempt()
     }
 }
 

@@ -3,9 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
-use jiff::fmt::rfc2822::DateTimeParser;
-use ureq::http::{HeaderMap, Response};
+use ureq::http::Response;
 use ureq::typestate::WithoutBody;
 use ureq::unversioned::transport::DefaultConnector;
 use ureq::{Agent, RequestBuilder};
@@ -108,7 +106,7 @@ impl WebClient {
     ) -> Result<Reply, WebError> {
         let response = self.send(target, deadline)?;
         let status = response.status().as_u16();
-        let pause = retry_after(response.headers(), Timestamp::now());
+        let pause = http::retry_after(response.headers());
         match (status, response.headers().get("location")) {
             (200..=203, _) => Body::read(response, memory).map(Reply::Body),
             (300..400, Some(location)) => target.redirect(location.as_bytes()).map(Reply::Redirect),
@@ -179,16 +177,4 @@ fn call(
     }
     let timeout = deadline.saturating_duration_since(Instant::now());
     request.config().timeout_global(Some(timeout)).build().call()
-}
-
-/// Reads `Retry-After`. A date is compared with the server's `Date` header, because the clocks may
-/// differ.
-pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
-    let text = |name| headers.get(name)?.to_str().ok();
-    let date = |name| DateTimeParser::new().parse_timestamp(text(name)?).ok();
-    if let Ok(seconds) = text("retry-after")?.trim().parse() {
-        return Duration::try_from_secs_f64(seconds).ok();
-    }
-    let pause = date("retry-after")?.duration_since(date("date").unwrap_or(now));
-    Some(pause.try_into().unwrap_or_default())
 }

@@ -26,7 +26,7 @@ pub enum WebError {
     #[error("the URL redirects to one that is not shared: add that with --share")]
     Redirected,
     /// The URL's host has a loopback, private or link-local address.
-    #[error("the URL leads to a private address: start a node with --share http://HOST/PREFIX")]
+    #[error("the URL leads to a private address: allow it with --share http://HOST/PREFIX")]
     NotPublic,
     /// The URL redirects too often.
     #[error("the URL redirects too often")]

@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use super::error::WebError;
+use crate::http::RETRY_AFTER_MAX;
 
 /// The most concurrent requests, not counting stuck requests (see [`STUCK_AGE`]).
 const WINDOW_MAX: f32 = 16.0;
@@ -22,8 +23,6 @@ const FAILURES_MAX: u32 = 8;
 const TIMEOUTS_MAX: u32 = 33;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// A host that asks for a longer pause is given up.
-pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// How long a host that keeps throttling requests is retried with back-off before it is given up.
 const THROTTLED_BACKOFF_TIME: Duration = Duration::from_secs(90);
 /// How long back-off lasts for a host that was never reached.

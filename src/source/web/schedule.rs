@@ -18,8 +18,9 @@ use super::body::{Body, MemoryUse};
 use super::client::{Reply, TIME_MAX};
 use super::error::WebError;
 use super::lookups::{Lookups, NameLookup};
-use super::pacing::{GIVEN_UP_TIME, Pacing, RETRY_AFTER_MAX};
+use super::pacing::{GIVEN_UP_TIME, Pacing};
 use super::target::Target;
+use crate::http::RETRY_AFTER_MAX;
 
 /// The pause before each retry of a URL.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];

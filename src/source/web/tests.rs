@@ -10,11 +10,10 @@ use ureq::http::HeaderMap;
 use url::Url;
 
 use super::body::MemoryUse;
-use super::client::retry_after;
 use super::public::is_public;
 use super::target::Target;
 use super::*;
-use crate::http::Proxies;
+use crate::http::{Proxies, retry_after};
 
 /// Starts a server that is a proxy too, with tunnels only to port 80, and returns its URL.
 fn serve() -> String {
@@ -130,7 +129,7 @@ fn a_pause_is_given_in_seconds_or_as_a_date_of_the_server() {
         let mut headers = HeaderMap::new();
         headers.insert("date", "Sun, 06 Nov 1994 08:49:37 GMT".parse().unwrap());
         headers.insert("retry-after", value.parse().unwrap());
-        let pause = retry_after(&headers, jiff::Timestamp::now());
+        let pause = retry_after(&headers);
         assert_eq!(pause, seconds.map(Duration::from_secs), "{value}");
     }
 }

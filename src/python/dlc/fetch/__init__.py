@@ -7,6 +7,7 @@ only the standard library and pip, and runs on Python 3.8.
 |---|---|
 | `__main__` | the command line |
 | `cache` | installs a component once, and verifies it on each use |
+| `ownership` | checks that no other user can have written the cache |
 | `download` | gets files through pip, npm or HTTP |
 | `libraries` | libtorch, ONNX Runtime, libjpeg-turbo and the GPU libraries |
 | `models` | the pretrained weights of the built-in models |

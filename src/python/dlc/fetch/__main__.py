@@ -1,6 +1,7 @@
 """`python -m dlc.fetch NAME...` installs components if necessary, and prints their directories."""
 
 import argparse
+import os
 import sys
 
 from . import FetchError, cache, datasets, libraries, models
@@ -12,6 +13,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m dlc.fetch", description=__doc__)
     known = "one of " + ", ".join(COMPONENTS)
     parser.add_argument("names", nargs="+", choices=list(COMPONENTS), metavar="NAME", help=known)
+    # The cache is refused if other users can write it, so the umask must not allow that.
+    os.umask(os.umask(0) | 0o022)
     for name in parser.parse_args().names:
         try:
             print(cache.provide(COMPONENTS[name]))

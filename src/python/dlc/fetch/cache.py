@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Callable, Iterator
 
-from . import FetchError, report
+from . import FetchError, ownership, report
 
 # This subdirectory does not count toward a component's digest.
 LICENCES = "licenses"
@@ -50,6 +50,7 @@ def provide(component: Component) -> Path:
     root = _root()
     default = root / f"{component.name}-{component.digest[:12]}"
     directory = component.locate(root) if component.locate else default
+    _check_ownership(root, directory)
     if not _is_intact(component, directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
         with _downloads(directory) as downloads:
@@ -87,10 +88,20 @@ def _root() -> Path:
     if not base.is_absolute():
         raise FetchError(f"the cache directory is unknown: {_REMEDY}")
     try:
-        (base / "dlc").mkdir(parents=True, exist_ok=True)
+        (base / "dlc").mkdir(mode=0o755, parents=True, exist_ok=True)
     except OSError as error:
         raise FetchError(f"{error}: {_REMEDY}") from None
     return base / "dlc"
+
+
+def _check_ownership(root: Path, directory: Path) -> None:
+    """Raises `FetchError` if another user can have written a component's `directory`."""
+    # A directory outside the cache is the user's explicit choice.
+    if root not in directory.parents:
+        return
+    for path in (root, directory.parent, _beside(directory, ".verified")):
+        ownership.check(path)
+    ownership.check_tree(directory)
 
 
 def _check_override(variable: str, file: str) -> Path:

@@ -1,0 +1,141 @@
+//! The user's cache, `~/.cache/dlc`.
+//!
+//! dlc loads libraries, Python environments and models from the cache, so whoever can write there
+//! has the user's rights. Each path into the cache therefore comes from this module, which checks
+//! that only the user and root can. `src/python/dlc/fetch/ownership.py` has the same rule.
+
+use std::fs::{self, DirBuilder, Metadata};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use crate::users::{is_trusted_group, is_trusted_user};
+use crate::{dirs, links};
+
+const WRITABLE_BY_GROUP: u32 = 0o020;
+const WRITABLE_BY_EVERYONE: u32 = 0o002;
+
+/// Why the cache cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum CacheError {
+    /// The environment names no cache.
+    #[error("there is no cache directory: set HOME or XDG_CACHE_HOME")]
+    NoHome,
+    /// This path in the cache belongs to another user than root.
+    #[error(
+        "{0} belongs to another user, so dlc does not use it: set XDG_CACHE_HOME to a directory of \
+         your own"
+    )]
+    OtherOwner(PathBuf),
+    /// Other users can write this path in the cache.
+    #[error(
+        "other users can write {0}, so dlc does not use it: set XDG_CACHE_HOME to a directory of \
+         your own, or run `chmod -R go-w` on it if you trust its content"
+    )]
+    Writable(PathBuf),
+    /// This path in the cache cannot be examined or created.
+    #[error("{0}: {1}: set XDG_CACHE_HOME to a writable directory")]
+    Io(PathBuf, io::Error),
+}
+
+/// Creates the directory `name` in the cache, so that only this user can enter it.
+///
+/// # Errors
+/// The directory cannot be created, or another user could have changed it.
+pub fn private_directory(name: &str) -> Result<PathBuf, CacheError> {
+    let path = root()?.join(name);
+    // A link must be checked before anything is created or changed where it leads.
+    if let Some(link) = links::examine(&path).map_err(io_error(&path))?.filter(Metadata::is_symlink)
+    {
+        check_entry(&path, &link)?;
+    }
+    dirs::create_private(&path).map_err(io_error(&path))?;
+    Ok(path)
+}
+
+/// Returns the directory `name` in the cache, which need not exist, and which root may have filled.
+///
+/// # Errors
+/// Another user could have changed the directory, or anything in it.
+pub fn installed_directory(name: &str) -> Result<PathBuf, CacheError> {
+    let path = root()?.join(name);
+    check_tree(&path)?;
+    Ok(path)
+}
+
+fn root() -> Result<PathBuf, CacheError> {
+    let base = dirs::user_dir("XDG_CACHE_HOME", ".cache").ok_or(CacheError::NoHome)?;
+    let root = base.join("dlc");
+    // Otherwise another user could create the root after the check. If this user cannot create it,
+    // then its parent is not writable for everyone.
+    let _ = DirBuilder::new().recursive(true).mode(0o755).create(&root);
+    check(&root)?;
+    Ok(root)
+}
+
+fn check_tree(path: &Path) -> Result<(), CacheError> {
+    if check(path)?.is_some_and(|found| found.is_dir()) {
+        // A loop of links ends when the kernel refuses the path.
+        for entry in fs::read_dir(path).map_err(io_error(path))? {
+            check_tree(&entry.map_err(io_error(path))?.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks `path`, and its target if it is a link. Returns `None` if `path` does not exist.
+fn check(path: &Path) -> Result<Option<Metadata>, CacheError> {
+    let Some(mut found) = links::examine(path).map_err(io_error(path))? else { return Ok(None) };
+    if found.is_symlink() {
+        check_entry(path, &found)?;
+        found = fs::metadata(path).map_err(io_error(path))?;
+    }
+    check_entry(path, &found)?;
+    Ok(Some(found))
+}
+
+fn check_entry(path: &Path, found: &Metadata) -> Result<(), CacheError> {
+    if !is_trusted_user(found.uid()) {
+        return Err(CacheError::OtherOwner(path.into()));
+    }
+    let is_writable = found.mode() & WRITABLE_BY_EVERYONE != 0
+        || found.mode() & WRITABLE_BY_GROUP != 0 && !is_trusted_group(found.gid());
+    // The mode of a link has no meaning.
+    if is_writable && !found.is_symlink() {
+        return Err(CacheError::Writable(path.into()));
+    }
+    Ok(())
+}
+
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CacheError {
+    move |cause| CacheError::Io(path.into(), cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::{PermissionsExt as _, chown};
+
+    use super::*;
+
+    #[test]
+    fn a_library_that_another_user_could_have_written_is_refused() {
+        if !rustix::process::geteuid().is_root() {
+            return test_support::skipped("only root can create the files of another user");
+        }
+        let cache = tempfile::tempdir().unwrap();
+        let library = cache.path().join("cuda/library.so");
+        fs::create_dir(cache.path().join("cuda")).unwrap();
+        fs::write(&library, "").unwrap();
+        let check_with = |user, group, mode| {
+            chown(&library, Some(user), Some(group)).unwrap();
+            fs::set_permissions(&library, Permissions::from_mode(mode)).unwrap();
+            check_tree(cache.path())
+        };
+        assert!(check_with(0, 54_321, 0o644).is_ok());
+        assert!(check_with(0, 0, 0o664).is_ok());
+        assert!(matches!(check_with(0, 54_321, 0o664), Err(CacheError::Writable(_))));
+        assert!(matches!(check_with(0, 0, 0o646), Err(CacheError::Writable(_))));
+        assert!(matches!(check_with(54_321, 0, 0o644), Err(CacheError::OtherOwner(_))));
+    }
+}

@@ -1,0 +1,130 @@
+//! Downloads from a hub that throttles, fails, hangs up or is down.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Output;
+use std::sync::mpsc::{Receiver, channel};
+
+use test_support::onnx::columns;
+
+use crate::custom_models::draw_bars;
+use crate::standalone::{dlc, text};
+
+const COMMIT: &str = "0123456789012345678901234567890123456789";
+const NOWHERE: &str = "http://me:hunter2@127.0.0.1:9";
+
+/// How the hub spoils one request for the content of the model.
+#[derive(Clone, Copy)]
+enum Fault {
+    /// The response has this status and these headers.
+    Status(&'static str),
+    /// The connection ends after this many bytes of the body.
+    Cut(usize),
+    /// The response has the whole file, although a range was requested.
+    IgnoredRange,
+}
+
+/// Serves `model.onnx` in any repository, with `faults` in its first downloads. Returns the hub's
+/// URL, and the offsets that the downloads have asked for.
+fn serve(faults: &[Fault]) -> (String, Receiver<usize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (sender, offsets) = channel();
+    let mut faults = VecDeque::from(faults.to_vec());
+    let model = columns(3, 4);
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let request = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+            let (head, body) = if !request[0].contains("/model.onnx ") {
+                ("404 Not Found".into(), &[][..])
+            } else if request[0].starts_with("HEAD") {
+                ("200 OK".into(), &[][..])
+            } else {
+                let range = request.iter().find_map(|line| line.strip_prefix("range: bytes="));
+                let offset = range.map_or(0, |range| range.trim_end_matches('-').parse().unwrap());
+                sender.send(offset).unwrap();
+                respond(&model, offset, faults.pop_front())
+            };
+            let head =
+                format!("HTTP/1.1 {head}\r\nX-Repo-Commit: {COMMIT}\r\nConnection: close\r\n\r\n");
+            let _ = stream.write_all(&[head.as_bytes(), body].concat());
+        }
+    });
+    (url, offsets)
+}
+
+fn respond(model: &[u8], offset: usize, fault: Option<Fault>) -> (String, &[u8]) {
+    let size = model.len();
+    let (offset, end) = match fault {
+        Some(Fault::Status(status)) => return (status.into(), &[]),
+        Some(Fault::Cut(bytes)) => (offset, offset + bytes),
+        Some(Fault::IgnoredRange) => (0, size),
+        None => (offset, size),
+    };
+    let status = match offset {
+        0 => "200 OK".into(),
+        _ => format!("206 Part\r\nContent-Range: bytes {offset}-{}/{size}", size - 1),
+    };
+    (format!("{status}\r\nContent-Length: {}", size - offset), &model[offset..end])
+}
+
+fn infer(home: &Path, endpoint: &str, model: &str) -> Output {
+    draw_bars(&home.join("bars"));
+    let mut command = dlc(home, &["infer", model, "bars", "--task", "embedding", "--out", "-"]);
+    command.arg("--json").env("HF_ENDPOINT", endpoint).env("HF_HUB_CACHE", home.join("hub"));
+    command.env_remove("HF_HUB_OFFLINE").output().unwrap()
+}
+
+#[test]
+fn a_download_survives_faults_and_requests_no_byte_twice() {
+    use Fault::{Cut, IgnoredRange, Status};
+    let throttled = Status("429 Slow Down\r\nRetry-After: 1");
+    for (faults, expected) in [
+        (&[Status("503 Down"), throttled, Cut(10), Cut(5)][..], &[0, 0, 0, 10, 15][..]),
+        (&[Cut(10), IgnoredRange], &[0, 10]),
+        // Progress renews the retries.
+        (&[Cut(1); 7], &[0, 1, 2, 3, 4, 5, 6, 7]),
+    ] {
+        let home = tempfile::tempdir().unwrap();
+        let (hub, offsets) = serve(faults);
+        let output = infer(home.path(), &hub, "some/bars:model.onnx");
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(Vec::from_iter(offsets.try_iter()), expected);
+    }
+}
+
+#[test]
+fn the_next_command_resumes_a_download_that_has_failed() {
+    let home = tempfile::tempdir().unwrap();
+    let (hub, offsets) = serve(&[Fault::Cut(10), Fault::Status("429 No\r\nRetry-After: 9999")]);
+    let failed = infer(home.path(), &hub, "some/bars:model.onnx");
+    assert!(text(&failed.stderr).contains("returned 429"), "{failed:?}");
+    let resumed = infer(home.path(), &hub, "some/bars:model.onnx");
+    assert!(resumed.status.success(), "{resumed:?}");
+    assert_eq!(Vec::from_iter(offsets.try_iter()), [0, 10, 10]);
+}
+
+#[test]
+fn without_the_hub_only_a_complete_copy_in_the_cache_of_transformers_runs() {
+    let home = tempfile::tempdir().unwrap();
+    let repository = home.path().join("hub/models--some--bars");
+    let snapshot = repository.join("snapshots").join(COMMIT);
+    fs::create_dir_all(&snapshot).unwrap();
+    fs::create_dir_all(repository.join("refs")).unwrap();
+    fs::write(repository.join("refs/main"), COMMIT).unwrap();
+    fs::write(snapshot.join("model.onnx"), columns(3, 4)).unwrap();
+    let refusal = text(&infer(home.path(), NOWHERE, "some/bars").stderr);
+    assert!(refusal.contains("127.0.0.1:9 is unreachable"), "{refusal}");
+    assert!(!refusal.contains("hunter2") && !refusal.contains("Using commit"), "{refusal}");
+
+    fs::write(snapshot.join("preprocessor_config.json"), r#"{"size": 4}"#).unwrap();
+    for model in ["some/bars", &format!("some/bars@{COMMIT}")] {
+        let output = infer(home.path(), NOWHERE, model);
+        assert!(output.status.success(), "{output:?}");
+        assert!(text(&output.stderr).contains("from the Hugging Face cache"), "{output:?}");
+    }
+}

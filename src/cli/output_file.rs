@@ -11,10 +11,14 @@ use std::path::{Path, PathBuf};
 use dlc_client::ErrorKind;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::{self, AtomicFile, WriteError};
-use dlc_util::{cache, progress};
+use dlc_util::cache::{self, CacheError};
+use dlc_util::progress;
 
 use crate::CommandError;
 use crate::error::Failure;
+
+/// The directory in the cache that has the digest of each output.
+const RECORDS: &str = "outputs";
 
 /// Checks that an output can be written to `path`, and returns the target to write later. Leaves no
 /// file behind, because a listing of the dataset could find it. `is_output` returns whether an
@@ -32,6 +36,10 @@ pub(crate) fn prepare(
         let resolved = target.path();
         if !File::open(resolved).is_ok_and(is_output) {
             return Err(OutputFileError::ForeignOutput(path.into()).into());
+        }
+        // Without the records, an edited file would pass for an earlier output.
+        if let Err(cause @ CacheError::Writable(_)) = cache::private_directory(RECORDS) {
+            return Err(OutputFileError::RecordsRefused(path.into(), cause).into());
         }
         let recorded =
             record_path(resolved).and_then(|record| std::fs::read_to_string(record).ok());
@@ -70,7 +78,7 @@ fn record_path(path: &Path) -> Option<PathBuf> {
     // `..` and links give one file many paths.
     let path = std::fs::canonicalize(path).ok()?;
     let name = Digest::of(path.as_os_str().as_bytes()).to_string();
-    Some(cache::private_directory("outputs").ok()?.join(name))
+    Some(cache::private_directory(RECORDS).ok()?.join(name))
 }
 
 fn digest(path: &Path) -> Option<String> {
@@ -89,6 +97,9 @@ enum OutputFileError {
     /// An earlier output file was edited since.
     #[error("{0} has changed since `dlc` wrote it: name another file, or remove it")]
     OutputEdited(PathBuf),
+    /// The cache cannot show whether an earlier output file was edited.
+    #[error("{0} exists, and the cache cannot show whether you have edited it: {1}")]
+    RecordsRefused(PathBuf, CacheError),
 }
 
 impl Failure for OutputFileError {

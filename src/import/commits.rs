@@ -36,7 +36,7 @@ impl<'a> Snapshot<'a> {
     /// The hub is unreachable or lacks the repository, and neither cache has the model.
     pub fn newest(repository: Repository<'a>) -> Result<Snapshot<'a>, DownloadError> {
         let Some(cached) = export::last_commit(repository) else {
-            return Snapshot::newest_or_copy(repository);
+            return Snapshot::newest_or_fallback(repository);
         };
         Snapshot::refresh(repository).or_else(|error| {
             notice(&format!("{error}. Using the cached commit {cached}"));
@@ -46,18 +46,16 @@ impl<'a> Snapshot<'a> {
 
     /// Resolves the repository's newest commit. If the hub does not answer, falls back on a
     /// complete copy in the cache of the Hugging Face libraries.
-    pub(crate) fn newest_or_copy(
+    pub(crate) fn newest_or_fallback(
         repository: Repository<'a>,
     ) -> Result<Snapshot<'a>, DownloadError> {
-        let copy = repository.complete_cached_commit();
-        match (repository.commit(copy.as_ref().map(|_| REFRESH_TIMEOUT)), copy) {
-            (Ok(commit), _) => Ok(Snapshot { repository, commit }),
-            (Err(cause), Some(commit)) if cause.is_outage() => Ok(Snapshot {
-                repository: repository.fall_back(&cause, &commit),
-                commit: Some(commit),
-            }),
-            (Err(cause), _) => Err(repository.error(cause)),
-        }
+        let cached = repository.complete_cached_commit();
+        let error = match repository.commit(cached.as_ref().map(|_| REFRESH_TIMEOUT)) {
+            Ok(commit) => return Ok(Snapshot { repository, commit }),
+            Err(cause) => repository.error(cause),
+        };
+        let repository = repository.fall_back_after(&error).ok_or(error)?;
+        Ok(Snapshot { repository, commit: cached })
     }
 
     /// Resolves the repository's newest commit with a short timeout, for a caller that has an

@@ -33,8 +33,18 @@ pub struct Repository<'a> {
     name: &'a str,
     revision: &'a str,
     file: Option<&'a str>,
-    /// Whether all files come from the cache of the Hugging Face libraries, and none from the hub.
-    is_offline: bool,
+    mode: Mode,
+}
+
+/// Where the files of a [`Repository`] come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// From the hub, unless the cache of the Hugging Face libraries has them.
+    Online,
+    /// Only from that cache, because the user has set `HF_HUB_OFFLINE`.
+    Offline,
+    /// Only from that cache, because the hub is unreachable.
+    Fallback,
 }
 
 impl fmt::Display for Repository<'_> {
@@ -58,8 +68,8 @@ impl<'a> Repository<'a> {
         let (id, revision) = text.split_once('@').unwrap_or((text, "main"));
         let (owner, name) = id.split_once('/')?;
         let is_valid = is_plain_path(id) && !name.contains('/') && is_plain_path(revision);
-        let is_offline = settings::is_offline();
-        is_valid.then_some(Repository { owner, name, revision, file, is_offline })
+        let mode = if settings::is_offline() { Mode::Offline } else { Mode::Online };
+        is_valid.then_some(Repository { owner, name, revision, file, mode })
     }
 
     /// Returns the ONNX file that the user has named, if any.
@@ -88,17 +98,22 @@ impl<'a> Repository<'a> {
     pub(crate) fn offline_files(&self) -> Option<Vec<String>> {
         let list =
             || CachedSnapshot::find(&self.id(), self.revision).map(|snapshot| snapshot.list());
-        self.is_offline.then(|| list().unwrap_or_default())
+        self.is_offline().then(|| list().unwrap_or_default())
     }
 
     /// Returns whether all files come from the cache of the Hugging Face libraries.
     pub(crate) fn is_offline(&self) -> bool {
-        self.is_offline
+        self.mode != Mode::Online
+    }
+
+    /// Returns whether the cache of the Hugging Face libraries stands in for an unreachable hub.
+    pub(crate) fn is_fallback(&self) -> bool {
+        self.mode == Mode::Fallback
     }
 
     /// Returns the word by which a notice says where the files have come from.
     pub(crate) fn verb(&self) -> &'static str {
-        if self.is_offline { "copied" } else { "downloaded" }
+        if self.is_offline() { "copied" } else { "downloaded" }
     }
 
     /// Returns the commit of the revision in the cache of the Hugging Face libraries, if that cache
@@ -108,13 +123,23 @@ impl<'a> Repository<'a> {
         self.cached_commit().filter(|_| snapshot.has_preprocessing(self.file))
     }
 
-    /// Tells the user of an `outage` of the hub, and returns this repository as it is in the cache
-    /// of the Hugging Face libraries, which must have it at `commit`.
-    pub(crate) fn fall_back(self, outage: &HubError, commit: &str) -> Repository<'a> {
+    /// Returns this repository as it is in the cache of the Hugging Face libraries, and tells the
+    /// user. Returns `None` unless `error` is an outage of the hub, and that cache is complete.
+    pub(crate) fn fall_back_after(self, error: &DownloadError) -> Option<Repository<'a>> {
+        if self.is_offline() || !error.cause.is_outage() {
+            return None;
+        }
+        let commit = self.complete_cached_commit()?;
         progress::notice(&format!(
-            "{self}: {outage}. Using commit {commit} from the Hugging Face cache"
+            "{self}: {}. Using commit {commit} from the Hugging Face cache",
+            error.cause
         ));
-        Repository { is_offline: true, ..self }
+        Some(Repository { mode: Mode::Fallback, ..self })
+    }
+
+    /// Returns this repository, with its files from where `other` gets its files.
+    pub(crate) fn served_like(self, other: Repository) -> Repository<'a> {
+        Repository { mode: other.mode, ..self }
     }
 
     /// Returns the revision if it is a commit, which never changes.
@@ -129,7 +154,7 @@ impl<'a> Repository<'a> {
         if let Some(commit) = parse_commit(self.revision) {
             return Ok(Some(commit));
         }
-        if self.is_offline {
+        if self.is_offline() {
             return self.cached_commit().map(Some).ok_or(HubError::Offline);
         }
         if let Some(name) = self.file {
@@ -162,7 +187,8 @@ impl<'a> Repository<'a> {
         if self.snapshot_with(name).is_some() {
             return Ok(true);
         }
-        Ok(!self.is_offline && self.head(name, None).map_err(|cause| self.error(cause))?.is_some())
+        Ok(!self.is_offline()
+            && self.head(name, None).map_err(|cause| self.error(cause))?.is_some())
     }
 
     /// Requests the headers of the file `name`. A caller that sets a `timeout` has something to
@@ -220,8 +246,8 @@ impl<'a> Repository<'a> {
     /// Returns the error for a model whose file was not found.
     pub(crate) fn missing_model(&self) -> DownloadError {
         self.error(match self.file {
-            _ if settings::is_offline() => HubError::Offline,
-            _ if self.is_offline => HubError::IncompleteCache,
+            _ if self.mode == Mode::Offline => HubError::Offline,
+            _ if self.mode == Mode::Fallback => HubError::IncompleteCache,
             Some(_) => HubError::NoFile,
             None => HubError::NoModel,
         })
@@ -238,7 +264,7 @@ impl<'a> Repository<'a> {
             snapshot.copy(name, path, bytes_max).map_err(|cause| self.error(cause))?;
             return Ok(true);
         }
-        if self.is_offline {
+        if self.is_offline() {
             return Ok(false);
         }
         let commit = parse_commit(self.revision);

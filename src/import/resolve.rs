@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use dlc_model::linear::LinearHead;
 use dlc_model::manifest::{Manifest, TextEncoder};
 use dlc_model::postprocess::OutputRequest;
-use dlc_protocol::model::ModelOrigin;
+use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal::{detail, is_verbose};
 
@@ -114,14 +114,12 @@ pub fn resolve_snapshot(
     request: &OutputRequest,
 ) -> Result<ImportedModel, ImportError> {
     match import_snapshot(snapshot, request) {
-        // A known commit needs no request, so an outage can show only now.
+        // If the user or the table has named the commit, this was the first request to the hub.
         Err(ImportError::Download(error))
-            if error.cause.is_outage()
-                && !snapshot.repository.is_offline()
-                && let Some(commit) = snapshot.pinned().complete_cached_commit() =>
+            if let Some(copy) = snapshot.pinned().fall_back_after(&error) =>
         {
-            let repository = snapshot.repository.fall_back(&error.cause, &commit);
-            import_snapshot(&Snapshot { repository, commit: Some(commit) }, request)
+            let repository = snapshot.repository.served_like(copy);
+            import_snapshot(&Snapshot { repository, commit: snapshot.commit.clone() }, request)
         }
         result => result,
     }
@@ -137,6 +135,7 @@ fn import_snapshot(
             .map_err(|cause| ImportError::export(&name, cause))?,
         None => None,
     };
+    let may_lack_files = exported.is_none() && snapshot.repository.is_fallback();
     let import = if exported.is_some() { ImportedModel::new } else { ImportedModel::unverified };
     let mut prepared = match exported {
         Some(prepared) => prepared,
@@ -147,8 +146,10 @@ fn import_snapshot(
     }
     prepared.manifest.source.commit = snapshot.commit();
     // A model with the origin `Hub` is reused by every job that names the repository. A task or an
-    // output that this job has chosen must not carry over to those jobs.
-    let origin = if prepared.is_chosen { ModelOrigin::OnnxFile } else { ModelOrigin::Hub };
+    // output that this job has chosen must not carry over to those jobs, and neither must an ONNX
+    // file whose companion files may be missing.
+    let origin =
+        if prepared.is_chosen || may_lack_files { ModelOrigin::OnnxFile } else { ModelOrigin::Hub };
     import(prepared, &name, origin(name.clone()))
 }
 
@@ -162,6 +163,15 @@ fn download_onnx(
         onnx_download::get(snapshot.pinned()).map_err(|cause| ImportError::export(&name, cause))?;
     let mut prepared =
         read_onnx(&download.path, request).map_err(|cause| ImportError::onnx(&name, cause))?;
+    // The hub may have the files that would make a guess unnecessary.
+    let has_classes = !matches!(
+        prepared.manifest.task,
+        OutputKind::Embedding | OutputKind::Matting | OutputKind::Depth
+    );
+    let lacks_labels = has_classes && !download.has_label_file();
+    if repository.is_fallback() && (prepared.is_guess || lacks_labels) {
+        return Err(repository.error(HubError::IncompleteCache).into());
+    }
     // The model is named like its repository, or else `OWNER-NAME` if that name is taken. Both
     // names are later derived from this made-up path.
     prepared.path =

@@ -1,4 +1,4 @@
-//! The one reader of untrusted JSON documents, which bounds the memory that parsing takes.
+//! Parses the untrusted JSON of models, datasets and tables, within a bound on memory.
 //!
 //! A limit on the file's size is not enough, because a document of tiny objects parses to a tree
 //! that is a hundred times as large as its text. So the tree's size is estimated first, from the

@@ -103,6 +103,9 @@ impl AtomicFile {
         // `/dev/stdout` leads, whose target has no path.
         match std::fs::metadata(path) {
             Ok(found) if !found.is_file() => return Err(WriteError::NotRegular(path.into())),
+            Ok(_) if matches!(links::examine(&resolved), Ok(None)) && path.is_symlink() => {
+                return Err(WriteError::NotRegular(path.into()));
+            }
             Ok(_) => {}
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(WriteError::Io(display_path, error));
@@ -112,6 +115,11 @@ impl AtomicFile {
         }
         if resolved.file_name().is_none() {
             return Err(WriteError::NoFileName(path.into()));
+        }
+        // The text of a link such as `/proc/1/root` does not say where it leads.
+        let parent = identify_parent(path).filter(|_| !path.is_symlink());
+        if parent.is_some() && parent != identify_parent(&resolved) {
+            return Err(WriteError::NotRegular(path.into()));
         }
         let replaced = match links::examine(&resolved) {
             Ok(Some(found)) if !found.is_file() => return Err(WriteError::NotRegular(path.into())),
@@ -201,6 +209,12 @@ impl AtomicFile {
     fn open_directory(&self) -> io::Result<File> {
         links::open_directory(&self.path.with_file_name(""), IfMissing::Fail).map(File::from)
     }
+}
+
+/// Returns the device and the inode of the directory that has `path`, if that directory exists.
+fn identify_parent(path: &Path) -> Option<(u64, u64)> {
+    let found = Path::new(".").join(path).with_file_name("").metadata().ok()?;
+    Some((found.dev(), found.ino()))
 }
 
 fn file_name(path: &Path) -> &OsStr {

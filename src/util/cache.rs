@@ -44,11 +44,7 @@ pub enum CacheError {
 /// The directory cannot be created, or another user could have changed it.
 pub fn private_directory(name: &str) -> Result<PathBuf, CacheError> {
     let path = root()?.join(name);
-    // A link must be checked before anything is created or changed where it leads.
-    if let Some(link) = links::examine(&path).map_err(io_error(&path))?.filter(Metadata::is_symlink)
-    {
-        check_entry(&path, &link)?;
-    }
+    check(&path)?;
     dirs::create_private(&path).map_err(io_error(&path))?;
     Ok(path)
 }
@@ -66,10 +62,13 @@ pub fn installed_directory(name: &str) -> Result<PathBuf, CacheError> {
 fn root() -> Result<PathBuf, CacheError> {
     let base = dirs::user_dir("XDG_CACHE_HOME", ".cache").ok_or(CacheError::NoHome)?;
     let root = base.join("dlc");
-    // Otherwise another user could create the root after the check. If this user cannot create it,
-    // then its parent is not writable for everyone.
-    let _ = DirBuilder::new().recursive(true).mode(0o755).create(&root);
+    // The root must exist, or another user could create it after the check.
+    DirBuilder::new().recursive(true).mode(0o755).create(&root).map_err(io_error(&root))?;
     check(&root)?;
+    // The owner of a parent could replace the root.
+    if links::is_planted(&base, is_trusted_user) {
+        return Err(CacheError::OtherOwner(base));
+    }
     Ok(root)
 }
 

@@ -45,28 +45,33 @@ pub enum LinkError {
 /// The path leads through a link of another user than root, and that link is in a public directory
 /// or below another user's entry in a public directory. Or a component cannot be examined.
 pub fn resolve(path: &Path) -> Result<PathBuf, LinkError> {
+    resolve_trusting(path, is_trusted_user)
+}
+
+/// Returns whether `path` leads through a link that only its owner would follow. A node, which may
+/// run as another user, then needs the resolved path.
+pub fn has_private_link(path: &Path) -> bool {
+    matches!(resolve_trusting(path, |uid| uid == 0), Err(LinkError::Untrusted(_)))
+}
+
+fn resolve_trusting(path: &Path, is_trusted: fn(u32) -> bool) -> Result<PathBuf, LinkError> {
     let failed = |cause| LinkError::Io(path.into(), cause);
     let mut pending = reversed_components(path);
     let mut resolved = PathBuf::from(".");
     let mut link_count = 0;
-    // Whoever can plant a link can also plant a directory, with links in it.
-    let mut is_planted = false;
     while let Some(name) = pending.pop() {
+        // `resolved` has no links, so its parent in the text is its parent on the disk.
+        if name == ".." && resolved.file_name().is_some() {
+            resolved.pop();
+            continue;
+        }
         let entry = resolved.join(name);
-        let Some(found) = examine(&entry).map_err(failed)? else {
+        let Some(link) = examine(&entry).map_err(failed)?.filter(Metadata::is_symlink) else {
             resolved = entry;
             continue;
         };
-        let is_foreign = !is_trusted_user(found.uid());
-        if is_foreign && entry.file_name().is_some() {
-            is_planted |=
-                fs::metadata(&resolved).map_err(failed)?.mode() & WRITABLE_BY_EVERYONE != 0;
-        }
-        if !found.is_symlink() {
-            resolved = entry;
-            continue;
-        }
-        if is_foreign && is_planted {
+        // Whoever can plant a link can also plant a directory, with links in it.
+        if !is_trusted(link.uid()) && (is_public(&resolved) || is_planted(&resolved, is_trusted)) {
             return Err(LinkError::Untrusted(entry));
         }
         link_count += 1;
@@ -76,6 +81,20 @@ pub fn resolve(path: &Path) -> Result<PathBuf, LinkError> {
         pending.extend(reversed_components(&fs::read_link(&entry).map_err(failed)?));
     }
     Ok(resolved)
+}
+
+fn is_public(directory: &Path) -> bool {
+    directory.metadata().is_ok_and(|found| found.mode() & WRITABLE_BY_EVERYONE != 0)
+}
+
+/// Returns whether `directory` is, or is below, an untrusted user's entry in a public directory.
+pub(crate) fn is_planted(directory: &Path, is_trusted: fn(u32) -> bool) -> bool {
+    // A directory that cannot be examined may be anywhere.
+    let Ok(real) = directory.canonicalize() else { return true };
+    real.ancestors().any(|entry| {
+        let is_foreign = entry.metadata().is_ok_and(|found| !is_trusted(found.uid()));
+        is_foreign && entry.parent().is_some_and(is_public)
+    })
 }
 
 fn reversed_components(path: &Path) -> Vec<OsString> {

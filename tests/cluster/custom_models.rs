@@ -310,7 +310,8 @@ fn a_model_is_fetched_by_name_from_hugging_face() {
     ] {
         let (rows, error) = infer(endpoint, model);
         assert!(rows.is_empty() && error.contains(expected), "{model}: {rows}{error}");
-        assert_eq!(error.lines().filter(|line| !line.contains("retrying")).count(), 1, "{error}");
+        let is_progress = |line: &str| line.contains("retrying") || line.starts_with("download: ");
+        assert_eq!(error.lines().filter(|line| !is_progress(line)).count(), 1, "{error}");
     }
     let (rows, notice) = infer(&hub, "some/bars");
     assert!(rows.starts_with("file,label,confidence,error\nbar0.png,a,"), "{rows}{notice}");

@@ -122,6 +122,7 @@ fn without_the_hub_only_a_complete_copy_in_the_cache_of_transformers_runs() {
     assert!(!refusal.contains("hunter2") && !refusal.contains("Using commit"), "{refusal}");
 
     fs::write(snapshot.join("preprocessor_config.json"), r#"{"size": 4}"#).unwrap();
+    fs::write(snapshot.join("config.json"), "{}").unwrap();
     for model in ["some/bars", &format!("some/bars@{COMMIT}")] {
         let output = infer(home.path(), NOWHERE, model);
         assert!(output.status.success(), "{output:?}");

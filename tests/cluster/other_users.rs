@@ -43,6 +43,14 @@ fn no_output_follows_a_link_of_another_user() {
         let output = infer(out);
         assert!(text(&output.stderr).contains("is a link of another user"), "{out}: {output:?}");
     }
+    fs::create_dir(at("public/theirs")).unwrap();
+    symlink("../../empty", at("public/theirs/rows.csv")).unwrap();
+    for entry in ["public/theirs", "public/theirs/rows.csv"] {
+        lchown(at(entry), OTHER_USER, None).unwrap();
+    }
+    let mut inside = dlc(home.path(), &["infer", "../../m.onnx", "../../bars", "--out=rows.csv"]);
+    let output = inside.current_dir(at("public/theirs")).output().unwrap();
+    assert!(text(&output.stderr).contains("is a link of another user"), "{output:?}");
     assert_eq!(fs::read_dir(at("private")).unwrap().count(), 0);
     assert_eq!(fs::read(at("empty")).unwrap(), b"");
 

@@ -5,7 +5,6 @@
 //! exclusive right to change its files. A *lasting* node belongs to a running cluster, whereas a
 //! *temporary* node ends with this command.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
@@ -44,10 +43,9 @@ pub(super) fn roots(out: &str) -> Result<Vec<String>, UsageError> {
     let _watch = progress::watch(out.as_ref());
     let absolute =
         std::path::absolute(out).ok().filter(|_| !out.contains("://")).ok_or_else(invalid)?;
-    let resolve =
-        |base: &Path| Some(base.canonicalize().ok()?.join(absolute.strip_prefix(base).ok()?));
-    let real = absolute.ancestors().find_map(resolve);
-    let forms = [Some(&absolute), real.as_ref()].into_iter().flatten();
+    let real = links::resolve(&absolute).ok();
+    let is_followed_by_nodes = real.is_none() || !links::has_private_link(&absolute);
+    let forms = [is_followed_by_nodes.then_some(&absolute), real.as_ref()].into_iter().flatten();
     let roots = Vec::from_iter(forms.filter_map(|path| normalize_root(path.to_str()?)));
     if roots.is_empty() { Err(invalid()) } else { Ok(roots) }
 }

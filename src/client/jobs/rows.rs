@@ -26,7 +26,7 @@ use crate::{Client, ClientError, ask, transfer};
 /// Maximum number of rows that are read ahead, and kept in memory, to find the first embedding.
 const PEEKED_ROWS_MAX: usize = 1_000_000;
 /// How long to wait for each reply of a worker.
-const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
+const WORKER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An iterator over the rows of a job, in input order. Each result file (part) is downloaded only
 /// when its first row is needed.

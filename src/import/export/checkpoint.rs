@@ -183,7 +183,7 @@ fn locate_base(
     }
     let address = format!("{name}@{}", config["revision"].as_str().unwrap_or("main"));
     let repository = Repository::parse(&address).ok_or_else(|| ExportError::NoBase(name.into()))?;
-    Ok(download(Snapshot::newest_or_copy(repository)?.pinned())?.path().into())
+    Ok(download(Snapshot::newest_or_fallback(repository)?.pinned())?.path().into())
 }
 
 fn add_files(
@@ -273,7 +273,19 @@ fn hash(reader: impl io::Read) -> io::Result<String> {
 }
 
 /// Returns the checkpoint of a commit in the cache, and downloads it if necessary.
+/// If the hub is unreachable, a complete copy in the cache of the Hugging Face libraries serves.
 pub(super) fn download(repository: Repository) -> Result<Entry, ExportError> {
+    match download_files(repository) {
+        Err(ExportError::Download(error))
+            if let Some(copy) = repository.fall_back_after(&error) =>
+        {
+            download_files(copy)
+        }
+        result => result,
+    }
+}
+
+fn download_files(repository: Repository) -> Result<Entry, ExportError> {
     // The word "verified" in the key bypasses the entries of release 0.1, which did not check the
     // digests of downloads.
     let address = repository.to_string();

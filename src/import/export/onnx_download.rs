@@ -28,6 +28,14 @@ pub(crate) struct Download {
     _temporary: Option<TempDir>,
 }
 
+impl Download {
+    /// Returns whether a file that can name the model's classes lies beside the ONNX file.
+    pub(crate) fn has_label_file(&self) -> bool {
+        let mut names = std::iter::once(CONFIG_FILES[0]).chain(LABEL_FILES);
+        names.any(|name| self.path.with_file_name(name).exists())
+    }
+}
+
 /// Returns the cache entry for a repository's ONNX file. Returns `None` if there is no cache, or if
 /// `repository` names no commit, and so may change.
 fn cache_entry(repository: Repository) -> Option<Entry> {

@@ -43,7 +43,8 @@ pub(super) fn download(
     let result = download.run();
     download.bar.finish_and_clear();
     if !matches!(result, Ok(true)) {
-        let is_worth_keeping = result.as_ref().is_err_and(HubError::may_pass) && download.saved > 0;
+        let is_worth_keeping =
+            result.as_ref().is_err_and(HubError::is_resumable) && download.saved > 0;
         if !is_worth_keeping || partial.is_none_or(|partial| fs::rename(path, partial).is_err()) {
             fs::remove_file(path).map_err(HubError::Write)?;
         }

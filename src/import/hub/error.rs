@@ -169,7 +169,7 @@ impl HubError {
     }
 
     /// Returns whether the same command may succeed later.
-    pub(super) fn may_pass(&self) -> bool {
+    pub(super) fn is_resumable(&self) -> bool {
         self.is_outage() || matches!(self, HubError::Interrupted(_))
     }
 }

@@ -99,6 +99,7 @@ def _check_ownership(root: Path, directory: Path) -> None:
     # A directory outside the cache is the user's explicit choice.
     if root not in directory.parents:
         return
+    ownership.check_parents(root)
     for path in (root, directory.parent, _beside(directory, ".verified")):
         ownership.check(path)
     ownership.check_tree(directory)

@@ -31,6 +31,14 @@ def check(path: Path) -> None:
         )
 
 
+def check_parents(root: Path) -> None:
+    """Raises `FetchError` if `root` is below another user's entry in a public directory."""
+    for parent in root.parent.resolve().joinpath(root.name).parents:
+        is_foreign = parent.stat().st_uid not in (0, os.geteuid())
+        if is_foreign and parent.parent.stat().st_mode & stat.S_IWOTH:
+            raise FetchError(f"{parent} belongs to another user, so dlc does not use it: {_REMEDY}")
+
+
 def check_tree(path: Path) -> None:
     """Raises `FetchError` if another user can change `path`, or anything below it."""
     check(path)

@@ -121,8 +121,14 @@ fn without_the_hub_only_a_complete_copy_in_the_cache_of_transformers_runs() {
     assert!(refusal.contains("127.0.0.1:9 is unreachable"), "{refusal}");
     assert!(!refusal.contains("hunter2") && !refusal.contains("Using commit"), "{refusal}");
 
-    fs::write(snapshot.join("preprocessor_config.json"), r#"{"size": 4}"#).unwrap();
+    // These settings lack the normalization, which a file on the hub may have.
     fs::write(snapshot.join("config.json"), "{}").unwrap();
+    fs::write(snapshot.join("preprocessor_config.json"), r#"{"size": 4}"#).unwrap();
+    let refusal = text(&infer(home.path(), NOWHERE, "some/bars").stderr);
+    assert!(refusal.contains("the Hugging Face cache is incomplete"), "{refusal}");
+
+    let settings = r#"{"size": 4, "image_mean": [0, 0, 0], "image_std": [1, 1, 1]}"#;
+    fs::write(snapshot.join("preprocessor_config.json"), settings).unwrap();
     for model in ["some/bars", &format!("some/bars@{COMMIT}")] {
         let output = infer(home.path(), NOWHERE, model);
         assert!(output.status.success(), "{output:?}");

@@ -61,7 +61,7 @@ fn without_a_cluster_only_share_allows_a_private_address() {
     let home = home.path();
     write_model_and_photos(home);
     let (server, requests) = serve();
-    fs::write(home.join("list.txt"), format!("http://{server}/2")).unwrap();
+    fs::write(home.join("list.txt"), format!("http://{server}/2?")).unwrap();
     let share = format!("http://{server}");
     for (options, status, count) in [(&[][..], 3, 0), (&["--share", &share], 0, 1)] {
         let output = dlc(home, &infer("list.txt", options)).output().unwrap();

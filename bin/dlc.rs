@@ -352,6 +352,12 @@ fn connect(
         {
             start_standalone(command)
         }
+        // A private node would silently ignore the cluster that the user has chosen.
+        (None, Ok(_) | Err(KeyError::Missing(_))) if command.can_run_standalone() => bail!(
+            "no node answers on this machine, although a cluster is installed or its key is named: \
+             start a node, specify one with --node HOST:PORT, or add `--node {PRIVATE}` to run this \
+             command without the cluster"
+        ),
         (None, Err(error @ KeyError::Missing(_))) => bail!(
             "no node is running on this machine. `infer --out FILE`, `models` and `train NAME \
              FOLDER` work without one, but the other commands need a cluster: {error}"

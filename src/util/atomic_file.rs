@@ -42,6 +42,9 @@ pub enum WriteError {
     /// The path names a device, a pipe or a socket.
     #[error("{0:?} is not a regular file: specify another file")]
     NotRegular(PathBuf),
+    /// The path names an open file descriptor, as `/dev/stdout` does.
+    #[error("{0:?} is an open file descriptor, which cannot be replaced: specify a file")]
+    Descriptor(PathBuf),
     /// The file system of this path is full.
     #[error("{0}: {1}: free some space, or specify a file on another disk")]
     DiskFull(String, io::Error),
@@ -103,9 +106,8 @@ impl AtomicFile {
         // `/dev/stdout` leads, whose target has no path.
         match std::fs::metadata(path) {
             Ok(found) if !found.is_file() => return Err(WriteError::NotRegular(path.into())),
-            Ok(_) if matches!(links::examine(&resolved), Ok(None)) && path.is_symlink() => {
-                return Err(WriteError::NotRegular(path.into()));
-            }
+            // Replacing the file would lose what the descriptor has written, and will write.
+            Ok(_) if is_descriptor(path) => return Err(WriteError::Descriptor(path.into())),
             Ok(_) => {}
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(WriteError::Io(display_path, error));
@@ -211,6 +213,14 @@ impl AtomicFile {
     }
 }
 
+/// Returns whether `path` is a link in `/proc`, or leads to such a link.
+fn is_descriptor(path: &Path) -> bool {
+    let Ok(target) = std::fs::read_link(path) else { return false };
+    let directory = Path::new(".").join(path).with_file_name("");
+    directory.canonicalize().is_ok_and(|real| real.starts_with("/proc"))
+        || is_descriptor(&directory.join(target))
+}
+
 /// Returns the device and the inode of the directory that has `path`, if that directory exists.
 fn identify_parent(path: &Path) -> Option<(u64, u64)> {
     let found = Path::new(".").join(path).with_file_name("").metadata().ok()?;
@@ -261,9 +271,17 @@ impl Drop for AtomicFile {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd as _;
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn a_file_is_not_replaced_through_its_descriptor() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let result = write(format!("/dev/fd/{}", log.as_raw_fd()), b"new");
+        assert!(matches!(result, Err(WriteError::Descriptor(_))), "{result:?}");
+    }
 
     #[test]
     fn a_link_that_appears_after_the_check_is_not_followed() {

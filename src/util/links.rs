@@ -61,7 +61,7 @@ fn resolve_trusting(path: &Path, is_trusted: fn(u32) -> bool) -> Result<PathBuf,
     let mut link_count = 0;
     while let Some(name) = pending.pop() {
         // `resolved` has no links, so its parent in the text is its parent on the disk.
-        if name == ".." && resolved.file_name().is_some() {
+        if name == ".." && resolved.file_name().is_some() && resolved.is_dir() {
             resolved.pop();
             continue;
         }

@@ -40,6 +40,9 @@ EXAMPLES = [
     (pa.large_list(pa.struct({"a": pa.binary(1)})), [{"a": b"a"}, None], [{"a": "YQ=="}, None]),
     (pa.map_(pa.int8(), pa.list_(pa.duration("ms"))), [(1, [5])], [[1, ["PT0.005S"]]]),
 ]
+# The last pyarrow for Python 3.10 cannot read a null list of a fixed size from its own files.
+if sys.version_info < (3, 11):
+    EXAMPLES = [example for example in EXAMPLES if not pa.types.is_fixed_size_list(example[0])]
 
 
 @pytest.fixture(autouse=True)
@@ -69,11 +72,6 @@ def test_every_type_survives_writing_and_rewriting():
         f"c{index}": pa.array([value, None], kind)
         for index, (kind, value, _) in enumerate(EXAMPLES)
     }
-    # The last pyarrow for Python 3.10 cannot read a null list of a fixed size from its own files.
-    if sys.version_info < (3, 11):
-        for name, column in columns.items():
-            if pa.types.is_fixed_size_list(column.type):
-                columns[name] = column.take([0, 0])
     keep = ",".join([*columns, "later"])
     write("data/0.parquet", [1, 2], **columns, later=[None, None])
     run("data/*.parquet", keep)

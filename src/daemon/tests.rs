@@ -512,7 +512,8 @@ fn hinted_inputs_are_prefetched() {
     blobs.remove(&[blob(11), blob(12)]).expect("removed");
     preprocessor.begin(task(assignment(inputs, vec![])));
     while preprocessor.advance(&next) {}
-    let outcomes = tasks.try_iter().last().expect("a task").pass.run(|_| {}).outcomes;
+    let outcomes =
+        tasks.try_iter().last().expect("a task").pass.run(&Default::default(), |_| {}).outcomes;
     let [(2, bright), (1, Outcome::Error(gray)), (3, Outcome::Unavailable(_))] = &outcomes[..]
     else {
         panic!("{outcomes:?}");

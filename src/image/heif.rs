@@ -313,9 +313,11 @@ fn request(kind: u8, bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
         SANDBOXES[index].lock()
     });
     let result = sandbox.request(&[&[kind], bytes]);
-    if let Err(HeifError::NotInstalled | HeifError::MissingFunction(_)) = result {
-        // A confined process cannot load a library that is installed later, so the next request
-        // gets a new process.
+    if let Err(HeifError::NotInstalled | HeifError::MissingFunction(_) | HeifError::Sandbox(_)) =
+        result
+    {
+        // The process is at fault and not the file, so the next request gets a new process. For
+        // example, a confined process cannot load a library that is installed later.
         *sandbox = OnDemandSandbox::new(WORKLOAD);
     }
     result

@@ -192,7 +192,7 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
     Ok(to_jpeg(image.ok_or(SandboxError::MalformedMessage)?, THUMBNAIL_QUALITY))
 }
 
-/// Sends `request` and `file` to a sandbox, and retries once if the sandbox dies.
+/// Sends `request` and `file` to a sandbox, and retries once if the sandbox dies or is broken.
 ///
 /// The file need not be the cause: a sandbox may die of a signal, or because other sandboxes use up
 /// the memory. The retry therefore runs alone, in a new process. An exceeded CPU time limit is not
@@ -212,6 +212,10 @@ fn request(request: &Request, file: &[u8]) -> Result<Vec<u8>, DecodeError> {
         let _with_others = RUNNING.read();
         sandbox.request(parts)
     };
+    // The process has failed without exiting, and would fail on all later files too.
+    if let Err(DecodeError::NoDecoder(_)) = response {
+        sandbox = OnDemandSandbox::new(WORKLOAD);
+    }
     if !sandbox.is_running() && response != Err(DecodeError::TimeLimit) {
         let _alone = RUNNING.write();
         response = sandbox.request(parts);

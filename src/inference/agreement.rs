@@ -17,8 +17,7 @@ const ERROR_MAX: f64 = 0.02;
 /// Returns all outputs of the model for the test image.
 pub(crate) fn compute(runner: &Runner, manifest: &Manifest) -> Result<NamedTensors, BackendError> {
     let names = Vec::from_iter(manifest.outputs.iter().map(|output| output.name.as_str()));
-    // The outer error comes from the sandbox, and the inner error from the model.
-    Ok(runner.request(&[test_image(&manifest.input)], &names)??.remove(0))
+    Ok(runner.request(&[test_image(&manifest.input)], &names)?.remove(0))
 }
 
 /// Fails unless the model process `runner` computes about the `expected` outputs for the test

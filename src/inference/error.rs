@@ -1,6 +1,6 @@
 //! Reduces errors from libtorch and ONNX Runtime to one readable line.
 
-use dlc_model::backend::BackendError;
+use dlc_model::backend::{BackendError, Runtime};
 
 /// The phrases by which ONNX Runtime, CUDA's libraries and WebGPU report a failed allocation. ONNX
 /// Runtime has no status code for that.
@@ -41,7 +41,7 @@ pub(super) fn ort_error(error: ort::Error) -> BackendError {
         reason if OUT_OF_MEMORY.iter().any(|words| reason.contains(words)) => {
             BackendError::BatchOutOfMemory
         }
-        reason => BackendError::OnnxRuntime(one_line(reason)),
+        reason => BackendError::RuntimeFailed(Runtime::OnnxRuntime, one_line(reason)),
     }
 }
 

@@ -14,6 +14,8 @@ mod agreement;
 mod device;
 mod error;
 mod gpu;
+mod health_check;
+mod launcher;
 mod loader;
 mod onnx;
 mod open_gpu;

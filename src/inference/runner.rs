@@ -103,14 +103,13 @@ impl Runner {
         Ok(Runner { sandbox, readiness })
     }
 
-    /// Runs the model, and returns the tensors named in `outputs` for each image. The outer error
-    /// is a failure of the model's process. The inner error is normally what that process reports,
-    /// which a malicious model could forge.
+    /// Runs the model, and returns the tensors named in `outputs` for each image. An error may
+    /// come from the model's process, so a malicious model could forge it.
     pub(crate) fn request(
         &self,
         mut images: &[InputImage],
         outputs: &[&str],
-    ) -> Result<Result<Vec<NamedTensors>, BackendError>, SandboxError> {
+    ) -> Result<Vec<NamedTensors>, BackendError> {
         let mut tensors = Vec::with_capacity(images.len());
         let mut received_bytes = 0;
         while let Some(batch) = take_round(&mut images) {
@@ -120,23 +119,25 @@ impl Runner {
             };
             let pixels = Vec::from_iter(batch.iter().map(|image| &image.bytes[..]));
             let message = dlc_protocol::encode(&round);
-            let response = match self.sandbox.request_with_shared(&[&message], &pixels)? {
-                Ok(response) => response,
-                Err(error) => return Ok(Err(error)),
-            };
+            let response =
+                self.sandbox.request_with_shared::<BackendError>(&[&message], &pixels)??;
             received_bytes += response.len();
             if received_bytes > RESPONSE_BYTES_MAX {
-                return Ok(Err(BackendError::BatchOutOfMemory));
+                return Err(BackendError::BatchOutOfMemory);
             }
             let decoded = tensors::decode(&response, batch.len(), outputs);
             tensors.extend(decoded.ok_or(SandboxError::MalformedMessage)?);
         }
-        Ok(Ok(tensors))
+        Ok(tensors)
     }
 
     /// Returns the total time during which the model's process has had a request in flight.
     pub(crate) fn busy_time(&self) -> Duration {
         self.sandbox.busy_time()
+    }
+
+    pub(crate) fn kill(&self) {
+        self.sandbox.kill();
     }
 
     pub(crate) fn has_exited(&self) -> bool {

@@ -1,13 +1,14 @@
 //! The runners (sandboxed processes) of one model: one on the CPU, or one for each GPU.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use dlc_image::InputImage;
 use dlc_model::backend::{Backend, BackendError, Placement};
 use dlc_model::tensor::NamedTensors;
-use dlc_sandbox::SandboxError;
 use parking_lot::Mutex;
 
+use crate::health_check::HealthCheck;
 use crate::runner::{Operators, Runner};
 
 pub(crate) struct RunnerPool {
@@ -18,6 +19,8 @@ pub(crate) struct RunnerPool {
     /// For each of the model's processes, the number of batches in flight, and the total number of
     /// batches that it has been given.
     loads: Mutex<Vec<(usize, u64)>>,
+    /// The test image, from the first warm-up on these runners.
+    health_check: OnceLock<HealthCheck>,
 }
 
 impl RunnerPool {
@@ -44,11 +47,17 @@ impl RunnerPool {
             placement: Placement { runners: runners.len(), batch_size, is_on_gpu, description },
             loads: vec![(0, 0); runners.len()].into(),
             runners,
+            health_check: OnceLock::new(),
         }
     }
 
     pub(crate) fn first(&self) -> &Runner {
         &self.runners[0]
+    }
+
+    /// Sets the test image, unless another model with the same weights has set it.
+    pub(crate) fn set_health_check(&self, check: HealthCheck) {
+        self.health_check.get_or_init(|| check);
     }
 
     /// Assigns a batch to the least loaded of the model's processes, and returns its index.
@@ -71,17 +80,15 @@ impl Backend for RunnerPool {
         let index = self.acquire();
         let response = self.runners[index].request(images, outputs);
         self.loads.lock()[index].0 -= 1;
-        // The model has worked on synthetic images in its warm-up, so a timeout or an error that it
-        // reports is blamed on these images. Wrapping the error also keeps a malicious model from
-        // faking a crash, which the caller would retry.
-        let error = match response {
-            Ok(Ok(tensors)) => return Ok(tensors),
-            Ok(Err(error @ BackendError::UnknownOutput { .. })) => return Err(error),
-            Ok(Err(error)) => error,
-            Err(SandboxError::TimedOut) => SandboxError::TimedOut.into(),
-            Err(error) => return Err(error.into()),
-        };
-        Err(BackendError::FailedAfterWarmUp(Box::new(error)))
+        response
+    }
+
+    fn check_health(&self) -> Result<(), BackendError> {
+        let check = self.health_check.get().expect("a pool that fails its warm-up is dropped");
+        for runner in &self.runners {
+            check.run(runner).inspect_err(|_| runner.kill())?;
+        }
+        Ok(())
     }
 
     fn placement(&self) -> &Placement {

@@ -14,20 +14,27 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::Rng;
 
 use crate::agreement::test_image;
+use crate::health_check::HealthCheck;
 use crate::runner::Runner;
 
 /// Checks that the model gives a result for a blank image. Also finds out whether outputs without a
 /// declared activation hold logits or probabilities, and records that in `manifest`.
-pub(crate) fn warm_up(runner: &Runner, manifest: &mut Manifest) -> Result<(), BackendError> {
+///
+/// Returns the check that tells later whether a runner of the model still works.
+pub(crate) fn warm_up(
+    runner: &Runner,
+    manifest: &mut Manifest,
+) -> Result<HealthCheck, BackendError> {
     let names = Vec::from_iter(manifest.outputs.iter().map(|output| output.name.as_str()));
     let blank = image(&manifest.input, || 0.0);
     let geometry = Geometry::new(blank.layout.width, blank.layout.height);
-    let tensors = runner.request(&[blank], &names)??;
+    let tensors = runner.request(&[blank.borrowed()], &names)?;
+    let health_check = HealthCheck::new(blank, &tensors[0]);
     decide_activations(runner, manifest, &tensors[0])?;
     decide_opacities(runner, manifest, &tensors[0])?;
     // Raw outputs have no meaning to check, and a job may select only some of them.
     if manifest.task == OutputKind::Raw {
-        return Ok(());
+        return Ok(health_check);
     }
     let unusable = |reason: String| SignatureError::WarmUpRow(reason).into();
     let spec = resolve(&OutputRequest::default(), manifest);
@@ -37,7 +44,7 @@ pub(crate) fn warm_up(runner: &Runner, manifest: &mut Manifest) -> Result<(), Ba
         .pop()
     {
         Some(Outcome::Error(reason)) => Err(unusable(reason)),
-        _ => Ok(()),
+        _ => Ok(health_check),
     }
 }
 
@@ -54,7 +61,7 @@ fn decide_activations(
             let mut rng = Rng::new(2);
             // Two images of noise from -2 to 2, which is about the range of normalized pixels.
             let noise = [(); 2].map(|()| image(&manifest.input, || 4.0 * rng.next_f32() - 2.0));
-            let tensors = runner.request(&noise, &[&output.name])??;
+            let tensors = runner.request(&noise, &[&output.name])?;
             if tensors.iter().all(|tensors| is_distribution(tensors, &output.name)) {
                 output.activation = Some(Activation::None);
             }
@@ -79,7 +86,7 @@ fn decide_opacities(
         if matches!(output.activation, None | Some(Activation::Auto))
             && maps::is_plane(&blank[name])
         {
-            let colorful = runner.request(&[test_image(&manifest.input)], &[name])??;
+            let colorful = runner.request(&[test_image(&manifest.input)], &[name])?;
             let values = [blank, &colorful[0]].map(|tensors| tensors[name].clone().into_floats());
             output.activation = maps::activation_of(&values.concat());
         }

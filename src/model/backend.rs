@@ -8,6 +8,7 @@
 
 mod device;
 mod error;
+mod runtime;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use dlc_image::InputImage;
 
 pub use self::device::{Device, GPU_UNUSED, GpuError, UnknownDevice};
 pub use self::error::{BackendError, SignatureError, WeightsError};
+pub use self::runtime::Runtime;
 use crate::manifest::Manifest;
 use crate::tensor::NamedTensors;
 
@@ -67,13 +69,22 @@ pub trait Backend: Send + Sync {
     /// # Errors
     ///
     /// Fails for the whole batch if a name is unknown, if the runtime reports an error, or if the
-    /// model exceeds its time or memory limit. [`BackendError::Sandbox`] means that the model's
-    /// subprocess has failed for a reason that may have nothing to do with the images.
+    /// model exceeds its time or memory limit. The error is untrusted too, and does not say
+    /// whether the images are at fault: see [`Backend::check_health`].
     fn run(
         &self,
         images: &[InputImage],
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError>;
+
+    /// Runs the test image, which the model has passed in its warm-up, on each runner.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a runner is broken. That runner is ended, so that the model must be reloaded.
+    fn check_health(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
 
     /// Returns the devices that run the model, and its preferred batch size.
     fn placement(&self) -> &Placement;

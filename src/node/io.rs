@@ -181,8 +181,7 @@ pub enum NodeEvent {
         /// The device on which the model is now loaded, or why loading has failed.
         result: Result<DeviceName, LoadFailure>,
     },
-    /// These models were evicted to make room for another one, or the subprocess that ran them has
-    /// exited.
+    /// These models were evicted to make room for another one.
     ModelsEvicted(Vec<ModelKey>),
     /// The event loop was blocked for this long by the previous events. Delivered before the events
     /// that queued up in the meantime.

@@ -265,7 +265,7 @@ impl Node {
             }
             NodeEvent::Downloads(report) => self.worker.handle_downloads(now, report),
             NodeEvent::Writer(report) => self.writers.handle_report(&self.ctx, report),
-            NodeEvent::TaskDone(result) => self.worker.handle_result(result),
+            NodeEvent::TaskDone(result) => self.worker.handle_result(now, result),
             NodeEvent::ModelLoaded { model, result } => {
                 self.worker.models.handle_loaded(now, model, result);
                 self.worker.report_now();

@@ -76,12 +76,12 @@ impl LoadedExtra {
         // The batch has a size that suits the first model, which may be much cheaper.
         for batch in views.chunks(self.model.batch_size_max(&self.spec)) {
             if stop.is_raised() {
-                return Err(BatchError::Stopped);
+                return Err(BatchError::stopped());
             }
             for outcome in self.model.run(batch, &self.spec, row_size, stop)? {
                 values.push(match Record::decode(&outcome) {
                     Ok(row) => Ok(schema.to_struct(&row)),
-                    Err(reason) => Err(format!("model {}: {reason}", self.model.name)),
+                    Err(reason) => Err(self.model.attribute(&reason)),
                 });
             }
         }

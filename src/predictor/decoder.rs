@@ -17,7 +17,7 @@ use dlc_util::compute_threads;
 use parking_lot::Mutex;
 
 use crate::extra_values::ExtraValues;
-use crate::model::BatchError;
+use crate::model::PANIC_MESSAGE;
 use crate::pool::{Overdue, Pool, Watch};
 use crate::region_input::RegionInput;
 use crate::views;
@@ -283,7 +283,7 @@ fn run_timed<T>(work: impl FnOnce() -> Result<T, DecodeError>) -> Result<T, Outc
         Ok(Err(DecodeError::NoDecoder(reason))) => Err(Outcome::Unavailable(reason)),
         Ok(Err(DecodeError::Invalid(reason))) => Err(Outcome::Undecodable(reason)),
         Ok(Err(error)) => Err(Outcome::Error(error.to_string())),
-        Err(_) => Err(Outcome::Error(BatchError::Panic.to_string())),
+        Err(_) => Err(Outcome::Error(PANIC_MESSAGE.into())),
     }
 }
 

@@ -50,8 +50,8 @@
 //! |---|---|
 //! | A file cannot be decoded. | It gets an error row. |
 //! | A decoder does not finish. | Its file gets an error row, and the [`pool`] replaces its thread. |
-//! | A batch fails. | Each of its images runs again alone. |
-//! | A runner dies. | The model is loaded again. [`RunnerDeaths`] decides if an image is at fault. |
+//! | A batch fails, but its runner passes the test image. | Each image runs again alone. One that fails again gets an error row. |
+//! | A runner dies, or fails on the test image. | No image is blamed. The model is loaded again, and the batch goes into [`Quarantine`]. |
 //! | A decoder kills this process. | The process that retries must call [`decoder::set_isolated`]. |
 
 mod bundle;
@@ -63,17 +63,17 @@ mod model;
 mod pass;
 mod pool;
 mod predictor;
+mod quarantine;
 mod region_input;
 mod regions;
-mod runner_deaths;
 mod views;
 
 pub use self::feed::Feed;
 pub use self::lookahead::Lookahead;
-pub use self::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec};
+pub use self::model::{LoadedModel, RowSize, RowSpec};
 pub use self::pass::{Pass, PassResult, PassTimes};
 pub use self::predictor::{ImageFile, Predictor, Row};
-pub use self::runner_deaths::RunnerDeaths;
+pub use self::quarantine::Quarantine;
 
 #[cfg(test)]
 mod tests;

@@ -12,8 +12,10 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError, StopSignal};
+use dlc_protocol::failure::{Failure, Fault};
 use dlc_protocol::job::{Decoding, DecodingScale, OutputSpec};
 use dlc_protocol::outcome::Outcome;
+use dlc_sandbox::SandboxError;
 use dlc_table::Schema;
 use dlc_util::compute_threads;
 
@@ -63,26 +65,33 @@ pub enum RowSize {
     Any,
 }
 
-/// Why a whole batch has no rows. The message is meant for an error row.
-#[derive(Debug, thiserror::Error)]
-pub enum BatchError {
-    /// The model with this [name](LoadedModel::name) has failed, or its subprocess has died.
-    #[error("model {0}: {1}")]
-    Backend(String, BackendError),
-    /// Inference or postprocessing has panicked, which is a bug in dlc.
-    #[error("this image caused a panic: report it with the log")]
-    Panic,
-    /// The [`StopSignal`] was raised.
-    #[error("the job has ended before this row was complete")]
-    Stopped,
+/// The message in the row of an image that has caused a panic, which is a bug in dlc.
+pub(crate) const PANIC_MESSAGE: &str = "this image caused a panic: report it with the log";
+
+/// Why a whole batch has no rows.
+#[derive(Debug)]
+pub(crate) struct BatchError {
+    pub(crate) failure: Failure,
+    /// Whether the runner has ended because the batch has exceeded its time limit.
+    pub(crate) is_timeout: bool,
 }
 
-/// Images that have failed together. The cause may be any one of them, or something else.
-pub struct FailedBatch {
+impl BatchError {
+    fn new(fault: Fault, reason: String) -> BatchError {
+        BatchError { failure: Failure { fault, reason }, is_timeout: false }
+    }
+
+    /// Returns the error of a batch that the [`StopSignal`] has interrupted.
+    pub(crate) fn stopped() -> BatchError {
+        BatchError::new(Fault::Transient, "the job has ended before this row was complete".into())
+    }
+}
+
+/// Images whose runner has broken. The cause may be any one of them, or something else.
+pub(crate) struct FailedBatch {
     /// The indices of the images, as given to [`Feed::push`](crate::Feed::push).
-    pub indices: Vec<u32>,
-    /// Why the batch has failed.
-    pub error: BatchError,
+    pub(crate) indices: Vec<u32>,
+    pub(crate) error: BatchError,
 }
 
 /// A model whose *runners*, the sandboxed processes that execute it, have started.
@@ -147,6 +156,23 @@ impl LoadedModel {
             || self.extras.iter().any(|extra| extra.model.has_exited())
     }
 
+    /// Runs the test image of this model, and of its models for `--each-box` and `--also`.
+    pub(crate) fn check_health(&self) -> Result<(), BatchError> {
+        self.check_own_health()?;
+        if let Some(second) = &self.each_box {
+            second.check_health()?;
+        }
+        self.extras.iter().try_for_each(|extra| extra.model.check_health())
+    }
+
+    fn check_own_health(&self) -> Result<(), BatchError> {
+        self.backend.check_health().map_err(|error| {
+            let is_death = matches!(&error, BackendError::Sandbox(cause) if cause.has_ended());
+            let fault = if is_death { Fault::Transient } else { Fault::Device };
+            BatchError::new(fault, self.attribute(&error.to_string()))
+        })
+    }
+
     /// Returns the busy time so far of the main model, including `--each-box`, followed by the busy
     /// time of each model of `--also`.
     pub(crate) fn busy_times(&self) -> Vec<Duration> {
@@ -155,6 +181,13 @@ impl LoadedModel {
         let mut times = vec![self.backend.busy_time() + second];
         times.extend(self.extras.iter().map(|extra| extra.model.backend.busy_time()));
         times
+    }
+
+    /// Returns the `reason` of an error row with the name of this model before it. Among several
+    /// models, an error must say which model has refused the image.
+    pub(crate) fn attribute(&self, reason: &str) -> String {
+        let prefix = format!("model {}: ", self.name);
+        format!("{prefix}{}", reason.trim_start_matches(&prefix))
     }
 
     /// Returns how a job prepares its images.
@@ -183,8 +216,37 @@ impl LoadedModel {
     }
 
     /// Runs the model and the postprocessor, and returns a row or an error for each preprocessed
-    /// image.
+    /// image. If an image is at fault for the failure of the batch, each image runs again alone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a runner is broken, or if `stop` is raised. No image is blamed for that.
     pub(crate) fn run(
+        &self,
+        views: &[Arc<View>],
+        spec: &RowSpec,
+        row_size: RowSize,
+        stop: &StopSignal,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        let failure = match self.run_once(views, spec, row_size, stop) {
+            Ok(outcomes) => return Ok(outcomes),
+            Err(error) if error.failure.fault == Fault::Input => error.failure,
+            Err(error) => return Err(error),
+        };
+        if views.len() == 1 {
+            return Ok(vec![Outcome::Error(failure.reason)]);
+        }
+        let mut outcomes = Vec::with_capacity(views.len());
+        for single_view in views.chunks(1) {
+            if stop.is_raised() {
+                return Err(BatchError::stopped());
+            }
+            outcomes.extend(self.run(single_view, spec, row_size, stop)?);
+        }
+        Ok(outcomes)
+    }
+
+    fn run_once(
         &self,
         views: &[Arc<View>],
         spec: &RowSpec,
@@ -201,7 +263,7 @@ impl LoadedModel {
         let compute = || {
             let postprocessor = self.postprocessor(spec);
             let tensors = self.backend.run(&images, &postprocessor.outputs());
-            let tensors = tensors.map_err(|error| BatchError::Backend(self.name.clone(), error))?;
+            let tensors = tensors.map_err(|error| self.diagnose(&error))?;
             let mut tensors = tensors.into_iter();
             let mut outcomes = Vec::with_capacity(views.len());
             for group in geometries.chunks(group_size) {
@@ -212,10 +274,30 @@ impl LoadedModel {
                 }
                 outcomes.append(&mut rows);
             }
+            // The postprocessor refuses NaN, which may as well come from a faulty device.
+            if outcomes.iter().any(Outcome::is_error) {
+                self.check_own_health()?;
+            }
             Ok(outcomes)
         };
         // An image that causes a panic would otherwise kill every process that retries it.
-        catch_unwind(AssertUnwindSafe(compute)).unwrap_or(Err(BatchError::Panic))
+        catch_unwind(AssertUnwindSafe(compute))
+            .unwrap_or_else(|_| Err(BatchError::new(Fault::Input, PANIC_MESSAGE.into())))
+    }
+
+    /// Finds out whose fault the `error` of a batch is. A hostile runner can forge any error, so
+    /// only the runner's health decides.
+    fn diagnose(&self, error: &BackendError) -> BatchError {
+        let reason = self.attribute(&error.to_string());
+        if self.backend.has_exited() {
+            let is_timeout = *error == SandboxError::TimedOut.into();
+            return BatchError { is_timeout, ..BatchError::new(Fault::Transient, reason) };
+        }
+        match self.check_own_health() {
+            Ok(()) => BatchError::new(Fault::Input, blame_image(&reason)),
+            // The batch's error comes first, and the test image often shows only its consequence.
+            Err(broken) => BatchError::new(broken.failure.fault, reason),
+        }
     }
 
     /// Returns the largest batch size that the backend and [`OUTPUT_VALUES_MAX`] allow.
@@ -240,6 +322,11 @@ impl LoadedModel {
         let threads = if placement.is_on_gpu { 1 } else { compute_threads::count() };
         size.next_multiple_of(threads).min(size_max)
     }
+}
+
+/// Returns the message in the row of an image on which the model fails for `reason`.
+pub(crate) fn blame_image(reason: &str) -> String {
+    format!("{reason}. The model passes its test image, so report this image to its authors")
 }
 
 /// Estimates the number of values that `output` has per image. If its size is unknown, the output,

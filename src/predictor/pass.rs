@@ -13,15 +13,17 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use dlc_image::Warning;
 use dlc_model::postprocess::StopSignal;
+use dlc_protocol::failure::{Failure, Fault};
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
 use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_util::compute_threads;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use crate::decoder::{self, Prepared};
 use crate::extra_values::ExtraValues;
 use crate::feed::{Batch, Feed};
-use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec};
+use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec, blame_image};
+use crate::quarantine::Quarantine;
 use crate::regions::Regions;
 
 /// The number of batches in flight per model subprocess. The subprocess computes one batch while
@@ -46,6 +48,11 @@ pub struct Pass {
     /// Whether oversized rows become errors. The default is [`RowSize::Any`]. The rows of tiles and
     /// crops are always limited.
     pub row_size: RowSize,
+    /// The pass begins no further batch once its rows have this many bytes. The default is no
+    /// limit.
+    pub row_bytes_max: usize,
+    /// Held by each running batch, and exclusively by a quarantined image, which must run alone.
+    running: RwLock<()>,
     /// When the work on the first tile or crop began, which starts the time slice.
     first_region: OnceLock<Instant>,
 }
@@ -53,11 +60,15 @@ pub struct Pass {
 /// The results of running a model over a set of images, by image index and in no particular order.
 #[derive(Default)]
 pub struct PassResult {
-    /// The rows, and the errors that concern a single image.
+    /// The rows, and the errors that concern a single image. An image has no outcome if a runner
+    /// has broken, or if the pass has used up its time or its memory. It must then run again.
     pub outcomes: Vec<(u32, Outcome)>,
-    /// The batches that have failed as a whole. Unless `Pass::time_slice` has run out, they contain
-    /// all images that are missing from `outcomes`.
-    pub failed_batches: Vec<FailedBatch>,
+    /// Why a runner has broken, if one has. The caller must then load the model again.
+    pub runner_failure: Option<Failure>,
+    /// The batches whose runner has broken, until the pass has quarantined their images.
+    failed_batches: Vec<FailedBatch>,
+    /// The size of `outcomes`, in bytes.
+    row_bytes: usize,
     /// The images that had tiles or crops left when the time slice ended. Another pass with the
     /// same model and options continues them, if they are pushed into its feed.
     pub unfinished: Vec<(u32, Prepared)>,
@@ -124,13 +135,20 @@ impl Pass {
             time_slice: Duration::MAX,
             stop: StopSignal::default(),
             row_size: RowSize::Any,
+            row_bytes_max: usize::MAX,
+            running: RwLock::default(),
             first_region: OnceLock::new(),
         }
     }
 
     /// Blocks until the queue of decoded images is closed and all its images have run. Calls
-    /// `on_batch` with the size of each batch that begins.
-    pub fn run(&self, on_batch: impl Fn(usize) + Sync) -> PassResult {
+    /// `on_batch` with the size of each batch that begins. All passes over the same inputs must get
+    /// the same `quarantine`.
+    pub fn run(
+        &self,
+        quarantine: &Mutex<Quarantine>,
+        on_batch: impl Fn(usize) + Sync,
+    ) -> PassResult {
         let backend = &self.model.backend;
         let earlier_decoding = decoder::total_time();
         let earlier_inference = self.model.busy_times();
@@ -138,11 +156,11 @@ impl Pass {
         let work = || {
             while let Some(batch) = self.feed.take() {
                 // The feed is still drained, because its producer waits for room.
-                if self.stop.is_raised() {
+                if self.stop.is_raised() || !result.lock().can_take_more(self.row_bytes_max) {
                     continue;
                 }
                 on_batch(batch.len());
-                let done = self.run_batch(batch);
+                let done = self.run_with_quarantine(batch, quarantine);
                 result.lock().merge(done);
             }
         };
@@ -166,6 +184,10 @@ impl Pass {
             return PassResult::default();
         }
         let mut result = result.into_inner();
+        if result.runner_failure.is_none() && self.model.has_exited() {
+            // The runner has died between two batches, and its test image says how.
+            result.runner_failure = self.model.check_health().err().map(|error| error.failure);
+        }
         let remainder = self.feed.take_remainder();
         result.outcomes.extend(remainder.failures);
         result.times.open_time = remainder.open_time;
@@ -181,6 +203,54 @@ impl Pass {
     /// crop.
     fn has_time(&self) -> bool {
         self.first_region.get().is_none_or(|start| start.elapsed() < self.time_slice)
+    }
+
+    /// Runs the quarantined images of `batch` one by one, after all its other images.
+    fn run_with_quarantine(&self, mut batch: Batch, quarantine: &Mutex<Quarantine>) -> PassResult {
+        let quarantined =
+            Batch::from_iter(batch.extract_if(.., |(index, _)| quarantine.lock().contains(*index)));
+        let mut result = PassResult::default();
+        if !batch.is_empty() {
+            let _with_others = self.running.read();
+            result = self.run_batch(batch);
+        }
+        for FailedBatch { indices, error } in std::mem::take(&mut result.failed_batches) {
+            quarantine.lock().admit(&indices);
+            result.runner_failure.get_or_insert(error.failure);
+        }
+        for (index, image) in quarantined {
+            let _alone = self.running.write();
+            // A runner that has broken earlier would be no evidence about this image.
+            if self.model.has_exited() || self.stop.is_raised() {
+                break;
+            }
+            result.merge(self.run_alone(index, image, quarantine));
+        }
+        if result.outcomes.iter().any(|(_, outcome)| !outcome.is_error()) {
+            quarantine.lock().record_row();
+        }
+        result
+    }
+
+    /// Runs a quarantined image, once the runners have shown that they are healthy.
+    fn run_alone(&self, index: u32, image: Prepared, quarantine: &Mutex<Quarantine>) -> PassResult {
+        let checks = quarantine.lock().checks_before(index);
+        if let Err(error) = (0..checks).try_for_each(|_| self.model.check_health()) {
+            quarantine.lock().discard_evidence(index);
+            return PassResult::failed(error.failure);
+        }
+        let mut result = self.run_batch(vec![(index, image)]);
+        if !result.outcomes.is_empty() {
+            quarantine.lock().release(index);
+        }
+        if let Some(FailedBatch { error, .. }) = result.failed_batches.pop() {
+            let failure = quarantine.lock().judge(index, error);
+            if failure.fault == Fault::Input {
+                result.outcomes.push((index, Outcome::Error(blame_image(&failure.reason))));
+            }
+            result.runner_failure = Some(failure);
+        }
+        result
     }
 
     fn run_batch(&self, mut batch: Batch) -> PassResult {
@@ -282,12 +352,10 @@ impl Pass {
     /// Makes the whole row of an image from the main model's `outcome` and the `values` of `--also`
     /// and `--metadata`.
     fn complete(&self, outcome: Outcome, values: ExtraValues) -> Outcome {
-        // Among several models, an error must say which model has refused the image.
         if let Outcome::Error(reason) = &outcome
             && !self.model.extras.is_empty()
         {
-            let prefix = format!("model {}: ", self.model.name);
-            return Outcome::Error(format!("{prefix}{}", reason.trim_start_matches(&prefix)));
+            return Outcome::Error(self.model.attribute(reason));
         }
         match values.complete(outcome, &self.spec.output) {
             Outcome::Row(RowBytes(bytes))
@@ -305,10 +373,27 @@ impl Pass {
 }
 
 impl PassResult {
+    /// Returns the result of an attempt that a broken runner has ended before its first image.
+    pub(crate) fn failed(failure: Failure) -> PassResult {
+        PassResult { runner_failure: Some(failure), ..PassResult::default() }
+    }
+
+    /// Returns whether another batch may begin: the runners work, and the rows leave room.
+    fn can_take_more(&self, row_bytes_max: usize) -> bool {
+        self.runner_failure.is_none() && self.row_bytes < row_bytes_max
+    }
+
     /// Adds the result of one `batch`.
     fn merge(&mut self, batch: PassResult) {
+        assert!(batch.failed_batches.is_empty(), "a failed batch was not quarantined");
+        self.row_bytes += batch.outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
         self.outcomes.extend(batch.outcomes);
-        self.failed_batches.extend(batch.failed_batches);
+        // A concurrent batch that finds the runner gone must not hide the cause.
+        let is_unexplained =
+            self.runner_failure.as_ref().is_none_or(|failure| failure.fault == Fault::Transient);
+        if is_unexplained && batch.runner_failure.is_some() {
+            self.runner_failure = batch.runner_failure;
+        }
         self.unfinished.extend(batch.unfinished);
         self.warnings.extend(batch.warnings);
         self.times.own_decoding += batch.times.own_decoding;

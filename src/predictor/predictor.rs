@@ -6,28 +6,26 @@
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
 use dlc_image::Warning;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
+use dlc_protocol::failure::{Failure, Fault, RECOVERY_TIME_MAX, RestartBackoff};
 use dlc_protocol::outcome::Outcome;
-use dlc_sandbox::SandboxError;
 use dlc_util::compute_threads;
+use parking_lot::Mutex;
 
 use crate::decoder;
 use crate::feed::Feed;
 use crate::model::{LoadedModel, RowSpec};
 use crate::pass::{Pass, PassResult};
-use crate::runner_deaths::{DEATHS_MAX, RunnerDeaths};
+use crate::quarantine::Quarantine;
 
 /// The maximum number of images in one attempt to run the model. When the model's subprocess dies,
 /// the remaining images are decoded in vain, and this bounds the loss.
 const PASS_IMAGES_MAX: usize = 1_024;
-/// The number of consecutive attempts without progress after which prediction fails. An image that
-/// kills the model's subprocess gets its error row much sooner, so this is reached only if the
-/// subprocesses die before they receive an image.
-const FUTILE_PASSES_MAX: usize = 4 * DEATHS_MAX;
 /// The number of files in flight per decoding thread: one file is decoded while another waits.
 const FILES_PER_THREAD: usize = 2;
 
@@ -61,6 +59,9 @@ pub struct Predictor<'a> {
     loader: &'a mut dyn BackendLoader,
     weights: &'a [u8],
     model: Arc<LoadedModel>,
+    quarantine: Mutex<Quarantine>,
+    /// Waits before a restart. Tests replace the function, so that they need not wait.
+    pub(crate) sleep: fn(Duration),
 }
 
 impl<'a> Predictor<'a> {
@@ -76,7 +77,13 @@ impl<'a> Predictor<'a> {
         weights: &'a [u8],
     ) -> Result<Predictor<'a>, BackendError> {
         let model = LoadedModel::load(loader, manifest, weights)?.into();
-        Ok(Predictor { loader, weights, model })
+        Ok(Predictor {
+            loader,
+            weights,
+            model,
+            quarantine: Mutex::default(),
+            sleep: std::thread::sleep,
+        })
     }
 
     /// Returns the model as currently loaded. It is loaded again after its subprocess has died.
@@ -89,13 +96,13 @@ impl<'a> Predictor<'a> {
     ///
     /// # Errors
     ///
-    /// Fails only if a subprocess of the model has died and cannot be replaced. The next call tries
-    /// again.
+    /// Fails if the runners keep failing for [`RECOVERY_TIME_MAX`], or if the model breaks them on
+    /// every image. The next call tries again.
     pub fn predict(
         &mut self,
         files: &[impl ImageFile],
         spec: &RowSpec,
-    ) -> Result<Vec<Row>, BackendError> {
+    ) -> Result<Vec<Row>, Failure> {
         let mut rows = Vec::with_capacity(files.len());
         for files in files.chunks(self.pass_size(files.len(), spec)) {
             rows.extend(self.run_with_retries(files, spec)?);
@@ -121,37 +128,41 @@ impl<'a> Predictor<'a> {
         &mut self,
         files: &[impl ImageFile],
         spec: &RowSpec,
-    ) -> Result<Vec<Row>, BackendError> {
+    ) -> Result<Vec<Row>, Failure> {
+        self.quarantine.get_mut().release_all();
         let mut outcomes = BTreeMap::new();
         let mut warnings = BTreeMap::new();
-        let mut deaths = RunnerDeaths::default();
-        let mut futile_passes = 0;
-        let mut passes = vec![Vec::from_iter(0..files.len() as u32)];
-        while let Some(indices) = passes.pop() {
-            self.replace_dead_runners()?;
-            let result = self.run_pass(files, &indices, spec);
+        let mut pending = Vec::from_iter(0..files.len() as u32);
+        let mut backoff = RestartBackoff::default();
+        let mut waited = Duration::ZERO;
+        while !pending.is_empty() {
+            let result = match self.replace_broken_runners() {
+                Ok(()) => self.run_pass(files, &pending, spec),
+                Err(failure) => PassResult::failed(failure),
+            };
+            let has_rows = result.outcomes.iter().any(|(_, outcome)| !outcome.is_error());
             outcomes.extend(result.outcomes);
             warnings.extend(result.warnings);
-            let mut excused = Vec::new();
-            for batch in result.failed_batches {
-                // Excused images are not blamed for a runner's death, and simply run again. The
-                // first argument tells lists of files apart, and is always 0 because there is only
-                // one here.
-                if deaths.excuse(0, &batch) {
-                    excused.extend(batch.indices);
-                } else if let [index] = batch.indices[..] {
-                    outcomes.insert(index, Outcome::Error(batch.error.to_string()));
-                } else {
-                    // Only running each image alone shows which image is at fault.
-                    passes.extend(batch.indices.into_iter().map(|index| vec![index]));
-                }
+            pending.retain(|index| !outcomes.contains_key(index));
+            let Some(failure) = result.runner_failure else {
+                assert!(
+                    pending.is_empty(),
+                    "a pass without limits or failures has left out images"
+                );
+                break;
+            };
+            if has_rows {
+                waited = Duration::ZERO;
             }
-            futile_passes = if excused.len() == indices.len() { futile_passes + 1 } else { 0 };
-            if futile_passes == FUTILE_PASSES_MAX {
-                return Err(SandboxError::Gone.into());
+            backoff.record_failure(failure.fault, has_rows);
+            waited += backoff.delay();
+            if failure.fault == Fault::Model || waited > RECOVERY_TIME_MAX {
+                let reason = format!("{failure}. Restarting its runner has not helped");
+                return Err(Failure { reason, ..failure });
             }
-            if !excused.is_empty() {
-                passes.push(excused);
+            if !backoff.delay().is_zero() {
+                log::warn!("{failure}. Restarting its runner in {} s", backoff.delay().as_secs());
+                (self.sleep)(backoff.delay());
             }
         }
         let mut rows = Vec::with_capacity(outcomes.len());
@@ -161,10 +172,18 @@ impl<'a> Predictor<'a> {
         Ok(rows)
     }
 
-    fn replace_dead_runners(&mut self) -> Result<(), BackendError> {
-        if self.model.has_exited() {
-            let manifest = self.model.manifest.clone();
-            self.model = LoadedModel::load(self.loader, manifest, self.weights)?.into();
+    fn replace_broken_runners(&mut self) -> Result<(), Failure> {
+        if !self.model.has_exited() {
+            return Ok(());
+        }
+        let manifest = self.model.manifest.clone();
+        match LoadedModel::load(self.loader, manifest, self.weights) {
+            Ok(model) => self.model = model.into(),
+            // The same model has loaded before, so the model is not at fault.
+            Err(error) => {
+                let reason = self.model.attribute(&error.to_string());
+                return Err(Failure { fault: Fault::Device, reason });
+            }
         }
         Ok(())
     }
@@ -173,8 +192,9 @@ impl<'a> Predictor<'a> {
     fn run_pass(&self, files: &[impl ImageFile], indices: &[u32], spec: &RowSpec) -> PassResult {
         let (drained, has_drained) = bounded(1);
         let pass = Pass::new(self.model.clone(), spec.clone(), indices.len(), drained);
+        let quarantine = &self.quarantine;
         std::thread::scope(|scope| {
-            let running = scope.spawn(|| pass.run(|_| {}));
+            let running = scope.spawn(|| pass.run(quarantine, |_| {}));
             let files = indices.iter().map(|&index| (index, files[index as usize].clone()));
             fill_feed(&pass, files, &has_drained);
             running.join().unwrap_or_else(|panic| resume_unwind(panic))

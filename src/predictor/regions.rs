@@ -203,36 +203,13 @@ fn run_on_all_runners(
     let size = views.len().div_ceil(model.backend.placement().runners).max(1);
     let mut batches = views.chunks(size);
     let Some(first) = batches.next() else { return Ok(Vec::new()) };
+    let run = |batch| model.run(batch, spec, RowSize::Limited, stop);
     std::thread::scope(|scope| {
-        let others =
-            Vec::from_iter(batches.map(|batch| scope.spawn(|| run(model, batch, spec, stop))));
-        let mut outcomes = run(model, first, spec, stop)?;
+        let others = Vec::from_iter(batches.map(|batch| scope.spawn(move || run(batch))));
+        let mut outcomes = run(first)?;
         for thread in others {
             outcomes.extend(thread.join().unwrap_or_else(|panic| resume_unwind(panic))?);
         }
         Ok(outcomes)
     })
-}
-
-/// Runs `model` on a batch of tiles or crops. If the batch fails, each runs alone, so that a
-/// rejected input does not affect the others. Fails only if the model's subprocess has died, or
-/// `stop` is raised.
-fn run(
-    model: &LoadedModel,
-    views: &[Arc<View>],
-    spec: &RowSpec,
-    stop: &StopSignal,
-) -> Result<Vec<Outcome>, BatchError> {
-    match model.run(views, spec, RowSize::Limited, stop) {
-        Ok(outcomes) => Ok(outcomes),
-        Err(error) if model.has_exited() || stop.is_raised() => Err(error),
-        Err(error) if views.len() == 1 => Ok(vec![Outcome::Error(error.to_string())]),
-        Err(_) => {
-            let mut outcomes = Vec::with_capacity(views.len());
-            for single_view in views.chunks(1) {
-                outcomes.extend(run(model, single_view, spec, stop)?);
-            }
-            Ok(outcomes)
-        }
-    }
 }

@@ -10,22 +10,48 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_protocol::failure::{BROKEN_RUNNERS_MAX, Failure, Fault};
 use dlc_protocol::model::ModelOrigin;
 use dlc_sandbox::SandboxError;
+use parking_lot::Mutex;
 
-use crate::runner_deaths::DEATHS_MAX;
+use crate::quarantine::INPUTS_AT_FAULT_MAX;
 use crate::*;
 
 // The brightnesses on which the model fails.
+const JAMS_EVERY_RUNNER: u8 = 250;
 const REJECTED: u8 = 251;
 const PANICS: u8 = 252;
 const KILLS_EVERY_RUNNER: u8 = 253;
 const KILLS_FIRST_RUNNERS: u8 = 254;
+/// The brightnesses below this value are those of good images.
+const GOOD_END: u8 = JAMS_EVERY_RUNNER;
+
+/// What a runner does with every request, once it is jammed.
+#[derive(Clone, Copy, Debug, Default)]
+enum Symptom {
+    #[default]
+    ReportsError,
+    ReturnsNan,
+    Dies,
+    /// The runner claims that it had ended before the request.
+    ForgesError,
+}
+
+/// A fault of the device, which jams runners whatever their images are.
+#[derive(Clone, Copy, Debug, Default)]
+struct DeviceFault {
+    symptom: Symptom,
+    /// The number of runners that jam, before the device recovers.
+    runners: usize,
+    /// The number of requests that each of these runners serves before it jams.
+    good_requests: usize,
+}
 
 #[derive(Default)]
 struct FakeLoader {
     loads: usize,
-    are_runners_dead: bool,
+    fault: DeviceFault,
     /// How many models fit into the memory, if that is limited.
     capacity: Option<usize>,
 }
@@ -36,7 +62,14 @@ impl BackendLoader for FakeLoader {
             return Err(BackendError::ModelOutOfMemory);
         }
         self.loads += 1;
-        Ok(Arc::new(FakeRunner { number: self.loads, is_dead: self.are_runners_dead.into() }))
+        let is_faulty = self.loads <= self.fault.runners;
+        let good_requests = if is_faulty { self.fault.good_requests } else { usize::MAX };
+        Ok(Arc::new(FakeRunner {
+            number: self.loads as u32,
+            symptom: self.fault.symptom,
+            good_requests: good_requests.into(),
+            is_dead: false.into(),
+        }))
     }
 
     fn has_room_for(&self, _: u64) -> bool {
@@ -50,7 +83,10 @@ impl BackendLoader for FakeLoader {
 
 struct FakeRunner {
     /// Which call of `FakeLoader::load` has created this runner, counted from 1.
-    number: usize,
+    number: u32,
+    symptom: Symptom,
+    /// The number of requests that are left until the runner is jammed.
+    good_requests: Mutex<usize>,
     is_dead: AtomicBool,
 }
 
@@ -58,6 +94,34 @@ impl FakeRunner {
     fn die(&self) -> BackendError {
         self.is_dead.store(true, Ordering::SeqCst);
         SandboxError::Crashed(libc::SIGSEGV).into()
+    }
+
+    /// Serves one request, and returns the embedding of each brightness.
+    fn request(&self, brightnesses: &[u8]) -> Result<Vec<f32>, BackendError> {
+        let mut good_requests = self.good_requests.lock();
+        if self.has_exited() {
+            return Err(SandboxError::Gone.into());
+        }
+        if brightnesses.contains(&JAMS_EVERY_RUNNER) {
+            *good_requests = 0;
+        }
+        if *good_requests == 0 {
+            return match self.symptom {
+                Symptom::ReportsError => Err(BackendError::Rejected("it is jammed".into())),
+                Symptom::ReturnsNan => Ok(vec![f32::NAN; brightnesses.len()]),
+                Symptom::Dies => Err(self.die()),
+                Symptom::ForgesError => Err(SandboxError::Gone.into()),
+            };
+        }
+        *good_requests -= 1;
+        let embed = |brightness: &u8| match *brightness {
+            REJECTED => Err(BackendError::Rejected("too bright".into())),
+            PANICS => panic!("the fake model has a bug"),
+            KILLS_EVERY_RUNNER => Err(self.die()),
+            KILLS_FIRST_RUNNERS if self.number <= BROKEN_RUNNERS_MAX => Err(self.die()),
+            brightness => Ok(brightness.into()),
+        };
+        brightnesses.iter().map(embed).collect()
     }
 }
 
@@ -68,17 +132,19 @@ impl Backend for FakeRunner {
         names: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
         assert!(images.len() <= self.placement().batch_size);
-        if self.has_exited() {
-            return Err(SandboxError::Gone.into());
-        }
-        let embed = |image: &InputImage| match image.bytes[0] {
-            REJECTED => Err(BackendError::Rejected("too bright".into())),
-            PANICS => panic!("the fake model has a bug"),
-            KILLS_EVERY_RUNNER => Err(self.die()),
-            KILLS_FIRST_RUNNERS if self.number < DEATHS_MAX => Err(self.die()),
-            brightness => Ok([(names[0].into(), Tensor::vector(vec![brightness.into()]))].into()),
+        let values = self.request(&Vec::from_iter(images.iter().map(|image| image.bytes[0])))?;
+        let tensors = |value| NamedTensors::from([(names[0].into(), Tensor::vector(vec![value]))]);
+        Ok(values.into_iter().map(tensors).collect())
+    }
+
+    fn check_health(&self) -> Result<(), BackendError> {
+        let error = match self.request(&[0]) {
+            Ok(values) if values[0].is_finite() => return Ok(()),
+            Ok(_) => BackendError::NoLongerFinite("brightness".into()),
+            Err(error) => error,
         };
-        images.iter().map(embed).collect()
+        self.die();
+        Err(error)
     }
 
     fn placement(&self) -> &Placement {
@@ -115,8 +181,10 @@ fn image(brightness: u8) -> Vec<u8> {
     [b"P5 1 1 255\n", &[brightness][..]].concat()
 }
 
-fn predict(loader: &mut FakeLoader, files: &[Vec<u8>]) -> Result<Vec<Row>, BackendError> {
-    Predictor::load(loader, manifest(), b"")?.predict(files, &spec())
+fn predict(loader: &mut FakeLoader, files: &[Vec<u8>]) -> Result<Vec<Row>, Failure> {
+    let mut predictor = Predictor::load(loader, manifest(), b"").unwrap();
+    predictor.sleep = |_| {};
+    predictor.predict(files, &spec())
 }
 
 fn brightness(row: &Row) -> Result<u8, &str> {
@@ -136,7 +204,7 @@ fn row_among_others(loader: &mut FakeLoader, file: Vec<u8>) -> Row {
 #[test]
 fn rows_have_the_order_of_their_files() {
     for count in [0, 1, 7, 2_500] {
-        let expected = (0..REJECTED).cycle().take(count);
+        let expected = (0..GOOD_END).cycle().take(count);
         let files = Vec::from_iter(expected.clone().map(image));
         let mut loader = FakeLoader::default();
         let rows = predict(&mut loader, &files).unwrap();
@@ -153,6 +221,7 @@ fn a_bad_image_costs_only_its_own_row() {
         (image(REJECTED), "too bright"),
         (image(PANICS), "panic"),
         (image(KILLS_EVERY_RUNNER), "crashed"),
+        (image(JAMS_EVERY_RUNNER), "jammed"),
     ] {
         let row = row_among_others(&mut FakeLoader::default(), file);
         assert!(brightness(&row).is_err_and(|error| error.contains(reason)), "{row:?}");
@@ -190,14 +259,82 @@ fn dead_runners_are_replaced_without_an_error_row() {
     let mut loader = FakeLoader::default();
     let row = row_among_others(&mut loader, image(KILLS_FIRST_RUNNERS));
     assert_eq!(brightness(&row), Ok(KILLS_FIRST_RUNNERS));
-    assert_eq!(loader.loads, DEATHS_MAX);
+    assert_eq!(loader.loads as u32, BROKEN_RUNNERS_MAX + 1);
+}
+
+const SYMPTOMS: [Symptom; 4] =
+    [Symptom::ReportsError, Symptom::ReturnsNan, Symptom::Dies, Symptom::ForgesError];
+
+#[test]
+fn a_device_that_is_faulty_for_a_while_costs_no_row() {
+    for symptom in SYMPTOMS {
+        for good_requests in 0..8 {
+            let fault = DeviceFault { symptom, runners: 8, good_requests };
+            let mut loader = FakeLoader { fault, ..FakeLoader::default() };
+            assert_eq!(brightness(&row_among_others(&mut loader, image(7))), Ok(7), "{fault:?}");
+            assert!(loader.loads > 1, "{fault:?}");
+        }
+    }
 }
 
 #[test]
-fn runners_that_never_work_fail_the_call_instead_of_the_images() {
-    let mut loader = FakeLoader { are_runners_dead: true, ..FakeLoader::default() };
-    let result = predict(&mut loader, &[image(1), image(2)]);
-    assert!(matches!(result, Err(BackendError::Sandbox(SandboxError::Gone))), "{result:?}");
+fn a_device_that_is_faulty_for_good_fails_the_call_and_blames_no_image() {
+    let files = Vec::from_iter((0..40).map(image));
+    for symptom in SYMPTOMS {
+        for good_requests in 0..8 {
+            let fault = DeviceFault { symptom, runners: usize::MAX, good_requests };
+            let mut loader = FakeLoader { fault, ..FakeLoader::default() };
+            match predict(&mut loader, &files) {
+                // Each runner has computed some rows before it jammed.
+                Ok(rows) => assert!(rows.iter().map(brightness).eq((0..40).map(Ok)), "{fault:?}"),
+                Err(failure) => assert_ne!(failure.fault, Fault::Input, "{fault:?}"),
+            }
+            assert!(loader.loads < 60, "{fault:?}: {} loads", loader.loads);
+        }
+    }
+}
+
+#[test]
+fn a_model_that_breaks_its_runner_on_every_image_fails_the_call_after_few_restarts() {
+    for poison in [KILLS_EVERY_RUNNER, JAMS_EVERY_RUNNER] {
+        let mut loader = FakeLoader::default();
+        let failure = predict(&mut loader, &vec![image(poison); 1_000]).unwrap_err();
+        assert_eq!(failure.fault, Fault::Model, "{failure}");
+        let loads_max = (INPUTS_AT_FAULT_MAX + 1) * (BROKEN_RUNNERS_MAX as usize + 1);
+        assert!(loader.loads <= loads_max, "{} loads", loader.loads);
+
+        // A model that has computed a row is not at fault, however many images break it.
+        let mut files = vec![image(poison); 2 * INPUTS_AT_FAULT_MAX];
+        let mut loader = FakeLoader::default();
+        let mut predictor = Predictor::load(&mut loader, manifest(), b"").unwrap();
+        predictor.predict(&[image(1)], &spec()).unwrap();
+        files.push(image(2));
+        let rows = predictor.predict(&files, &spec()).unwrap();
+        assert_eq!(Vec::from_iter(rows.iter().flat_map(brightness)), [2]);
+    }
+}
+
+#[test]
+fn an_image_that_a_healthy_runner_rejects_costs_no_restart() {
+    let mut loader = FakeLoader::default();
+    row_among_others(&mut loader, image(REJECTED));
+    assert_eq!(loader.loads, 1);
+}
+
+#[test]
+fn a_pass_that_has_used_up_its_memory_begins_no_batch_and_keeps_all_its_rows() {
+    let model = LoadedModel::load(&mut FakeLoader::default(), manifest(), b"").unwrap();
+    let mut pass = Pass::new(model.into(), spec(), 100, bounded(1).0);
+    pass.row_bytes_max = 1;
+    for index in 0..100 {
+        pass.feed.push(index, decoder::decode(image(0), &manifest().input.into()));
+    }
+    pass.feed.close();
+    let computed = Mutex::new(0);
+    let result = pass.run(&Mutex::default(), |size| *computed.lock() += size);
+    assert_eq!(result.outcomes.len(), computed.into_inner());
+    // Each of the two runners has two batches in flight.
+    assert!((4..=16).contains(&result.outcomes.len()), "{} rows", result.outcomes.len());
 }
 
 #[test]
@@ -215,7 +352,7 @@ fn the_model_starts_before_all_images_are_decoded() {
     let pass = Pass::new(model.into(), spec(), 8, drained);
     let feed = pass.feed.clone();
     let capacity = feed.room();
-    let running = std::thread::spawn(move || pass.run(|_| {}));
+    let running = std::thread::spawn(move || pass.run(&Mutex::default(), |_| {}));
     for index in 0..5 {
         feed.push(index, decoder::decode(image(0), &manifest().input.into()));
     }

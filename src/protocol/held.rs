@@ -38,6 +38,9 @@ use crate::types::{BlobId, FileName, JobId, WallTime};
 pub const PART_ROWS: u64 = 100_000;
 /// A Parquet file is full once its rows take this many bytes in memory.
 pub const PART_BYTES: u64 = 40 << 20;
+/// The memory budget for the rows of one task, in bytes. A task that has reached it begins no
+/// further batch, and leaves its other inputs to a later task.
+pub const TASK_ROW_BYTES_MAX: usize = 64 << 20;
 
 /// Returns whether a Parquet file with this many `rows`, which take `bytes` in memory, is full.
 pub fn is_full(rows: u64, bytes: u64) -> bool {

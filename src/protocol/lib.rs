@@ -13,6 +13,7 @@
 //! | [`model`] | published models and their files |
 //! | [`job`] | the specification of a job |
 //! | [`outcome`] | the encoded result row or the error of one input |
+//! | [`failure`] | whose fault a failed batch is, and the backoff of a runner's restarts |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`splits`] | the units in which the log records the inputs of a job, and how shards are read |
 //! | [`leases`] | which node owns which inputs |
@@ -50,6 +51,7 @@ mod counter;
 pub mod datasets;
 pub mod downloads;
 pub mod failpoints;
+pub mod failure;
 mod format;
 mod frame;
 pub mod held;

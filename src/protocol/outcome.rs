@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of one row, and of the outcomes of one task together, in bytes.
+/// Maximum size of one row, and of all rows that a message carries, in bytes.
 pub const RESULT_BYTES_MAX: usize = 4 << 20;
 /// Maximum length of an error message in a row, in bytes.
 pub const TEXT_MAX: usize = 1_024;

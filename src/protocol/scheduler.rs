@@ -335,7 +335,7 @@ pub struct WorkerStatus {
     pub running: Option<RunningTask>,
     /// The loaded models, and what they run on.
     pub models: BTreeMap<ModelKey, DeviceName>,
-    /// The models that failed to load.
+    /// The models that failed to load, or whose runners keep failing.
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
     /// The models of unfinished jobs that have failed to load, or have been loading for too long.
     /// The node takes tasks of other jobs meanwhile.
@@ -364,7 +364,7 @@ pub struct WorkerStatus {
 /// The device that runs a model, as a phrase such as "the CPU" that completes "MODEL runs on".
 pub type DeviceName = Arc<str>;
 
-/// Why a node failed to load a model.
+/// Why a node cannot run a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoadFailure {
     /// The model's files could not be read, or the subprocess that runs it was killed. A retry may
@@ -372,13 +372,26 @@ pub enum LoadFailure {
     Unavailable(String),
     /// The model was rejected, and a retry will probably fail too.
     Refused(String),
+    /// The model has worked, but its runners now keep failing. The node restarts them with a
+    /// growing delay, and reports this until one of them completes a task.
+    RunnerFailing(String),
 }
 
 impl LoadFailure {
     /// Returns the error message.
     pub fn reason(&self) -> &str {
         match self {
-            LoadFailure::Unavailable(reason) | LoadFailure::Refused(reason) => reason,
+            LoadFailure::Unavailable(reason)
+            | LoadFailure::Refused(reason)
+            | LoadFailure::RunnerFailing(reason) => reason,
+        }
+    }
+
+    /// Describes this failure of `model`, as a phrase that follows the name of the node.
+    pub fn describe(&self, model: &ModelName) -> String {
+        match self {
+            LoadFailure::RunnerFailing(reason) => format!("cannot run model `{model}`: {reason}"),
+            _ => format!("cannot load model `{model}`: {}", self.reason()),
         }
     }
 }

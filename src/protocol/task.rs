@@ -4,11 +4,12 @@
 //! A task is one batch of a job's inputs. It comes from the node's *lease*, the inputs that the
 //! coordinator has reserved for the node.
 
+use crate::failure::Failure;
 use crate::job::{Decoding, OutputSpec};
 use crate::leases::InputRef;
 use crate::listing::{ListedPage, Locator};
 use crate::model::ModelKey;
-use crate::outcome::{Outcome, RESULT_BYTES_MAX};
+use crate::outcome::Outcome;
 use crate::scheduler::AssignmentId;
 use crate::sdfs::LocatedBlob;
 use crate::stages::StageTimes;
@@ -87,8 +88,8 @@ pub struct TaskResult {
     /// The id of the task's assignment.
     pub id: AssignmentId,
     /// The outcomes, each with the index of its input in the job. An input has no outcome if the
-    /// model's subprocess has died, or if the task took too long or too many bytes. Such an input
-    /// stays leased for another attempt.
+    /// runner has broken, or if the task took too long or too much memory. Such an input stays
+    /// leased for another attempt.
     pub rows: Vec<(u32, Outcome)>,
     /// The inputs with more tiles or boxes than fit into one task. The worker continues where it
     /// has stopped if they are in its next task of this job.
@@ -103,6 +104,8 @@ pub struct TaskResult {
     pub stages: StageTimes,
     /// Why the row of an input may mislead, and what to do about it, by input index.
     pub warnings: BTreeMap<u32, String>,
+    /// Why a runner of the model has broken, if one has. The driver has then unloaded the model.
+    pub runner_failure: Option<Failure>,
 }
 
 impl TaskResult {
@@ -117,18 +120,13 @@ impl TaskResult {
             duration: Duration::ZERO,
             stages: StageTimes::default(),
             warnings: BTreeMap::new(),
+            runner_failure: None,
         }
     }
 
-    /// Drops the outcomes beyond [`RESULT_BYTES_MAX`], so that the report fits into a frame. Their
-    /// inputs stay in the lease, and the coordinator makes the job's next tasks smaller.
-    pub fn limit(&mut self) {
-        let mut bytes = 0;
-        self.rows.retain_mut(|(_, outcome)| {
-            outcome.limit();
-            bytes += outcome.bytes();
-            bytes <= RESULT_BYTES_MAX
-        });
+    /// Returns whether the model has computed a row, or some tiles or boxes of an input.
+    pub fn has_progress(&self) -> bool {
+        !self.unfinished.is_empty() || self.rows.iter().any(|(_, outcome)| !outcome.is_error())
     }
 }
 

@@ -109,6 +109,11 @@ impl SandboxError {
         matches!(self, Self::TimedOut | Self::Unresponsive | Self::Crashed(_))
     }
 
+    /// Returns whether the process has died, during this request or before it.
+    pub fn has_ended(&self) -> bool {
+        self.is_death() || *self == Self::Gone
+    }
+
     /// Returns whether the process was ended by `SIGKILL`, which the OOM killer sends, or had
     /// already ended for an unknown reason.
     pub fn is_kill(&self) -> bool {

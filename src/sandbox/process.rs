@@ -72,7 +72,7 @@ pub struct Sandbox {
     sending: Mutex<SharedMemory>,
     /// The total time spent waiting for responses. A request holds this lock while it waits.
     receiving: Mutex<Duration>,
-    /// Whether a request has found the process dead.
+    /// Whether the process was killed, or a request has found it dead.
     has_failed: AtomicBool,
     /// Keeps the thread that spawned the process alive. The kernel kills the process when that
     /// thread ends.
@@ -145,6 +145,13 @@ impl Sandbox {
     /// Returns whether the process is alive. After it has ended, every request fails.
     pub fn is_running(&self) -> bool {
         matches!(self.child.lock().try_wait(), Ok(None))
+    }
+
+    /// Ends the process. A request that is under way fails with [`SandboxError::Gone`].
+    pub fn kill(&self) {
+        self.has_failed.store(true, Ordering::SeqCst);
+        let mut child = self.child.lock();
+        let _ = child.kill().and_then(|()| child.wait());
     }
 
     /// Returns the total time spent waiting for the responses to all finished requests. Blocks
@@ -237,8 +244,7 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        let child = self.child.get_mut();
-        let _ = child.kill().and_then(|()| child.wait());
+        self.kill();
     }
 }
 

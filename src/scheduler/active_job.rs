@@ -71,6 +71,7 @@ impl ActiveJob {
             retries: Retries::default(),
             controls: Controls::default(),
             last_read_failure: None,
+            runners_failing_since: None,
             blocked_nodes: BTreeSet::new(),
             row_count: job.row_count,
             slowest_query: None,
@@ -168,9 +169,7 @@ impl ActiveJob {
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.
     pub(crate) fn diagnose(&self, name: &NodeId, node: &WorkerRecord) -> Option<String> {
         if let Some(failure) = node.status.as_ref()?.failed_models.get(&self.model) {
-            let model = &self.model.name;
-            let reason = failure.reason();
-            return Some(format!("cannot load model `{model}`: {reason}"));
+            return Some(failure.describe(&self.model.name));
         }
         if let Some(reason) = node.source_problem(self.id) {
             return Some(reason);

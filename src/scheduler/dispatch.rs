@@ -15,9 +15,8 @@
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::held::HoldOrder;
+use dlc_protocol::held::{HoldOrder, TASK_ROW_BYTES_MAX};
 use dlc_protocol::input_set::InputSet;
-use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::scheduler::{Assignment, AssignmentId, UpcomingJob};
 use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_protocol::types::{JobId, NodeId, Time};
@@ -330,10 +329,6 @@ impl ActiveJob {
     fn next_inputs(&self, node: &NodeId, size: usize) -> InputSet {
         let ready = &self.leases.by_node[node].ready;
         let mut inputs = ready.common(&self.leases.failed).lowest(size);
-        // Another input of its first task may have caused the error, so this retry runs alone.
-        if let Some(input) = inputs.indexes().find(|input| self.retries.must_run_alone(*input)) {
-            return input.into();
-        }
         inputs.add(&ready.lowest(size).without(&inputs).lowest(size - inputs.count()));
         inputs
     }
@@ -389,8 +384,9 @@ impl ActiveJob {
         size.min(size_max).min(self.inputs_within_bytes())
     }
 
-    /// Returns how many inputs a task may have, given the size of their rows.
+    /// Returns how many inputs a task may have, so that their rows fit into its memory budget. The
+    /// node enforces the budget too, but it would decode the other inputs in vain.
     fn inputs_within_bytes(&self) -> usize {
-        (RESULT_BYTES_MAX / self.row_bytes().max(1)).max(1)
+        (TASK_ROW_BYTES_MAX / self.row_bytes().max(1)).max(1)
     }
 }

@@ -26,7 +26,7 @@
 //! | lease them | `leases` has the four states of an input; `leasing` and `stealing` change them |
 //! | compute them | `dispatch`, `fairness` and `load_waits` assign tasks, and `results` accepts their rows |
 //! | store the rows | [`part_orders`] for held rows, `sealing` for all others, `writers` for a table |
-//! | survive failures | `retries`, `blame` and `controls` for inputs, `suspects` for crashes |
+//! | survive failures | `retries`, `blame` and `controls` for inputs, `suspects` for crashes, `failing_runners` for devices |
 //! | recover files | `losses` detects the parts, pages and models that have lost all replicas |
 //! | explain a wait | `problem` tells the user why a job is waiting |
 //!
@@ -53,6 +53,7 @@ mod catch_up;
 mod controls;
 mod dispatch;
 mod draining;
+mod failing_runners;
 pub(crate) mod fairness;
 pub mod job_file;
 pub mod jobs;
@@ -337,6 +338,8 @@ struct ActiveJob {
     controls: Controls,
     /// The node and the cause of the latest failure to read an input, as text for the user.
     last_read_failure: Option<String>,
+    /// Since when the job has had no row because of [failing runners](failing_runners).
+    runners_failing_since: Option<Time>,
     /// The nodes that get no task until they have written their rows. See [`part_orders`].
     blocked_nodes: BTreeSet<NodeId>,
     row_count: u64,

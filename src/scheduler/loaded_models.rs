@@ -5,13 +5,18 @@
 //! It also selects the idle models to unload, so the node's status, which lists every loaded model,
 //! is bounded by the number of unfinished jobs. The driver does the loading, and evicts idle models
 //! earlier when memory is short.
+//!
+//! A model whose runner has broken is loaded again, with a [backoff](RestartBackoff) of its own.
+//! The node takes no task of that model meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
+use dlc_protocol::failure::{Fault, RestartBackoff};
 use dlc_protocol::model::{Model, ModelFiles, ModelKey};
 use dlc_protocol::scheduler::{DeviceName, LoadFailure};
+use dlc_protocol::task::TaskResult;
 use dlc_protocol::types::Time;
 
 use crate::jobs::Jobs;
@@ -41,11 +46,22 @@ struct Failure {
     backoff: Duration,
 }
 
+/// The restarts of a model whose runner has broken, and has not completed a task since.
+#[derive(Clone, Debug, Default)]
+struct Restarts {
+    backoff: RestartBackoff,
+    /// When the model may be loaded again.
+    due_at: Time,
+    /// What the node reports about the model. `None` while its restarts have no delay.
+    report: Option<LoadFailure>,
+}
+
 /// The load state of each model on one node.
 #[derive(Clone, Debug, Default)]
 pub struct LoadedModels {
     loaded: BTreeMap<ModelKey, DeviceName>,
     failed: BTreeMap<ModelKey, Failure>,
+    restarts: BTreeMap<ModelKey, Restarts>,
     /// The model being loaded, and when its load began. Only one loads at a time.
     loading: Option<(ModelKey, Time)>,
     /// The models of the trials, and when each client last polled.
@@ -59,18 +75,39 @@ pub struct LoadedModels {
     waits_revision: Option<u64>,
 }
 
+impl Restarts {
+    /// Sets the time of the next restart of `model`, whose runner has just failed for `reason`.
+    fn schedule(&mut self, now: Time, model: &ModelKey, reason: &str) {
+        let delay = self.backoff.delay();
+        self.due_at = now + delay;
+        if delay.is_zero() {
+            log::warn!("restarting the runner of model `{}`: {reason}", model.name);
+            self.report = None;
+            return;
+        }
+        let report = LoadFailure::RunnerFailing(format!(
+            "its runner keeps failing, so the node takes no tasks of the model for {} s ({reason})",
+            delay.as_secs()
+        ));
+        log::warn!("{}", report.describe(&model.name));
+        self.report = Some(report);
+    }
+}
+
 impl LoadedModels {
     /// Returns the models that are ready for inference.
     pub(crate) fn loaded(&self) -> &BTreeMap<ModelKey, DeviceName> {
         &self.loaded
     }
 
-    /// Iterates over the models that failed to load, with the reasons. A model no longer counts as
-    /// failed once its backoff has elapsed.
+    /// Iterates over the models that failed to load or whose runners keep failing, with the
+    /// reasons. A failed load no longer counts once its backoff has elapsed.
     pub(crate) fn failed(&self, now: Time) -> impl Iterator<Item = (&ModelKey, &LoadFailure)> {
         let failed = self.failed.iter();
         let failed = failed.filter(move |(_, failure)| now < failure.retry_at);
-        failed.map(|(key, failure)| (key, &failure.cause))
+        let failed = failed.map(|(key, failure)| (key, &failure.cause));
+        let restarts = self.restarts.iter();
+        failed.chain(restarts.filter_map(|(key, restarts)| Some((key, restarts.report.as_ref()?))))
     }
 
     /// Returns the models whose loads are [overdue](crate::load_waits).
@@ -91,17 +128,20 @@ impl LoadedModels {
         self.waits_revision = Some(jobs.revision());
         let needed = Vec::from_iter(jobs.unfinished().map(|job| job.model.key()));
         self.waits.update(now, needed.iter().collect(), &self.loaded);
+        // The next job tries at once, because the user may have repaired the device.
+        self.restarts.retain(|model, _| needed.contains(model));
         // An older failure says nothing about the load for a new job. The wait of a job that has
         // seen the failure stays overdue.
-        for (model, _) in self.failed.iter().filter(|(_, failure)| now < failure.retry_at) {
-            self.waits.stop_waiting(model);
+        for model in Vec::from_iter(self.failed(now).map(|(model, _)| model.clone())) {
+            self.waits.stop_waiting(&model);
         }
     }
 
     /// Returns whether this model is neither loaded nor in backoff.
     fn is_due(&self, now: Time, key: &ModelKey) -> bool {
         let is_in_backoff = self.failed.get(key).is_some_and(|failure| now < failure.retry_at);
-        !self.loaded.contains_key(key) && !is_in_backoff
+        let awaits_restart = self.restarts.get(key).is_some_and(|restarts| now < restarts.due_at);
+        !self.loaded.contains_key(key) && !is_in_backoff && !awaits_restart
     }
 
     /// Polls the trial of a model, and queues it if necessary.
@@ -203,7 +243,22 @@ impl LoadedModels {
         unloaded
     }
 
-    /// Records that these models were evicted, or that the subprocesses that ran them have exited.
+    /// Records what the `result` of a task shows about the runners of its `model`.
+    pub(crate) fn handle_task_result(&mut self, now: Time, model: &ModelKey, result: &TaskResult) {
+        let Some(failure) = &result.runner_failure else {
+            // A task whose inputs were all unreadable has not tested the runners.
+            if result.has_progress() {
+                self.restarts.remove(model);
+            }
+            return;
+        };
+        self.handle_unloaded(std::slice::from_ref(model));
+        let restarts = self.restarts.entry(model.clone()).or_default();
+        restarts.backoff.record_failure(failure.fault, result.has_progress());
+        restarts.schedule(now, model, &failure.reason);
+    }
+
+    /// Records that these models were evicted, or that their runners have broken.
     pub fn handle_unloaded(&mut self, models: &[ModelKey]) {
         // A job may still need one of these models. Make `next_load` look at the jobs again,
         // although their revision is unchanged.
@@ -233,7 +288,14 @@ impl LoadedModels {
             }
             Err(cause) => cause,
         };
-        log::warn!("cannot load model `{}`: {}", key.name, cause.reason());
+        log::warn!("{}", cause.describe(&key.name));
+        // The model has run on this node before, so it is the device that has not recovered.
+        if let Some(restarts) = self.restarts.get_mut(&key)
+            && let LoadFailure::Refused(reason) = &cause
+        {
+            restarts.backoff.record_failure(Fault::Device, false);
+            return restarts.schedule(now, &key, reason);
+        }
         // A rejected model will probably be rejected again, whereas a replica may soon be back.
         let backoff = match (&cause, previous) {
             (LoadFailure::Refused(_), Some(previous)) => RETRY_DELAY_MAX.min(2 * previous.backoff),

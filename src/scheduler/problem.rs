@@ -19,15 +19,18 @@ const STALL_TIME: Duration = Duration::from_secs(20);
 const LONG_TASK: Duration = Duration::from_secs(10);
 
 impl Scheduler {
-    /// Says why `job` waits, or returns `None` if there is nothing to report. An unusable dataset
-    /// or output directory is reported at once, and other causes only after `STALL_TIME` without
-    /// progress. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
+    /// Says why `job` waits, or returns `None` if there is nothing to report. Failing runners and
+    /// an unusable dataset or output directory are reported at once, and other causes only after
+    /// `STALL_TIME` without progress. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
     pub(crate) fn explain_wait(&self, job: &Job, now: Time, uptime: Duration) -> Option<String> {
         let active = self.jobs.get(&job.id)?;
         if let Some(outage) =
             self.explain_writer_fault(job).or_else(|| self.explain_outage(job, active))
         {
             return Some(outage);
+        }
+        if let Some(cause) = self.explain_failing_runners(active) {
+            return Some(cause);
         }
         if job.paused || job.idle_time(uptime) < STALL_TIME {
             return None;
@@ -82,11 +85,9 @@ impl Scheduler {
         let (node, status) =
             self.statuses().find(|(_, status)| status.overdue_models.contains(model))?;
         Some(match status.failed_models.get(model) {
-            Some(failure) => format!(
-                "it runs on the other nodes, but {node} cannot load model `{}`: {}",
-                model.name,
-                failure.reason()
-            ),
+            Some(failure) => {
+                format!("it runs on the other nodes, but {node} {}", failure.describe(&model.name))
+            }
             None => {
                 format!(
                     "it runs on the other nodes, but {node} is still loading model `{}`",
@@ -131,7 +132,7 @@ impl Scheduler {
         let model = &job.model.name;
         Some(match self.load_failures(&job.model).first() {
             Some((node, failure)) => {
-                format!("{node} cannot load model `{model}`: {}", failure.reason())
+                format!("{node} {}", failure.describe(model))
             }
             None => format!("the nodes are still loading model `{model}`"),
         })

@@ -49,6 +49,7 @@ impl Scheduler {
         // Every node reports twice a second. Only a change is worth planning all jobs again.
         let competition_stale = record.status.as_ref().is_none_or(|earlier| {
             earlier.models != status.models
+                || earlier.failed_models != status.failed_models
                 || earlier.overdue_models != status.overdue_models
                 || earlier.sources != status.sources
                 || earlier.is_draining != status.is_draining
@@ -120,17 +121,16 @@ impl Scheduler {
         if !report.failures.is_empty() {
             let readers = self.readers(&self.jobs[&job.id]);
             let attempt = Attempt { now, job, node, evidence, readers: &readers };
-            self.judge_failures(&attempt, &task, &report.failures, &mut finished);
+            self.judge_failures(&attempt, &report.failures, &mut finished);
         }
         self.record_speed(now, job, node, &task, &report);
         self.queue_proposal(now, job, finished);
     }
 
-    /// Gives each failed input of `task` its error row in `finished`, or sets it aside for a retry.
+    /// Gives each failed input of a task its error row in `finished`, or sets it aside for a retry.
     fn judge_failures(
         &mut self,
         attempt: &Attempt,
-        task: &AssignedTask,
         failures: &[(Arc<Input>, Outcome)],
         finished: &mut FinishedTask,
     ) {
@@ -145,7 +145,7 @@ impl Scheduler {
             if let Outcome::Error(_) = outcome {
                 active.widen_suspicion(index);
             }
-            if active.retries.handle_failure(attempt, &self.nodes, task, input, outcome) {
+            if active.retries.handle_failure(attempt, &self.nodes, input, outcome) {
                 active.accept_error(attempt.job, input, outcome, finished);
                 continue;
             }
@@ -270,6 +270,7 @@ impl ActiveJob {
             }
         }
         if !accepted.is_empty() {
+            self.runners_failing_since = None;
             finished.controls = self.controls.renew(now, job, report.controls.clone());
         }
         if !job.logs_rows() {

@@ -6,14 +6,14 @@
 //!
 //! | the input | is tried again | until |
 //! |---|---|---|
-//! | cannot be decoded, or fails in the model | at once, alone, on another node | it has failed twice |
+//! | cannot be decoded, or fails in the model | at once, on another node | it has failed twice |
 //! | cannot be read | once a second at most | [`blame`](crate::blame) finds it at fault |
 //! | is a URL whose host is out of reach | at once, on another node | all nodes have tried |
 //! | is a URL that its server refuses | never | |
 
 use crate::blame::{Attempt, Blame, NODES_MAX, RETRY_INTERVAL, Readers, STARTUP_PATIENCE};
 use crate::timer::Timer;
-use crate::{ActiveJob, AssignedTask, Nodes, Scheduler};
+use crate::{ActiveJob, Nodes, Scheduler};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,13 +58,6 @@ impl Retries {
         self.blame.has_failed(input)
     }
 
-    /// Returns whether the retry of `input` needs a task of its own, because the input was read,
-    /// and then failed in the decoder or the model.
-    pub(crate) fn must_run_alone(&self, input: u32) -> bool {
-        !self.needs_control(input)
-            && self.inputs.get(&input).is_some_and(|retry| retry.error_on.is_some())
-    }
-
     /// Records that `node` has read `inputs`.
     pub(crate) fn handle_read(&mut self, node: &NodeId, inputs: &InputSet) {
         for range in inputs.iter() {
@@ -86,13 +79,12 @@ impl Retries {
         }
     }
 
-    /// Records that `input` has failed with this `outcome` in `task`. Returns whether the failure
-    /// is final, so that the input gets an error row.
+    /// Records that `input` has failed with this `outcome`. Returns whether the failure is final,
+    /// so that the input gets an error row.
     pub(crate) fn handle_failure(
         &mut self,
         attempt: &Attempt,
         nodes: &Nodes,
-        task: &AssignedTask,
         input: &Arc<Input>,
         outcome: &Outcome,
     ) -> bool {
@@ -113,9 +105,9 @@ impl Retries {
                 if matches!(&input.content, InputRef::Shared(file) if file.locator.is_err()) {
                     return true;
                 }
-                // The first error may be the fault of the node, or of another input of the task.
-                let has_failed_before = retry.error_on.replace(attempt.node.clone()).is_some();
-                has_failed_before && task.inputs.count() == 1
+                // The node has ruled out its runner and the other inputs of the task. But the
+                // first error may still be its own, for example if it was short of memory.
+                retry.error_on.replace(attempt.node.clone()).is_some()
             }
             Outcome::Unavailable(_) if input.content.url().is_some() => {
                 self.blame.forget(index);

@@ -230,7 +230,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     let id = assignment(5, 0, &[4]).id;
     let rows = vec![(4, prediction("4"))];
     let waited = Duration::ZERO;
-    worker.handle_result(TaskResult::new(id, rows, waited));
+    worker.handle_result(Time(0), TaskResult::new(id, rows, waited));
     assert!(!accepts(&mut worker, 5, 0), "finished");
     let report = |worker: &mut Worker, now| {
         let (to, report) = poll_report(worker, now)?;
@@ -475,23 +475,14 @@ fn failed_input_is_retried_once_preferably_on_another_node() {
 }
 
 #[test]
-fn failed_inputs_are_retried_individually() {
-    let mut leader = Leader::new(2, 2, "a");
-    assert_eq!(leader.finish_task('a', Outcome::Error("it took too long".into())), [0]);
-    assert_eq!(leader.succeed('a'), [1]);
-}
-
-#[test]
-fn a_task_that_fails_on_two_nodes_at_once_blames_none_of_its_inputs() {
-    let mut leader = Leader::new(4, 2, "ab");
-    leader.wait(100);
-    leader.succeed('b');
-    leader.wait(100);
-    assert_eq!([leader.inputs('a'), leader.inputs('b')], [[0, 1], [0, 1]]);
-    for name in ['a', 'b'] {
-        leader.finish_task(name, Outcome::Error("it took too long".into()));
+fn failed_inputs_are_retried_within_an_ordinary_task() {
+    for error in [Outcome::Error("it is NaN".into()), Outcome::Undecodable("it is empty".into())] {
+        let mut leader = Leader::new(2, 2, "a");
+        assert_eq!(leader.finish_task('a', error.clone()), [0, 1]);
+        assert_eq!(leader.rows(), []);
+        assert_eq!(leader.finish_task('a', error), NO_INPUTS);
+        assert_eq!(leader.rows().len(), 2);
     }
-    assert_eq!([leader.inputs('a'), leader.succeed('a')], [[0], [1]]);
 }
 
 #[test]

@@ -32,6 +32,7 @@ impl Scheduler {
             self.plan_part_orders(now, job, jobs.uptime, &mut timer);
             self.plan_listing(now, job, &mut timer);
             self.plan_leases(now, job, holders, &mut timer);
+            self.plan_runner_deadline(now, job.id, &mut timer);
         }
         self.plan_drains(jobs);
         self.visit_timer = timer;

@@ -271,7 +271,7 @@ impl Worker {
         let task = self.begin_task(assignment);
         // The update that describes the inputs was lost, and the leader must lease them again.
         if task.inputs.is_empty() {
-            self.handle_result(TaskResult::new(task.id, Vec::new(), Duration::ZERO));
+            self.handle_result(now, TaskResult::new(task.id, Vec::new(), Duration::ZERO));
             return None;
         }
         Some(task)
@@ -321,9 +321,10 @@ impl Worker {
     }
 
     /// Ends the running task and reports its result. Results of other tasks are ignored.
-    pub fn handle_result(&mut self, result: TaskResult) {
+    pub fn handle_result(&mut self, now: Time, result: TaskResult) {
         let Some(task) = self.running.take_if(|task| task.assigned.id == result.id) else { return };
         self.token += 1;
+        self.models.handle_task_result(now, &task.model, &result);
         let report = task.report(result, &mut self.rows);
         if let Some(lease) = self.leases.get_mut(&task.assigned.job) {
             lease.end_task(&report);

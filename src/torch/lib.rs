@@ -14,10 +14,10 @@ mod resnet50;
 pub mod training;
 mod weights;
 
-use dlc_model::backend::BackendError;
+use dlc_model::backend::{BackendError, Runtime};
 
 pub use self::model::{TorchModel, count_gpus};
 
 fn torch_error(error: tch::TchError) -> BackendError {
-    BackendError::Libtorch(dlc_inference::one_line(&error.to_string()))
+    BackendError::RuntimeFailed(Runtime::Libtorch, dlc_inference::one_line(&error.to_string()))
 }

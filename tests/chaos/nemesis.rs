@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use dlc_protocol::types::{Rng, Time};
 use rustix::process::Signal;
-use test_support::FreezeGuard;
 use test_support::namespaces::{addr, set_filter, set_qdisc};
+use test_support::{FreezeGuard, Process};
 
 use crate::machines::{Machines, NODES, STORAGE_NODES, WORKERS};
 use crate::run::{FaultRecord, Run, random_node};
@@ -20,6 +20,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// The nodes that keep running after the first third of a long run, because a restart would hide a
 /// resource leak.
 pub const LONG_LIVED: [usize; 2] = [STORAGE_NODES - 1, STORAGE_NODES];
+/// The node whose runners fail without exiting during the whole second half of a run.
+const FAULTY_FOR_GOOD: usize = NODES;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -34,10 +36,11 @@ pub enum Kind {
     ClockStep,
     RestartAll,
     KillWorkers,
+    FaultyRunners,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 11] = [
+    pub const ALL: [Kind; 12] = [
         Kind::Kill,
         Kind::PowerLoss,
         Kind::Pause,
@@ -49,6 +52,7 @@ impl Kind {
         Kind::ClockStep,
         Kind::RestartAll,
         Kind::KillWorkers,
+        Kind::FaultyRunners,
     ];
 
     pub fn name(self) -> &'static str {
@@ -64,6 +68,7 @@ impl Kind {
             Kind::ClockStep => "clock step",
             Kind::RestartAll => "restart of everything",
             Kind::KillWorkers => "loss of all workers",
+            Kind::FaultyRunners => "faulty runners",
         }
     }
 
@@ -137,9 +142,22 @@ impl<'a> Nemesis<'a> {
         let now = self.run.now();
         self.heal_if(|fault| fault.until <= now);
         self.check_processes();
+        self.jam_runners();
         let is_full = |node| self.has_fault(node, |kind| kind == Kind::FullDisk);
         let nodes: Vec<usize> = (1..=NODES).filter(|node| !is_full(*node)).collect();
         self.sampler.poll(self.run, &mut self.machines, &nodes);
+    }
+
+    /// Jams the runners of the nodes with a faulty device, including the runners that these nodes
+    /// have restarted since the last tick.
+    fn jam_runners(&mut self) {
+        let is_second_half = self.run.now() >= Time(0) + self.run.duration / 2;
+        for node in 1..=NODES {
+            let is_faulty_for_good = node == FAULTY_FOR_GOOD && is_second_half;
+            if is_faulty_for_good || self.has_fault(node, |kind| kind == Kind::FaultyRunners) {
+                self.machines.get(node).process.iter().for_each(Process::jam_runners);
+            }
+        }
     }
 
     /// Checks that no node has exited by itself, which no fault may cause (guarantee P13).
@@ -166,7 +184,7 @@ impl<'a> Nemesis<'a> {
         self.deck.swap_remove(self.rng.below(self.deck.len() as u64) as usize)
     }
 
-    /// Draws one node, which is often the coordinator, or up to three for a partition.
+    /// Draws one node, which is often the coordinator, or up to three for some kinds of fault.
     fn draw_nodes(&mut self, kind: Kind) -> Vec<usize> {
         let mut nodes = vec![random_node(&mut self.rng)];
         let coordinator = self.run.events().coordinators.last().map(|(_, node)| *node);
@@ -176,7 +194,9 @@ impl<'a> Nemesis<'a> {
             nodes[0] = coordinator;
         }
         match kind {
-            Kind::Partition => nodes.extend([(); 2].map(|()| random_node(&mut self.rng))),
+            Kind::Partition | Kind::FaultyRunners => {
+                nodes.extend([(); 2].map(|()| random_node(&mut self.rng)))
+            }
             Kind::RestartAll => nodes.extend(1..=NODES),
             Kind::KillWorkers => nodes = WORKERS.collect(),
             _ => {}
@@ -231,6 +251,8 @@ impl<'a> Nemesis<'a> {
                 let seconds = [5, 3600, 400 * 86_400][rng.below(3) as usize];
                 machine.set_clock(if rng.chance(50) { seconds } else { -seconds });
             }
+            // Each tick jams the runners anew.
+            Kind::FaultyRunners => {}
             Kind::RestartAll => self.machines.power_off_all(),
             Kind::KillWorkers => {
                 self.machines.kill_workers();
@@ -256,6 +278,8 @@ impl<'a> Nemesis<'a> {
             Kind::Partition | Kind::OneWayLoss => self.apply_rules(),
             Kind::SlowLink => set_qdisc(nodes[0], "pfifo"),
             Kind::ClockStep => machine.set_clock(0),
+            // A jammed runner stays jammed, and its node must replace it.
+            Kind::FaultyRunners => {}
             Kind::RestartAll => self.machines.start_all(),
             Kind::KillWorkers => WORKERS.for_each(|worker| self.machines.get(worker).start()),
         }

@@ -1,5 +1,5 @@
 //! The runner processes of models: their confinement, their libraries, and what happens when they
-//! are killed or stopped. The forbidden actions are tried in `src/sandbox`.
+//! are killed, stopped or jammed. The forbidden actions are tried in `src/sandbox`.
 
 use std::fs;
 use std::path::Path;
@@ -142,6 +142,24 @@ fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
         }
     }
     assert_eq!(runners(node, "lenet"), lenet, "the other model keeps its runner");
+}
+
+#[test]
+fn runners_that_fail_without_exiting_are_replaced_and_cost_no_row() {
+    const INPUTS: usize = 200;
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    repeat_files(&dir.join("bars/bar.png"), 4, INPUTS);
+    let cluster = Cluster::with_nodes(dir, 1);
+    let node = &cluster.nodes["n1"];
+    let expected = cluster.ok("n1", &INFER_ONNX);
+    let jammed = runners(node, "onnx");
+    node.jam_runners();
+    assert_eq!(cluster.ok("n1", &INFER_ONNX), expected);
+    assert_ne!(runners(node, "onnx"), jammed);
+    let log = fs::read_to_string(dir.join("n1.log")).unwrap();
+    assert_eq!(log.matches("restarting the runner of model `columns`").count(), 1, "{log}");
 }
 
 #[test]

@@ -28,6 +28,7 @@ use crate::network::{HostId, Network};
 use crate::node_io::Devices;
 use crate::parts::Parts;
 use crate::poison::Poison;
+use crate::runners::{self, DeviceScript};
 use crate::shares::Shares;
 use crate::trace::Trace;
 use crate::workload::{EVENTS_MAX, Plan};
@@ -123,6 +124,7 @@ pub struct Sim {
     pub poison: Poison,
     pub long_inputs: LongInputs,
     pub model_loads: ModelLoads,
+    pub faulty_devices: DeviceScript,
     pub clients: Clients,
     pub plan: Plan,
     pub streams: RngStreams,
@@ -184,6 +186,7 @@ impl Sim {
             poison: Poison::for_seed(seed),
             long_inputs: LongInputs::for_seed(seed),
             model_loads: ModelLoads::for_seed(seed),
+            faulty_devices: runners::devices_for_seed(seed),
             clients: Clients::default(),
             checker: InvariantChecker::new(plan.node_count),
             plan,

@@ -1,20 +1,15 @@
 //! Scenarios in which two jobs must keep equal rates (guarantee P9) while models load, nodes join
 //! and the coordinator fails. They see only what a user of `job_stats` sees.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use dlc_protocol::client::{JobSummary, ReadRequest, Reply};
-use dlc_protocol::job::JobSpec;
+use dlc_protocol::client::JobSummary;
 use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::Time;
 
-use crate::clients::model_key;
-use crate::event_loop::Sim;
 use crate::faults::Fault;
-use crate::model_loads::{Load, LoadScript, ModelLoads};
-use crate::workload::Operation;
+use crate::model_loads::{Load, LoadScript};
+use crate::user_scenario::{Scenario, seconds};
 
 /// These seeds have no poisoned or long inputs.
 const SEEDS: [u64; 3] = [0, 4, 8];
@@ -25,67 +20,21 @@ const LEAD_MAX: u64 = (NODES as u64 + 1) * BATCH_SIZE;
 /// When the last node starts, if it is to join running jobs.
 const LATE_START: Duration = seconds(30);
 
-const fn seconds(count: u64) -> Duration {
-    Duration::from_secs(count)
-}
-
-struct Scenario(Sim);
-
 impl Scenario {
-    /// Returns a cluster at second 12, with a dataset that lasts for the whole scenario.
+    /// Returns a cluster of [`NODES`] nodes, of which the last starts at `last_start`.
     fn new(seed: u64, last_start: Duration, resnet_load: LoadScript) -> Scenario {
-        let mut sim = Sim::with_plan(seed, std::env::var_os("SHOW").is_some(), |plan| {
-            plan.node_count = NODES;
-            plan.start_times = vec![Duration::ZERO; NODES];
-            plan.start_times[NODES - 1] = last_start;
-            plan.operations = vec![(seconds(8), Operation::PutMatching("set.png".into(), 1_000))];
-            plan.faults.clear();
-            plan.disk_latency_factor = 1;
-            plan.service_time = Duration::from_millis(80);
-        });
-        sim.model_loads = ModelLoads::Scripted(resnet_load);
-        sim.schedule_plan();
-        let mut scenario = Scenario(sim);
-        scenario.run_for(seconds(12));
-        scenario
-    }
-
-    fn run_until_finished(&mut self) {
-        self.0.finished = false;
-        self.0.run();
-        if let Some(violation) = &self.0.violation {
-            panic!("{violation}");
-        }
-    }
-
-    fn run_for(&mut self, time: Duration) {
-        self.0.after(time, |sim| sim.finished = true);
-        self.run_until_finished();
+        let mut start_times = [Duration::ZERO; NODES];
+        start_times[NODES - 1] = last_start;
+        Scenario::with_nodes(seed, &start_times, resnet_load)
     }
 
     fn submit(&mut self, model: &str) {
-        let spec = JobSpec::new(model_key(model), "set.png");
-        self.0.submit_job(0, JobSpec { batch_size: Some(BATCH_SIZE as u32), ..spec });
-        self.run_for(Duration::from_millis(500));
-    }
-
-    fn control(&mut self, job: u64, control: JobControl) {
-        self.0.control_random_job(0, job, control);
-        self.run_for(Duration::from_millis(500));
+        self.submit_with_batch_size(model, BATCH_SIZE as u32);
     }
 
     /// Lets `time` pass, and returns the last two jobs as `job_stats` then shows them.
     fn stats_after(&mut self, time: Duration) -> [JobSummary; 2] {
-        self.run_for(time);
-        let received = Rc::new(RefCell::new(None));
-        let sender = received.clone();
-        let host = self.0.random_member().expect("a node is up");
-        self.0.send_request(host, ReadRequest::Jobs, move |sim, reply| {
-            sender.replace(reply);
-            sim.finished = true;
-        });
-        self.run_until_finished();
-        let Some(Reply::Jobs(mut jobs)) = received.take() else { panic!("job_stats has failed") };
+        let mut jobs = self.jobs_after(time);
         jobs.split_off(jobs.len() - 2).try_into().expect("there are two jobs")
     }
 
@@ -189,7 +138,7 @@ fn a_slow_or_failing_load_delays_another_job_once() {
         // Neither a retry of the load nor a new coordinator makes the job wait again.
         for round in 0..8 {
             if round == 3 {
-                scenario.0.inject(Fault::CrashLeader(seconds(100)));
+                scenario.sim().inject(Fault::CrashLeader(seconds(100)));
             }
             assert!(scenario.gains_in(seconds(2))[0] > 0, "round {round}");
         }
@@ -207,10 +156,10 @@ fn the_recent_rate_covers_ten_seconds_across_a_join_and_a_failover() {
         let mut counts = Vec::new();
         for round in 0..230 {
             if round == 170 {
-                scenario.0.inject(Fault::PauseLeader(seconds(6)));
+                scenario.sim().inject(Fault::PauseLeader(seconds(6)));
             }
             let [JobSummary { stats, .. }, _] = scenario.stats_after(Duration::from_millis(100));
-            let now = scenario.0.now;
+            let now = scenario.sim().now;
             counts.push((now, stats.count));
             let Some((_, earlier)) = counts.iter().rfind(|(at, _)| now.since(*at) >= seconds(10))
             else {
@@ -232,7 +181,7 @@ fn the_time_that_commits_take_counts_in_the_rates() {
     scenario.submit("lenet");
     scenario.submit("resnet50");
     for host in 0..NODES {
-        scenario.0.inject(Fault::SlowDisk(host, Duration::from_millis(50), seconds(25)));
+        scenario.sim().inject(Fault::SlowDisk(host, Duration::from_millis(50), seconds(25)));
     }
     let [before, _] = scenario.stats_after(Duration::ZERO);
     let [after, _] = scenario.stats_after(seconds(20));

@@ -19,6 +19,7 @@ use dlc_scheduler::jobs::Job;
 use crate::event_loop::Sim;
 use crate::network::HostId;
 use crate::parts::read_part;
+use crate::runners::FAULTY_TASKS;
 use crate::{shares, web};
 
 impl Sim {
@@ -109,7 +110,10 @@ impl Sim {
         if found != record.row_count || found != summary.rows {
             return Err(format!("job {job} has {found} rows for {inputs} inputs: {summary:?}"));
         }
-        if record.status(true) == JobStatus::Failed && !self.shares.was_unusable {
+        // Only a scripted device is faulty for long enough to fail a job.
+        let may_fail = self.shares.was_unusable
+            || self.counter(FAULTY_TASKS) > 0 && self.model_loads.is_scripted();
+        if record.status(true) == JobStatus::Failed && !may_fail {
             return Err(format!("job {job} has failed, although its directory was always there"));
         }
         if state.catalog.has_been_put(&page_name(job, 0)) {

@@ -317,23 +317,25 @@ impl Sim {
         }
         let boot = self.boot_id(id);
         let suspended = self.suspend_long_inputs(id, &assignment, &mut rows);
-        let task = assignment.id;
-        // Occasionally the model's sandbox process exits. That would lose the progress of suspended
-        // inputs, so it happens only if there are none.
-        let has_exited = self.streams.devices.below(50) == 0
-            && suspended.is_empty()
-            && !self.model_loads.is_scripted();
-        let exited_model = has_exited.then(|| assignment.model.clone());
+        // A broken runner would lose the progress of suspended inputs, which is not modelled.
+        let may_break = is_loaded && suspended.is_empty();
+        let runner_failure = if may_break { self.break_runner(id, &mut rows) } else { None };
+        if runner_failure.is_some() {
+            self.excuse_lost_inputs(&assignment, &rows);
+            // The inputs after the failure take no time.
+            elapsed = elapsed * (rows.len() as u32 + 1) / (assignment.inputs.len() as u32 + 1);
+        }
+        let result = TaskResult {
+            unfinished: suspended,
+            runner_failure,
+            ..TaskResult::new(assignment.id, rows, Duration::ZERO)
+        };
         self.after_in_process(elapsed, boot, move |sim| {
             let process = sim.hosts[id].process_mut().expect("node is running");
             process.running_task = None;
-            if let Some(exited_model) =
-                exited_model.filter(|model| process.loaded_models.remove(model))
-            {
-                sim.handle_node(id, NodeEvent::ModelsEvicted(vec![exited_model]));
+            if result.runner_failure.is_some() {
+                process.loaded_models.remove(&assignment.model);
             }
-            let result =
-                TaskResult { unfinished: suspended, ..TaskResult::new(task, rows, Duration::ZERO) };
             sim.handle_node(id, NodeEvent::TaskDone(result));
         });
     }

@@ -230,6 +230,12 @@ impl Plan {
 impl Sim {
     /// Schedules the plan's starts, operations and faults, and the final checks.
     pub fn schedule_plan(&mut self) {
+        self.schedule_operations();
+        self.schedule_healing();
+    }
+
+    /// Schedules the starts, the operations and the faults of the plan, but no end of the run.
+    pub fn schedule_operations(&mut self) {
         for id in self.node_count..self.hosts.len() {
             self.after(Duration::from_millis(10), move |sim| sim.start(id));
         }
@@ -246,6 +252,9 @@ impl Sim {
             self.after(at, move |sim| sim.inject(fault));
         }
         self.after(OPERATIONS_FROM - Duration::from_secs(6), Sim::sample_health_periodically);
+    }
+
+    fn schedule_healing(&mut self) {
         self.after(HEAL_AT, Sim::heal);
         // Repeated, because an earlier `pause` may take effect late.
         for seconds in [1, 5, 15, 40] {

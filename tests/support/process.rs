@@ -146,6 +146,20 @@ impl Process {
         pids.filter(|pid| status(pid).is_ok_and(|status| status.contains(&parent))).collect()
     }
 
+    /// Makes the runners of this node fail every batch without exiting, as after a sticky CUDA
+    /// error. They can no longer create the timer that limits a batch.
+    pub fn jam_runners(&self) {
+        for pid in self.subprocesses() {
+            let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            if String::from_utf8_lossy(&command).contains("--sandbox\0model\0") {
+                let none = rustix::process::Rlimit { current: Some(0), maximum: Some(0) };
+                let pid = rustix::process::Pid::from_raw(pid as i32);
+                // The runner may have ended meanwhile.
+                let _ = rustix::process::prlimit(pid, rustix::process::Resource::Sigpending, none);
+            }
+        }
+    }
+
     /// Sends `SIGKILL` and waits for the process to exit.
     pub fn kill(&mut self) {
         let _ = self.child.kill();

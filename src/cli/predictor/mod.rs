@@ -34,6 +34,8 @@ fn loader(device: Device) -> Result<ModelLoader, PredictorError> {
 enum PredictorError {
     #[error("model {0}: {1}")]
     Model(ModelName, BackendError),
+    #[error(transparent)]
+    RunnerFailing(#[from] dlc_protocol::failure::Failure),
     #[error(
         "this predictor was created by another release of dlc: install the same one everywhere"
     )]
@@ -48,7 +50,7 @@ impl Failure for PredictorError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Model(..) | Self::OtherRelease => ErrorKind::InvalidInput,
-            Self::Device(_) | Self::Io(_) => ErrorKind::Internal,
+            Self::RunnerFailing(_) | Self::Device(_) | Self::Io(_) => ErrorKind::Internal,
         }
     }
 }

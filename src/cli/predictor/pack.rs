@@ -105,6 +105,6 @@ fn try_model(package: &Package) -> Result<Option<u32>, PredictorError> {
     }
     // A gray image of 64 x 64 pixels, in the PGM format.
     let gray = [b"P5 64 64 255\n", &[128; 64 * 64][..]].concat();
-    let rows = predictor.predict(&[gray], spec).map_err(failed)?;
+    let rows = predictor.predict(&[gray], spec)?;
     Ok(embedding::length(&spec.output, &rows[0].outcome).or(declared))
 }

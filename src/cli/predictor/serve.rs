@@ -79,7 +79,7 @@ fn serve(device: Device) -> Result<(), PredictorError> {
     let mut warnings = BTreeSet::new();
     socket.set_read_timeout(Some(IDLE_TIME_MAX))?;
     while has_request(&mut input) {
-        let rows = predictor.predict(&read_request(&mut input)?, &spec).map_err(failed)?;
+        let rows = predictor.predict(&read_request(&mut input)?, &spec)?;
         // `--isolated` applies only to the first request.
         decoder::set_isolated(false);
         for warning in rows.iter().filter_map(|row| row.warning) {

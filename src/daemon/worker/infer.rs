@@ -12,15 +12,17 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_predictor::{Pass, PassResult, RowSize, RunnerDeaths};
+use dlc_predictor::{Pass, PassResult, Quarantine, RowSize};
 use dlc_protocol::Counter;
+use dlc_protocol::held::TASK_ROW_BYTES_MAX;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::scheduler::AssignmentId;
 use dlc_protocol::task::TaskResult;
 use dlc_protocol::types::{JobId, Time};
 use dlc_util::priority::Priority;
+use dlc_util::small_lru::SmallLru;
+use parking_lot::Mutex;
 
-use super::inputs::error_row;
 use super::load::ModelCache;
 use crate::shared::{Resumption, Shared};
 
@@ -29,6 +31,8 @@ use crate::shared::{Resumption, Shared};
 const TIME_SLICE: Duration = Duration::from_secs(2);
 /// How often an idle node drops the partly processed images that no task has continued in time.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(30);
+/// The number of jobs whose quarantined inputs a node remembers.
+const QUARANTINES_MAX: usize = 1_024;
 
 /// A task for the `infer` thread. Its decoded images arrive through the queue `pass.feed`.
 pub(crate) struct InferenceTask {
@@ -47,11 +51,12 @@ pub(crate) struct InferenceTask {
 }
 
 impl InferenceTask {
-    fn run(&mut self, deaths: &mut RunnerDeaths, shared: &Shared) -> TaskResult {
+    fn run(&mut self, quarantine: &Mutex<Quarantine>, shared: &Shared) -> TaskResult {
         self.pass.time_slice = TIME_SLICE;
         self.pass.row_size = RowSize::Limited;
-        let PassResult { mut outcomes, failed_batches, unfinished, warnings, times } =
-            self.pass.run(|size| {
+        self.pass.row_bytes_max = TASK_ROW_BYTES_MAX;
+        let PassResult { mut outcomes, runner_failure, unfinished, warnings, times, .. } =
+            self.pass.run(quarantine, |size| {
                 shared.inference.begin_batch();
                 shared.counters.add(Counter::ImagesClassified, size as u64);
             });
@@ -61,19 +66,11 @@ impl InferenceTask {
         shared.counters.increment(Counter::Tasks);
         shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
 
-        for batch in failed_batches {
-            // A batch is excused if its runner has died and that death does not count against its
-            // images. The batch's inputs then get no outcome, so the coordinator assigns them
-            // again. An input with an error is retried alone, and only its second error is final.
-            if !deaths.excuse(self.job.0, &batch) {
-                outcomes
-                    .extend(batch.indices.iter().map(|index| (*index, error_row(&batch.error))));
-            }
-        }
         outcomes.sort_by_key(|(index, _)| *index);
         let waited = self.waited.get().copied().unwrap_or_default();
         let mut result = TaskResult::new(self.id, outcomes, waited);
         result.duration = elapsed;
+        result.runner_failure = runner_failure;
         result.stages = times.stages(elapsed);
         for (index, warning) in warnings {
             result.warnings.insert(index, warning.to_string());
@@ -97,7 +94,7 @@ pub(crate) fn run(
     shared: &Shared,
 ) {
     Priority::Feeder.apply();
-    let mut deaths = RunnerDeaths::default();
+    let quarantines = SmallLru::<JobId, Quarantine, QUARANTINES_MAX>::default();
     loop {
         shared.unfinished.drop_expired(shared.clock.now());
         let mut task = match tasks.recv_timeout(EXPIRY_PERIOD) {
@@ -105,12 +102,11 @@ pub(crate) fn run(
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => break,
         };
-        let result = task.run(&mut deaths, shared);
-        if task.pass.model.has_exited() {
-            // Other jobs continue while the model is reloaded. The send fails only during shutdown.
-            log::warn!("the runner of model `{}` has ended: starting another", task.model.name);
+        let quarantine = quarantines.get_or_insert_with(task.job, |_| Quarantine::default());
+        let result = task.run(&quarantine, shared);
+        if result.runner_failure.is_some() {
+            // The state machine decides when the model is loaded again.
             models.remove(&task.model);
-            let _ = results.send(NodeEvent::ModelsEvicted(vec![task.model]));
         }
         if results.send(NodeEvent::TaskDone(result)).is_err() {
             break;

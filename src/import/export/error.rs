@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use dlc_model::backend::BackendError;
 use dlc_model::onnx::OnnxError;
+use dlc_protocol::failure::Failure;
 use dlc_util::cache::CacheError;
 use dlc_util::signals::Interrupted;
 
@@ -156,6 +157,9 @@ pub enum ExportError {
     /// The exported graph does not run.
     #[error("the exported model does not run in ONNX Runtime: {0}")]
     Runtime(#[from] BackendError),
+    /// The exported graph has loaded, but its runner keeps failing.
+    #[error("the exported model does not run in ONNX Runtime: {0}")]
+    RunnerFailing(#[from] Failure),
     /// dlc's result for a test image differs too much from the original Python model's.
     #[error(
         "dlc would not give the results of the original model, because {mismatch} for the test \

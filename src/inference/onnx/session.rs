@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::ptr::{NonNull, null, null_mut};
 use std::sync::OnceLock;
 
-use dlc_model::backend::{BackendError, GpuError, SignatureError};
+use dlc_model::backend::{BackendError, GpuError, Runtime, SignatureError};
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx::{DETACHED_FILE, LEVELS_PREFIX, MASK_NAME, detach_weights};
 use dlc_model::tensor::{Elements, Tensor};
@@ -34,7 +34,8 @@ pub(crate) fn preload() {
 fn load_library() -> Result<(), BackendError> {
     static LOADED: OnceLock<Result<(), String>> = OnceLock::new();
     let load = || ort::init_from(LIBRARY).map(drop).map_err(|error| error.to_string());
-    LOADED.get_or_init(load).clone().map_err(BackendError::OnnxRuntimeMissing)
+    let missing = |reason| BackendError::RuntimeMissing(Runtime::OnnxRuntime, reason);
+    LOADED.get_or_init(load).clone().map_err(missing)
 }
 
 /// The settings of an ONNX Runtime session.

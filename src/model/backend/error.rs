@@ -9,7 +9,7 @@ use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
 use serde::{Deserialize, Serialize};
 
-use super::GpuError;
+use super::{GpuError, Runtime};
 use crate::onnx::OnnxError;
 
 const ARCHITECTURE_MISMATCH: &str = "the weights belong to another architecture; correct \
@@ -27,15 +27,9 @@ pub enum BackendError {
     /// The model's input or output is unusable.
     #[error(transparent)]
     Signature(#[from] SignatureError),
-    /// The ONNX Runtime library cannot be loaded. Holds the dynamic linker's diagnostic.
-    #[error("cannot load ONNX Runtime ({0}): run `make deps`, or reinstall this node")]
-    OnnxRuntimeMissing(String),
-    /// The program that runs LeNet and ResNet-50 cannot start, for this reason.
-    #[error(
-        "LeNet and ResNet-50 need the program torch-runner and libtorch ({0}): run `make build`, or \
-         reinstall this node"
-    )]
-    LibtorchMissing(String),
+    /// The runtime cannot be loaded, for this reason.
+    #[error("{}", .0.explain_absence(.1))]
+    RuntimeMissing(Runtime, String),
     /// A library cannot be downloaded, or cannot be taken from the cache, for this reason.
     #[error("{0}")]
     NotFetched(String),
@@ -50,12 +44,9 @@ pub enum BackendError {
     /// ONNX Runtime cannot create a session, and gave this diagnostic.
     #[error("ONNX Runtime rejected the model: {0}")]
     Rejected(String),
-    /// ONNX Runtime cannot run a batch, and gave this diagnostic.
-    #[error("ONNX Runtime failed: {0}")]
-    OnnxRuntime(String),
-    /// A libtorch operator failed with this diagnostic.
-    #[error("libtorch failed: {0}")]
-    Libtorch(String),
+    /// The runtime cannot run a batch, and gave this diagnostic.
+    #[error("{0} failed: {1}")]
+    RuntimeFailed(Runtime, String),
     /// The activations of a batch cannot be allocated.
     #[error("inference needs too much memory")]
     BatchOutOfMemory,
@@ -85,9 +76,9 @@ pub enum BackendError {
     /// The model crashed its subprocess during loading or warm-up.
     #[error("{0}: export a smaller model, or one without loops")]
     DiedInWarmUp(SandboxError),
-    /// The model passed its warm-up, but failed on real images.
-    #[error("{0}. The model passed its warm-up, so report this image to its authors")]
-    FailedAfterWarmUp(Box<BackendError>),
+    /// The output of this name was finite for the test image in the warm-up, and no longer is.
+    #[error("its output {0:?} has become NaN or infinite for the test image")]
+    NoLongerFinite(String),
     /// A GPU cannot be used.
     #[error(transparent)]
     Gpu(#[from] GpuError),

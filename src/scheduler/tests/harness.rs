@@ -247,7 +247,7 @@ impl Simulation {
                 if let Some(machine) = self.machine(&name, incarnation) {
                     machine.busy = false;
                     machine.idle_since = left.then_some(now);
-                    machine.worker.handle_result(*result);
+                    machine.worker.handle_result(now, *result);
                 }
             }
             Event::Loaded(name, incarnation, model_name) => {

@@ -107,7 +107,7 @@ impl Leader {
         let token = self.tokens.get(&node_id(name)).copied();
         let worker = self.worker(name);
         match result {
-            Some(result) => worker.handle_result(result),
+            Some(result) => worker.handle_result(now, result),
             // The upper 32 bits of a fencing token grow when the worker restarts.
             None if token.is_some_and(|token| token >> 32 < status.token >> 32) => {
                 *worker = ready_worker(1)

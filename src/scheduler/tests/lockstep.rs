@@ -281,7 +281,8 @@ impl Lockstep {
             Work::Task(task) => {
                 let embedding = row([7; 3_072]);
                 let rows = task.inputs.iter().map(|input| (input.index, embedding.clone()));
-                worker.handle_result(TaskResult::new(task.id, rows.collect(), Duration::ZERO));
+                let result = TaskResult::new(task.id, rows.collect(), Duration::ZERO);
+                worker.handle_result(self.now, result);
             }
         }
     }

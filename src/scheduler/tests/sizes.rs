@@ -1,10 +1,9 @@
 //! Tests of the number of inputs in a task, and of the byte limits of rows and task results.
 
+use dlc_protocol::held::TASK_ROW_BYTES_MAX;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_protocol::scheduler::AssignmentId;
-use dlc_protocol::task::TaskResult;
-use dlc_protocol::types::{FileName, Term};
+use dlc_protocol::types::FileName;
 use test_fixtures::{inputs, row};
 
 use super::sealing::leader;
@@ -13,24 +12,10 @@ use crate::jobs::BATCH_MAX;
 
 const MIB: usize = 1 << 20;
 
-/// Returns what is left of `outcomes` once a task's result has been cut to its byte limit.
-fn limited(outcomes: Vec<Outcome>) -> Vec<Outcome> {
-    let id = AssignmentId { term: Term(1), counter: 1 };
-    let mut result = TaskResult::new(id, (0..).zip(outcomes).collect(), Default::default());
-    result.limit();
-    result.rows.into_iter().map(|(_, outcome)| outcome).collect()
-}
-
 #[test]
 fn nothing_is_cut_without_a_trace() {
-    let largest = row(vec![1; RESULT_BYTES_MAX]);
-    assert_eq!(
-        limited(vec![largest.clone(), row("next")]),
-        [largest],
-        "the next is computed again"
-    );
-    let outcomes =
-        limited(vec![row(vec![1; RESULT_BYTES_MAX + 1]), Outcome::Error("é".repeat(MIB))]);
+    let mut outcomes = [row(vec![1; RESULT_BYTES_MAX + 1]), Outcome::Error("é".repeat(MIB))];
+    outcomes.iter_mut().for_each(Outcome::limit);
     let [Err(too_large), Err(too_long)] = [outcomes[0].row(), outcomes[1].row()] else {
         panic!("{outcomes:?}");
     };
@@ -39,10 +24,18 @@ fn nothing_is_cut_without_a_trace() {
 }
 
 #[test]
-fn tasks_shrink_to_the_rows_that_fit_into_a_result() {
-    let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 16);
-    assert_eq!(leader.inputs('a').len(), 16);
-    assert_eq!(leader.finish_task('a', row(vec![1; MIB - 100])).len(), RESULT_BYTES_MAX / MIB);
+fn a_task_keeps_all_its_held_rows_and_the_next_task_fits_into_the_memory_budget() {
+    let mut leader = leader(inputs(100).into(), OutputSpec::embedding(), "a", 32);
+    let first = leader.inputs('a');
+    let second = leader.finish_task('a', row(vec![1; 4 * MIB - 1_000]));
+    assert_eq!(second[0] as usize, first.len(), "no input is computed again");
+    assert_eq!(second.len(), TASK_ROW_BYTES_MAX / (4 * MIB));
+}
+
+#[test]
+fn the_logged_rows_of_a_task_fit_into_a_frame() {
+    let mut leader = Leader::new(5, 5, "a");
+    assert_eq!(leader.finish_task('a', row(vec![1; RESULT_BYTES_MAX / 2])), [2, 3, 4]);
 }
 
 #[test]

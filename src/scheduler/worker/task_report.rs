@@ -15,7 +15,8 @@ use std::sync::Arc;
 use dlc_protocol::FRAME_MAX;
 use dlc_protocol::input_set::InputSet;
 use dlc_protocol::leases::{Input, InputRef};
-use dlc_protocol::outcome::{Outcome, TEXT_MAX};
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{
     Assignment, ControlInput, ReadOutcomes, RunningTask, TaskReport, WarnedRows,
@@ -30,6 +31,7 @@ const FAILURE_BYTES_MAX: usize = FRAME_MAX / 4;
 #[derive(Clone, Debug)]
 pub(super) struct AcceptedTask {
     pub(super) assigned: RunningTask,
+    pub(super) model: ModelKey,
     /// The inputs of the task, by index. They may leave the lease while the task runs.
     inputs: BTreeMap<u32, LeasedInput>,
     /// Whether the rows stay in this node's memory, instead of going to the leader for the Raft
@@ -48,6 +50,7 @@ impl AcceptedTask {
                 job: assignment.job,
                 inputs: assignment.inputs.clone(),
             },
+            model: assignment.model.clone(),
             inputs: inputs.into_iter().map(|leased| (leased.input.head.index, leased)).collect(),
             holds_rows: assignment.hold.is_some(),
             controls_wanted: assignment.controls_wanted.into(),
@@ -63,7 +66,10 @@ impl AcceptedTask {
         result.unfinished.retain(|index| self.inputs.contains_key(index));
         result.rows.sort_by_key(|(index, _)| *index);
         result.rows.dedup_by_key(|(index, _)| *index);
-        result.limit();
+        result.rows.iter_mut().for_each(|(_, outcome)| outcome.limit());
+        if !self.holds_rows {
+            limit_logged_rows(&mut result.rows);
+        }
         let computed = result.rows.iter().filter(|(_, outcome)| !outcome.is_error());
         let computed = InputSet::from_iter(computed.map(|(index, _)| *index));
         let mut report = TaskReport {
@@ -126,7 +132,7 @@ impl AcceptedTask {
                 break;
             }
             let leased = &self.inputs[index];
-            bytes += leased.input.bytes();
+            bytes += leased.input.bytes() + outcome.bytes();
             let outcome = match outcome.clone() {
                 // Another node may have a route to the host.
                 Outcome::Unreadable(reason) if leased.is_out_of_reach => {
@@ -168,6 +174,17 @@ impl AcceptedTask {
         }
         warnings
     }
+}
+
+/// Drops the rows beyond [`RESULT_BYTES_MAX`], so that the report fits into a frame. This is only a
+/// safeguard: a logged row is a label and its score, so those of the largest task fit easily.
+fn limit_logged_rows(outcomes: &mut Vec<(u32, Outcome)>) {
+    let mut bytes = 0;
+    outcomes.retain(|(_, outcome)| {
+        let Ok(row) = outcome.row() else { return true };
+        bytes += row.0.len();
+        bytes <= RESULT_BYTES_MAX
+    });
 }
 
 /// Returns the row that `input` gets if the leader accepts `outcome`. Only the leader knows whether

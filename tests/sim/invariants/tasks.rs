@@ -1,5 +1,6 @@
 //! Checks where and how often tasks and their inputs run.
 
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::task::Task;
 use dlc_protocol::types::JobId;
 
@@ -39,6 +40,17 @@ impl Sim {
         if let Some(other) = self.checker.task_hosts.insert(assignment.id, id) {
             let message = format!("{:?} ran on both node-{other} and node-{id}", assignment.id);
             self.report_violation("P8", message);
+        }
+    }
+
+    /// Allows one more run of each input that a broken runner has left without one of the `rows`.
+    pub fn excuse_lost_inputs(&mut self, assignment: &Task, rows: &[(u32, Outcome)]) {
+        for input in &assignment.inputs {
+            let has_row = rows.iter().any(|(index, _)| *index == input.index);
+            let runs = self.checker.assignment_counts.get_mut(&(assignment.job, input.index));
+            if !has_row && let Some(runs) = runs {
+                *runs = runs.saturating_sub(1);
+            }
         }
     }
 

@@ -1,0 +1,47 @@
+//! Tells a broken runner from a bad input, by repeating a request that the runner has passed.
+
+use dlc_image::InputImage;
+use dlc_model::backend::BackendError;
+use dlc_model::tensor::{NamedTensors, Tensor};
+
+use crate::runner::Runner;
+
+/// The test image of a model, which is the blank image of its warm-up.
+///
+/// The values are not compared with those of the warm-up, because a model may draw random numbers.
+pub(crate) struct HealthCheck {
+    image: InputImage<'static>,
+    /// The outputs that the warm-up has computed for the image.
+    outputs: Vec<String>,
+    /// The outputs that had only finite values. A faulty device may return NaN without an error.
+    finite_outputs: Vec<String>,
+}
+
+impl HealthCheck {
+    /// Creates a check from an `image`, and the `tensors` that a healthy runner has given for it.
+    pub(crate) fn new(image: InputImage<'static>, tensors: &NamedTensors) -> HealthCheck {
+        let mut outputs = Vec::new();
+        let mut finite_outputs = Vec::new();
+        for (name, tensor) in tensors {
+            outputs.push(name.clone());
+            if is_finite(tensor) {
+                finite_outputs.push(name.clone());
+            }
+        }
+        HealthCheck { image, outputs, finite_outputs }
+    }
+
+    /// Runs the test image, and fails unless `runner` still computes it.
+    pub(crate) fn run(&self, runner: &Runner) -> Result<(), BackendError> {
+        let names = Vec::from_iter(self.outputs.iter().map(String::as_str));
+        let tensors = runner.request(&[self.image.borrowed()], &names)?.remove(0);
+        match self.finite_outputs.iter().find(|name| !is_finite(&tensors[*name])) {
+            Some(name) => Err(BackendError::NoLongerFinite(name.clone())),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_finite(tensor: &Tensor) -> bool {
+    tensor.clone().into_floats().iter().all(|value| value.is_finite())
+}

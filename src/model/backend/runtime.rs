@@ -1,0 +1,48 @@
+//! The libraries that execute models.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::manifest::Architecture;
+
+/// The library that executes a model in its runner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Runtime {
+    /// ONNX Runtime, which runs every ONNX file.
+    OnnxRuntime,
+    /// libtorch, which runs LeNet and ResNet-50.
+    Libtorch,
+}
+
+impl Runtime {
+    /// Returns the runtime for models of this architecture.
+    pub fn of(architecture: Architecture) -> Runtime {
+        match architecture {
+            Architecture::Onnx => Runtime::OnnxRuntime,
+            Architecture::Lenet | Architecture::Resnet50 => Runtime::Libtorch,
+        }
+    }
+
+    /// Says that this runtime cannot be loaded for `reason`, and how to install it.
+    pub(super) fn explain_absence(self, reason: &str) -> String {
+        match self {
+            Runtime::OnnxRuntime => format!(
+                "cannot load ONNX Runtime ({reason}): run `make deps`, or reinstall this node"
+            ),
+            Runtime::Libtorch => format!(
+                "LeNet and ResNet-50 need the program torch-runner and libtorch ({reason}): run \
+                 `make build`, or reinstall this node"
+            ),
+        }
+    }
+}
+
+impl fmt::Display for Runtime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Runtime::OnnxRuntime => "ONNX Runtime",
+            Runtime::Libtorch => "libtorch",
+        })
+    }
+}

@@ -228,20 +228,22 @@ impl LoadedModel {
         row_size: RowSize,
         stop: &StopSignal,
     ) -> Result<Vec<Outcome>, BatchError> {
-        let failure = match self.run_once(views, spec, row_size, stop) {
-            Ok(outcomes) => return Ok(outcomes),
-            Err(error) if error.failure.fault == Fault::Input => error.failure,
-            Err(error) => return Err(error),
-        };
-        if views.len() == 1 {
-            return Ok(vec![Outcome::Error(failure.reason)]);
+        match self.run_once(views, spec, row_size, stop) {
+            Err(error) if error.failure.fault == Fault::Input => {}
+            result => return result,
         }
         let mut outcomes = Vec::with_capacity(views.len());
         for single_view in views.chunks(1) {
             if stop.is_raised() {
                 return Err(BatchError::stopped());
             }
-            outcomes.extend(self.run(single_view, spec, row_size, stop)?);
+            match self.run_once(single_view, spec, row_size, stop) {
+                Ok(outcome) => outcomes.extend(outcome),
+                Err(error) if error.failure.fault == Fault::Input => {
+                    outcomes.push(Outcome::Error(error.failure.reason));
+                }
+                Err(error) => return Err(error),
+            }
         }
         Ok(outcomes)
     }

@@ -184,10 +184,7 @@ impl Pass {
             return PassResult::default();
         }
         let mut result = result.into_inner();
-        if result.runner_failure.is_none() && self.model.has_exited() {
-            // The runner has died between two batches, and its test image says how.
-            result.runner_failure = self.model.check_health().err().map(|error| error.failure);
-        }
+        result.runner_failure = self.final_failure(result.runner_failure, &quarantine.lock());
         let remainder = self.feed.take_remainder();
         result.outcomes.extend(remainder.failures);
         result.times.open_time = remainder.open_time;
@@ -197,6 +194,21 @@ impl Pass {
         }
         result.times.is_on_gpu = backend.placement().is_on_gpu;
         result
+    }
+
+    /// Returns why a runner has broken during the pass, given the `failure` of its batches.
+    fn final_failure(&self, failure: Option<Failure>, quarantine: &Quarantine) -> Option<Failure> {
+        let failure = match failure {
+            Some(failure) => failure,
+            // The runner has died between two batches, and its test image says how.
+            None if self.model.has_exited() => self.model.check_health().err()?.failure,
+            None => return None,
+        };
+        if !quarantine.is_model_at_fault() {
+            return Some(failure);
+        }
+        let reason = format!("{failure}. Most images break its runner, so use another model");
+        Some(Failure { fault: Fault::Model, reason })
     }
 
     /// Returns whether more work may begin: `time_slice` has not elapsed since the first tile or
@@ -226,9 +238,8 @@ impl Pass {
             }
             result.merge(self.run_alone(index, image, quarantine));
         }
-        if result.outcomes.iter().any(|(_, outcome)| !outcome.is_error()) {
-            quarantine.lock().record_row();
-        }
+        let rows = result.outcomes.iter().filter(|(_, outcome)| !outcome.is_error());
+        quarantine.lock().record_rows(rows.count());
         result
     }
 
@@ -243,13 +254,11 @@ impl Pass {
         if !result.outcomes.is_empty() {
             quarantine.lock().release(index);
         }
-        if let Some(FailedBatch { error, .. }) = result.failed_batches.pop() {
-            let failure = quarantine.lock().judge(index, error);
-            if failure.fault == Fault::Input {
-                result.outcomes.push((index, Outcome::Error(blame_image(&failure.reason))));
-            }
-            result.runner_failure = Some(failure);
+        let Some(FailedBatch { error, .. }) = result.failed_batches.pop() else { return result };
+        if quarantine.lock().record_break(index, &error) {
+            result.outcomes.push((index, Outcome::Error(blame_image(&error.failure.reason))));
         }
+        result.runner_failure = Some(Failure { fault: Fault::Input, ..error.failure });
         result
     }
 
@@ -337,6 +346,7 @@ impl Pass {
         drop(views);
         while let Some(kind) = regions.next_kind()
             && !self.stop.is_raised()
+            && regions.failed_batches.is_empty()
         {
             // The first step of the pass starts the clock and always runs, so each pass makes
             // progress.

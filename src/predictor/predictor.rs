@@ -86,7 +86,7 @@ impl<'a> Predictor<'a> {
         })
     }
 
-    /// Returns the model as currently loaded. It is loaded again after its subprocess has died.
+    /// Returns the model as currently loaded. It is loaded again after its runner has broken.
     pub fn model(&self) -> &LoadedModel {
         &self.model
     }
@@ -96,8 +96,7 @@ impl<'a> Predictor<'a> {
     ///
     /// # Errors
     ///
-    /// Fails if the runners keep failing for [`RECOVERY_TIME_MAX`], or if the model breaks them on
-    /// every image. The next call tries again.
+    /// Fails if the runners keep failing for [`RECOVERY_TIME_MAX`]. The next call tries again.
     pub fn predict(
         &mut self,
         files: &[impl ImageFile],
@@ -135,34 +134,30 @@ impl<'a> Predictor<'a> {
         let mut pending = Vec::from_iter(0..files.len() as u32);
         let mut backoff = RestartBackoff::default();
         let mut waited = Duration::ZERO;
-        while !pending.is_empty() {
+        loop {
             let result = match self.replace_broken_runners() {
                 Ok(()) => self.run_pass(files, &pending, spec),
                 Err(failure) => PassResult::failed(failure),
             };
-            let has_rows = result.outcomes.iter().any(|(_, outcome)| !outcome.is_error());
-            outcomes.extend(result.outcomes);
+            outcomes.extend(result.outcomes.iter().cloned());
             warnings.extend(result.warnings);
             pending.retain(|index| !outcomes.contains_key(index));
-            let Some(failure) = result.runner_failure else {
-                assert!(
-                    pending.is_empty(),
-                    "a pass without limits or failures has left out images"
-                );
+            if pending.is_empty() {
                 break;
-            };
-            if has_rows {
+            }
+            let failure = result.runner_failure.expect("only a broken runner leaves out images");
+            if result.outcomes.iter().any(|(_, outcome)| !outcome.is_error()) {
                 waited = Duration::ZERO;
             }
-            backoff.record_failure(failure.fault, has_rows);
-            waited += backoff.delay();
-            if failure.fault == Fault::Model || waited > RECOVERY_TIME_MAX {
+            let delay = backoff.record_failure(failure.fault, &result.outcomes);
+            waited += delay;
+            if waited > RECOVERY_TIME_MAX {
                 let reason = format!("{failure}. Restarting its runner has not helped");
                 return Err(Failure { reason, ..failure });
             }
-            if !backoff.delay().is_zero() {
-                log::warn!("{failure}. Restarting its runner in {} s", backoff.delay().as_secs());
-                (self.sleep)(backoff.delay());
+            if !delay.is_zero() {
+                log::warn!("{failure}. Restarting its runner in {} s", delay.as_secs());
+                (self.sleep)(delay);
             }
         }
         let mut rows = Vec::with_capacity(outcomes.len());

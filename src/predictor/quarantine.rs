@@ -8,13 +8,13 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::failure::{BROKEN_RUNNERS_MAX, Failure, Fault};
-
 use crate::model::BatchError;
 
-/// If this many inputs are at fault, and no input has ever got a row, the model is at fault
-/// instead. A hostile model would otherwise cost several restarts for each input of a large job.
-pub(crate) const INPUTS_AT_FAULT_MAX: usize = 16;
+/// An input is at fault once it has broken this many runners while it ran alone.
+pub(crate) const BROKEN_RUNNERS_MAX: u32 = 5;
+/// The model is at fault too once the inputs at fault outnumber its rows by this many. A hostile
+/// model would otherwise cost several restarts for each input of a large job.
+pub(crate) const SURPLUS_AT_FAULT_MAX: usize = 100;
 /// The number of quarantined inputs that are remembered. An input that another node has computed
 /// meanwhile is never released.
 const INPUTS_MAX: usize = 8_192;
@@ -25,8 +25,8 @@ pub struct Quarantine {
     /// The number of runners that each input has broken while it ran alone, by input index.
     broken_runners: BTreeMap<u32, u32>,
     inputs_at_fault: usize,
-    /// Whether the model has computed a row for any input.
-    has_rows: bool,
+    /// The number of rows that the model has computed.
+    rows: usize,
 }
 
 impl Quarantine {
@@ -48,7 +48,7 @@ impl Quarantine {
     /// Returns how often the runner must pass its test image before the quarantined `input` runs.
     ///
     /// The number grows with each attempt. A runner that always breaks at the same number of
-    /// requests therefore cannot break on the same input twice in a row.
+    /// requests therefore breaks on the test image next time, unless the input takes many requests.
     pub(crate) fn checks_before(&self, input: u32) -> u32 {
         1 + self.broken_runners.get(&input).copied().unwrap_or_default()
     }
@@ -67,34 +67,30 @@ impl Quarantine {
         self.broken_runners.clear();
     }
 
-    /// Records that the model has computed a row, and so works for some inputs.
-    pub(crate) fn record_row(&mut self) {
-        self.has_rows = true;
+    /// Records that the model has computed `count` rows.
+    pub(crate) fn record_rows(&mut self, count: usize) {
+        self.rows += count;
     }
 
-    /// Records that a healthy runner has broken with this `error` while `input` ran alone, and
-    /// returns whose fault that is.
-    pub(crate) fn judge(&mut self, input: u32, error: BatchError) -> Failure {
-        let BatchError { failure, is_timeout } = error;
+    /// Records that a healthy runner has broken with this `error` while `input` ran alone. Returns
+    /// whether that proves the input to be at fault.
+    pub(crate) fn record_break(&mut self, input: u32, error: &BatchError) -> bool {
         let count = self.broken_runners.entry(input).or_default();
-        // A job retries an input after its first error, so an input can be judged again.
-        if *count >= BROKEN_RUNNERS_MAX {
-            return Failure { fault: Fault::Input, ..failure };
+        // A job retries an input after its first error, and the input must not count twice.
+        if *count == BROKEN_RUNNERS_MAX {
+            return true;
         }
         // A time limit comes from the runner itself, and is too expensive to be repeated.
-        if !is_timeout && *count + 1 < BROKEN_RUNNERS_MAX {
-            *count += 1;
-            return failure;
+        *count = if error.is_timeout { BROKEN_RUNNERS_MAX } else { *count + 1 };
+        if *count < BROKEN_RUNNERS_MAX {
+            return false;
         }
-        if !self.has_rows && self.inputs_at_fault >= INPUTS_AT_FAULT_MAX {
-            let reason = format!(
-                "{failure}. The model has broken its runner on {INPUTS_AT_FAULT_MAX} images, and \
-                 has computed none, so report this to its authors"
-            );
-            return Failure { fault: Fault::Model, reason };
-        }
-        *count = BROKEN_RUNNERS_MAX;
         self.inputs_at_fault += 1;
-        Failure { fault: Fault::Input, ..failure }
+        true
+    }
+
+    /// Returns whether so many inputs have broken the runner that the model is at fault.
+    pub(crate) fn is_model_at_fault(&self) -> bool {
+        self.inputs_at_fault > self.rows + SURPLUS_AT_FAULT_MAX
     }
 }

@@ -10,12 +10,12 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
-use dlc_protocol::failure::{BROKEN_RUNNERS_MAX, Failure, Fault};
+use dlc_protocol::failure::{Failure, Fault};
 use dlc_protocol::model::ModelOrigin;
 use dlc_sandbox::SandboxError;
 use parking_lot::Mutex;
 
-use crate::quarantine::INPUTS_AT_FAULT_MAX;
+use crate::quarantine::{BROKEN_RUNNERS_MAX, SURPLUS_AT_FAULT_MAX};
 use crate::*;
 
 // The brightnesses on which the model fails.
@@ -289,28 +289,28 @@ fn a_device_that_is_faulty_for_good_fails_the_call_and_blames_no_image() {
                 Ok(rows) => assert!(rows.iter().map(brightness).eq((0..40).map(Ok)), "{fault:?}"),
                 Err(failure) => assert_ne!(failure.fault, Fault::Input, "{fault:?}"),
             }
-            assert!(loader.loads < 60, "{fault:?}: {} loads", loader.loads);
+            assert!(loader.loads < 100, "{fault:?}: {} loads", loader.loads);
         }
     }
 }
 
 #[test]
-fn a_model_that_breaks_its_runner_on_every_image_fails_the_call_after_few_restarts() {
+fn a_model_that_breaks_its_runner_on_most_images_fails_the_call() {
+    let mut files = vec![image(KILLS_EVERY_RUNNER); 200];
+    // A few rows do not excuse the model.
+    files[..4].fill(image(1));
+    let failure = predict(&mut FakeLoader::default(), &files).unwrap_err();
+    assert_eq!(failure.fault, Fault::Model, "{failure}");
+}
+
+#[test]
+fn many_images_that_break_the_runner_all_get_their_errors() {
     for poison in [KILLS_EVERY_RUNNER, JAMS_EVERY_RUNNER] {
         let mut loader = FakeLoader::default();
-        let failure = predict(&mut loader, &vec![image(poison); 1_000]).unwrap_err();
-        assert_eq!(failure.fault, Fault::Model, "{failure}");
-        let loads_max = (INPUTS_AT_FAULT_MAX + 1) * (BROKEN_RUNNERS_MAX as usize + 1);
-        assert!(loader.loads <= loads_max, "{} loads", loader.loads);
-
-        // A model that has computed a row is not at fault, however many images break it.
-        let mut files = vec![image(poison); 2 * INPUTS_AT_FAULT_MAX];
-        let mut loader = FakeLoader::default();
-        let mut predictor = Predictor::load(&mut loader, manifest(), b"").unwrap();
-        predictor.predict(&[image(1)], &spec()).unwrap();
-        files.push(image(2));
-        let rows = predictor.predict(&files, &spec()).unwrap();
-        assert_eq!(Vec::from_iter(rows.iter().flat_map(brightness)), [2]);
+        let count = SURPLUS_AT_FAULT_MAX / 5;
+        let rows = predict(&mut loader, &vec![image(poison); count]).unwrap();
+        assert!(rows.len() == count && rows.iter().all(|row| row.outcome.is_error()));
+        assert!(loader.loads <= 1 + count * (1 + BROKEN_RUNNERS_MAX as usize), "{}", loader.loads);
     }
 }
 

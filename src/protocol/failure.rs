@@ -4,22 +4,25 @@
 
 use std::time::Duration;
 
+use crate::outcome::Outcome;
+
 /// How long runners may keep failing before their job, or the call of a predictor, fails.
 pub const RECOVERY_TIME_MAX: Duration = Duration::from_secs(120);
-/// An input is at fault once it has broken this many runners while it ran alone.
-pub const BROKEN_RUNNERS_MAX: u32 = 5;
+/// The number of restarts in a row that have no delay. A few bad inputs, or a few kills, must not
+/// put a healthy machine out of service.
+const IMMEDIATE_RESTARTS: u32 = 5;
 /// The first delay of a restart. Each further delay is twice as long.
 const RESTART_DELAY_MIN: Duration = Duration::from_secs(2);
 /// The longest delay of a restart. Several attempts fit into [`RECOVERY_TIME_MAX`].
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(32);
 
-/// What has caused a batch to fail. Only [`Fault::Input`] ever leads to an error row.
+/// What has caused a batch to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// An input is at fault. The runner has passed its test image after the failure, or the input
-    /// has broken one healthy runner after another.
+    /// The evidence points to an input. The runner has passed its test image after the batch, or
+    /// has broken on a single input directly after passing it.
     Input,
-    /// The model is at fault. It breaks its runner on every input.
+    /// The model is at fault. Far too many inputs break its runner.
     Model,
     /// The device is at fault, or the runner's state on it. The runner is alive, but fails on its
     /// test image, as after a sticky CUDA error.
@@ -46,22 +49,21 @@ pub struct RestartBackoff {
 }
 
 impl RestartBackoff {
-    /// Records an attempt that has ended with a broken runner. `has_rows` says whether the attempt
-    /// had computed rows before.
-    pub fn record_failure(&mut self, fault: Fault, has_rows: bool) {
+    /// Records an attempt that has ended with a broken runner, and has given these `outcomes`.
+    /// Returns how long the restart must wait.
+    pub fn record_failure(&mut self, fault: Fault, outcomes: &[(u32, Outcome)]) -> Duration {
+        let has_row = outcomes.iter().any(|(_, outcome)| !outcome.is_error());
+        let has_error = outcomes.iter().any(|(_, outcome)| matches!(outcome, Outcome::Error(_)));
         self.failures = match fault {
-            // The input has its error row now, and explains the earlier failures.
-            Fault::Input => 0,
+            // The input has got its error, and explains the earlier failures.
+            Fault::Input if has_error => 0,
+            // The input is still being tested, which takes only a few restarts.
+            Fault::Input => return Duration::ZERO,
             // A runner that works between two kills is healthy.
-            Fault::Transient if has_rows => 1,
+            Fault::Transient if has_row => 1,
             Fault::Model | Fault::Device | Fault::Transient => self.failures.saturating_add(1),
         };
-    }
-
-    /// Returns how long the next restart must wait. The restarts that it takes to find an input at
-    /// fault do not wait, so that a bad input does not put a healthy machine out of service.
-    pub fn delay(self) -> Duration {
-        let Some(doublings) = self.failures.checked_sub(BROKEN_RUNNERS_MAX + 1) else {
+        let Some(doublings) = self.failures.checked_sub(IMMEDIATE_RESTARTS + 1) else {
             return Duration::ZERO;
         };
         RESTART_DELAY_MIN.saturating_mul(2_u32.saturating_pow(doublings)).min(RESTART_DELAY_MAX)
@@ -74,20 +76,27 @@ mod tests {
 
     #[test]
     fn restarts_wait_longer_until_an_input_is_at_fault_or_a_killed_runner_has_worked() {
+        let row = [(0, Outcome::Row(crate::outcome::RowBytes([1].into())))];
+        let error = [(0, Outcome::Error("it crashes".into()))];
         let mut backoff = RestartBackoff::default();
         let mut delays = Vec::new();
         for _ in 0..100 {
-            backoff.record_failure(Fault::Device, true);
-            delays.push(backoff.delay().as_secs());
+            delays.push(backoff.record_failure(Fault::Device, &row).as_secs());
         }
         assert_eq!(delays[..11], [0, 0, 0, 0, 0, 2, 4, 8, 16, 32, 32]);
         assert_eq!(delays[99], 32);
-        for (fault, has_rows, expected) in
-            [(Fault::Input, false, 0), (Fault::Transient, true, 0), (Fault::Transient, false, 32)]
-        {
+        // Each case has the delay of this restart, and the delay after one more failure.
+        for (fault, outcomes, expected) in [
+            (Fault::Input, &error[..], [0, 0]),
+            (Fault::Input, &[], [0, 32]),
+            (Fault::Model, &error, [32, 32]),
+            (Fault::Transient, &row, [0, 0]),
+            (Fault::Transient, &error, [32, 32]),
+        ] {
             let mut backoff = backoff;
-            backoff.record_failure(fault, has_rows);
-            assert_eq!(backoff.delay().as_secs(), expected, "{fault:?}");
+            let delay = backoff.record_failure(fault, outcomes);
+            let next_delay = backoff.record_failure(Fault::Device, &[]);
+            assert_eq!([delay.as_secs(), next_delay.as_secs()], expected, "{fault:?}");
         }
     }
 }

@@ -22,7 +22,7 @@ impl Scheduler {
             active.runners_failing_since = None;
             return;
         }
-        // The clock runs on while a node tries a new runner. Only a row stops it.
+        // The clock runs on while a node tries a new runner. Only a row without an error stops it.
         let Some(cause) = cause else { return };
         let deadline = *active.runners_failing_since.get_or_insert(now) + RECOVERY_TIME_MAX;
         if now < deadline {
@@ -49,14 +49,15 @@ impl Scheduler {
     }
 
     /// Names a node that waits to restart a failing runner of the job's model, unless another node
-    /// has healthy runners, or the job needs no further task.
+    /// has no failure to report, or the job needs no further task.
     fn find_failing_runners(&self, active: &ActiveJob) -> Option<String> {
         let model = &active.model;
         let mut cause = None;
         for (name, node) in self.nodes.iter().filter(|(_, node)| node.may_have_access(active)) {
             let failure = node.status.as_ref().and_then(|status| status.failed_models.get(model));
             match failure {
-                None if node.has_loaded(model) => return None,
+                // The node works, or is still loading the model and may yet work.
+                None if !node.is_draining() => return None,
                 Some(failure @ LoadFailure::RunnerFailing(_)) if !node.has_loaded(model) => {
                     cause
                         .get_or_insert_with(|| format!("{name} {}", failure.describe(&model.name)));

@@ -77,8 +77,7 @@ pub struct LoadedModels {
 
 impl Restarts {
     /// Sets the time of the next restart of `model`, whose runner has just failed for `reason`.
-    fn schedule(&mut self, now: Time, model: &ModelKey, reason: &str) {
-        let delay = self.backoff.delay();
+    fn schedule(&mut self, now: Time, delay: Duration, model: &ModelKey, reason: &str) {
         self.due_at = now + delay;
         if delay.is_zero() {
             log::warn!("restarting the runner of model `{}`: {reason}", model.name);
@@ -254,8 +253,8 @@ impl LoadedModels {
         };
         self.handle_unloaded(std::slice::from_ref(model));
         let restarts = self.restarts.entry(model.clone()).or_default();
-        restarts.backoff.record_failure(failure.fault, result.has_progress());
-        restarts.schedule(now, model, &failure.reason);
+        let delay = restarts.backoff.record_failure(failure.fault, &result.rows);
+        restarts.schedule(now, delay, model, &failure.reason);
     }
 
     /// Records that these models were evicted, or that their runners have broken.
@@ -293,8 +292,8 @@ impl LoadedModels {
         if let Some(restarts) = self.restarts.get_mut(&key)
             && let LoadFailure::Refused(reason) = &cause
         {
-            restarts.backoff.record_failure(Fault::Device, false);
-            return restarts.schedule(now, &key, reason);
+            let delay = restarts.backoff.record_failure(Fault::Device, &[]);
+            return restarts.schedule(now, delay, &key, reason);
         }
         // A rejected model will probably be rejected again, whereas a replica may soon be back.
         let backoff = match (&cause, previous) {

@@ -21,7 +21,8 @@ const LONG_TASK: Duration = Duration::from_secs(10);
 impl Scheduler {
     /// Says why `job` waits, or returns `None` if there is nothing to report. Failing runners and
     /// an unusable dataset or output directory are reported at once, and other causes only after
-    /// `STALL_TIME` without progress. `uptime` is the value of [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
+    /// `STALL_TIME` without progress. `uptime` is the value of
+    /// [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
     pub(crate) fn explain_wait(&self, job: &Job, now: Time, uptime: Duration) -> Option<String> {
         let active = self.jobs.get(&job.id)?;
         if let Some(outage) =

@@ -105,8 +105,8 @@ impl Retries {
                 if matches!(&input.content, InputRef::Shared(file) if file.locator.is_err()) {
                     return true;
                 }
-                // The node has ruled out its runner and the other inputs of the task. But the
-                // first error may still be its own, for example if it was short of memory.
+                // The node's runner has passed its test image. But the first error may still be the
+                // node's fault, for example if it was short of memory.
                 retry.error_on.replace(attempt.node.clone()).is_some()
             }
             Outcome::Unavailable(_) if input.content.url().is_some() => {

@@ -195,6 +195,15 @@ def test_a_killed_runner_is_replaced(predictor):
     assert labels(predictor) == LABELS and subprocesses() == [child]
 
 
+def test_a_runner_that_fails_without_exiting_is_replaced(predictor):
+    assert labels(predictor) == LABELS
+    (child,) = subprocesses()
+    runner = child.children()[0]
+    # The runner can no longer create the timer that limits a batch.
+    runner.rlimit(psutil.RLIMIT_SIGPENDING, (0, 0))
+    assert labels(predictor) == LABELS and not is_alive(runner)
+
+
 def test_an_image_that_crashes_every_decoder_costs_one_row(predictor):
     """Simulates a decoder's crash by killing whichever process holds the large image."""
     Image.new("RGB", (7000, 7000)).save("large.png", compress_level=1)

@@ -69,7 +69,7 @@ pub enum Treatment {
 
 impl Modes {
     /// Composites every transparent image onto white.
-    pub(crate) const ON_WHITE: Modes = {
+    pub const ON_WHITE: Modes = {
         let white = Treatment::Background([u8::MAX; 3]);
         Modes {
             rgba: white,

@@ -1,6 +1,7 @@
 //! Collects the preprocessing settings and labels that ONNX exporters write.
 //!
-//! For each group of settings, the first source in this list that has it wins:
+//! What these sources state must agree, and must suit the preprocessing that the graph does itself.
+//! What is only usual for an exporter is an assumption, which counts where all of them are silent.
 //!
 //! - **Hugging Face**: size, crop, filter, normalization and channel order in
 //!   `processor_config.json` or `preprocessor_config.json`; `id2label` and `problem_type`
@@ -10,6 +11,8 @@
 //! - **KerasHub**: size, crop and normalization in `image_converter.json`.
 //! - **Teachable Machine, Custom Vision, users**: one label per line in `labels.txt`, `classes.txt`
 //!   or `class_names.txt`.
+//! - **WD taggers**: the tags in `selected_tags.csv`. Their own pipeline pads an image to a white
+//!   square, and takes BGR from 0 to 255.
 //! - **Ultralytics**: `imgsz`, `names` and `task` in `metadata_props`. Its own pipeline takes a
 //!   square crop or a letterbox, with values from 0 to 1.
 //! - **RF-DETR**: labels, normalization and filter in the entry `rfdetr_inference` of
@@ -17,8 +20,6 @@
 //! - **Custom Vision**: pixel range and channel order in the `Image.…` entries of `metadata_props`;
 //!   without them, BGR from 0 to 255. The labels are the keys of the output map. Its sample code
 //!   resizes without cropping (bicubic).
-//! - **The graph**: a byte input, or a leading division or mean subtraction, implies a pixel range
-//!   of 0 to 255 or 0 to 1.
 //! - **Keras through `tf2onnx`**: no metadata, but recognizable by `producer_name`. Keras datasets
 //!   resize without cropping (linear). The name of the first layer gives the `keras.applications`
 //!   family, and thus the normalization.
@@ -29,14 +30,17 @@
 //! the outputs.
 
 use dlc_model::manifest::{LABELS_MAX, Layout, Output};
-use dlc_model::onnx::{GraphInfo, PixelRange};
+use dlc_model::onnx::GraphInfo;
 use dlc_protocol::json::{self, JsonKind};
 use serde_json::{Value, json};
 
+use crate::conflict::GRAPH;
 use crate::directory::{ModelDirectory, ReadError};
-use crate::preprocessor::{Sourced, read_processor_file};
+use crate::labels::{self, TAGS_FILE, are_placeholders};
+use crate::preprocessor::{InputError, Preprocessing, Sourced, Sources, read_processor_file};
 
-pub(crate) const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
+/// The settings of KerasHub's preprocessing.
+pub(crate) const KERAS_HUB_CONFIG: &str = "image_converter.json";
 const KERAS_GUESS: &str = "a guess, as usual in Keras";
 /// The side of the input of YOLO, in pixels, if neither the graph nor its metadata says anything.
 const YOLO_SIDE: u32 = 640;
@@ -46,8 +50,10 @@ const RF_DETR_SIDE: u32 = 560;
 /// The metadata found in and beside an ONNX file.
 #[derive(Default)]
 pub(crate) struct ExportMetadata {
-    /// Settings in the format of `preprocessor_config.json`, each with its source, by precedence.
+    /// Settings in the format of `preprocessor_config.json`, each with the source that states it.
     pub(crate) preprocessing: Vec<Sourced<Value>>,
+    /// The settings that are usual for such a model, in the same format, by precedence.
+    pub(crate) assumptions: Vec<Sourced<Value>>,
     /// Lists of labels in class order, each with its source, by precedence.
     pub(crate) label_lists: Vec<Sourced<Vec<String>>>,
     /// The content of `config.json`, or null.
@@ -63,29 +69,40 @@ impl ExportMetadata {
         model: &GraphInfo,
         directory: &ModelDirectory,
     ) -> Result<ExportMetadata, MetadataError> {
-        let config = directory.read_json("config.json")?;
-        let keras_hub = directory.read_json("image_converter.json")?;
+        let mut config = directory.read_json("config.json")?;
+        let keras_hub = directory.read_json(KERAS_HUB_CONFIG)?;
+        let is_tagger = directory.has(TAGS_FILE);
+        // Other taggers have copied the file, but not the preprocessing.
+        if is_tagger && !model.form.is_channels_last {
+            return Err(MetadataError::UnknownTagger);
+        }
         let rf_detr = rf_detr_record(model);
         let preprocessing = [
             read_processor_file(directory)?,
-            Sourced::new(Some(config["pretrained_cfg"].clone()), "config.json"),
-            Sourced::new(keras_hub_settings(&keras_hub["config"]), "image_converter.json"),
+            timm_settings(&config),
+            Sourced::new(keras_hub_settings(&keras_hub["config"]), KERAS_HUB_CONFIG),
+            Sourced::new(is_tagger.then(tagger_settings), TAGS_FILE),
             Sourced::new(ultralytics_settings(model), "as in Ultralytics"),
             Sourced::new(rf_detr_settings(&rf_detr), "as in RF-DETR"),
             Sourced::new(custom_vision_settings(model), "as in Custom Vision"),
-            Sourced::new(
-                model.pixel_range.map(scaling_settings),
-                "from the input's type and first operators",
-            ),
+        ];
+        let assumptions = [
+            Sourced::new(custom_vision_defaults(model), "as in Custom Vision"),
             Sourced::new(keras_settings(model), KERAS_GUESS),
         ];
-        let mut lists = vec![Sourced::new(configured_labels(&config)?, "config.json")];
-        for name in LABEL_FILES {
-            lists.push(Sourced::new(directory.read_text(name)?.map(|text| lines(&text)), name));
+        let mut lists = Vec::from_iter(Sourced::new(configured_labels(&config)?, "config.json"));
+        lists.extend(labels::read_files(directory)?);
+        if is_tagger && (config.is_object() || config.is_null()) {
+            config["problem_type"] = "multi_label_classification".into();
         }
+        let mut label_lists = with_embedded_labels(lists, model);
+        // transformers numbers the classes that nobody has named, which renames nothing.
+        label_lists
+            .sort_by_key(|list| list.source == "config.json" && are_placeholders(&list.value));
         Ok(ExportMetadata {
             preprocessing: preprocessing.into_iter().flatten().collect(),
-            label_lists: with_embedded_labels(lists, model),
+            assumptions: assumptions.into_iter().flatten().collect(),
+            label_lists,
             config,
             rf_detr,
         })
@@ -94,9 +111,19 @@ impl ExportMetadata {
     /// Creates metadata from the `labels` that a user has given and from the ONNX file itself,
     /// without reading other files.
     pub(crate) fn of_labels(labels: &[String], model: &GraphInfo) -> ExportMetadata {
-        let lists = vec![Sourced::new(Some(labels.to_vec()), "Python")];
+        let lists = vec![Sourced { value: labels.to_vec(), source: "Python" }];
         let label_lists = with_embedded_labels(lists, model);
         ExportMetadata { label_lists, rf_detr: rf_detr_record(model), ..ExportMetadata::default() }
+    }
+
+    /// Derives the preprocessing from this metadata and from the `model`'s own first operators.
+    pub(crate) fn resolve(&self, model: &GraphInfo) -> Result<Preprocessing, InputError> {
+        Preprocessing::resolve(&Sources {
+            stated: &self.preprocessing,
+            assumed: &self.assumptions,
+            shape: &model.input_shape,
+            prologue: model.prologue,
+        })
     }
 
     /// Returns the `model_type` in `config.json`, or an empty text.
@@ -122,7 +149,7 @@ impl ExportMetadata {
 
     /// Adds a fallback that resizes the whole image, in place of the usual guess of a center crop.
     pub(crate) fn guess_stretch(&mut self) {
-        self.preprocessing.push(Sourced { value: json!({ "size": 512 }), source: "a guess" });
+        self.assumptions.push(Sourced { value: json!({ "size": 512 }), source: "a guess" });
     }
 
     /// Adds the usual preprocessing of a detector's family, with the lowest precedence.
@@ -168,8 +195,8 @@ impl ExportMetadata {
         };
         // Drop the guess for Keras, which matches any channels-last graph and would take
         // precedence.
-        self.preprocessing.retain(|settings| settings.source != KERAS_GUESS);
-        self.preprocessing.push(Sourced { value, source });
+        self.assumptions.retain(|settings| settings.source != KERAS_GUESS);
+        self.assumptions.push(Sourced { value, source });
         Ok(())
     }
 
@@ -190,13 +217,15 @@ impl ExportMetadata {
 
 /// Appends the labels in the ONNX file itself to `lists`, and drops the empty lists.
 fn with_embedded_labels(
-    mut lists: Vec<Option<Sourced<Vec<String>>>>,
+    mut lists: Vec<Sourced<Vec<String>>>,
     model: &GraphInfo,
 ) -> Vec<Sourced<Vec<String>>> {
-    let embedded = model.metadata.get("names").map(|names| parse_quoted_strings(names));
-    let embedded = embedded.or_else(|| rf_detr_labels(&rf_detr_record(model)));
-    lists.push(Sourced::new(embedded.or(Some(model.class_names.clone())), "the file"));
-    lists.into_iter().flatten().filter(|list| !list.value.is_empty()).collect()
+    let names = model.metadata.get("names").map(|names| parse_quoted_strings(names));
+    lists.extend(Sourced::new(names, "the ONNX metadata"));
+    lists.extend(Sourced::new(rf_detr_labels(&rf_detr_record(model)), "the ONNX metadata"));
+    lists.push(Sourced { value: model.class_names.clone(), source: GRAPH });
+    lists.retain(|list| !list.value.is_empty());
+    lists
 }
 
 /// Returns the stride that YOLO has recorded, if both sides of the input are dynamic.
@@ -212,6 +241,20 @@ fn name_class(settings: &mut Value, class: &str) {
     if settings["size"]["longest_edge"].is_u64() && keys.iter().all(|key| settings[key].is_null()) {
         settings[keys[0]] = class.into();
     }
+}
+
+/// Returns timm's settings in `config.json`, which its early releases wrote at the top level.
+pub(crate) fn timm_settings(config: &Value) -> Option<Sourced<Value>> {
+    let is_early = config["architecture"].is_string() && config["pretrained_cfg"].is_null();
+    let settings = if is_early { config } else { &config["pretrained_cfg"] };
+    Sourced::new(settings.is_object().then(|| settings.clone()), "config.json")
+}
+
+fn tagger_settings() -> Value {
+    json!({
+        "size": 448, "pad_to_white_square": true, "interpolation": "bicubic",
+        "do_rescale": false, "do_normalize": false, "do_flip_channel_order": true,
+    })
 }
 
 fn keras_hub_settings(config: &Value) -> Option<Value> {
@@ -297,25 +340,30 @@ fn letterbox_settings(size: Value) -> Value {
     json!({ "size": size, "letterbox": true, "interpolation": "linear", "do_normalize": false })
 }
 
+/// Returns what the `Image.…` entries of the metadata state.
 fn custom_vision_settings(model: &GraphInfo) -> Option<Value> {
-    let property = |key| model.metadata.get(key).map(String::as_str);
-    let (order, range) =
-        match (property("Image.BitmapPixelFormat"), property("Image.NominalPixelRange")) {
-            (None, None) if model.class_names.is_empty() => return None,
-            (None, None) => ("Bgr8", "NominalRange_0_255"),
-            (order, range) => (order.unwrap_or_default(), range.unwrap_or_default()),
-        };
-    Some(json!({
-        "size": 224, "interpolation": "bicubic", "do_flip_channel_order": order == "Bgr8",
-        "do_rescale": range != "NominalRange_0_255", "do_normalize": range == "Normalized_1_1", "mean": 0.5, "std": 0.5,
-    }))
+    let order = model.metadata.get("Image.BitmapPixelFormat");
+    let range = model.metadata.get("Image.NominalPixelRange");
+    order.or(range)?;
+    let mut settings = range.map_or(json!({}), |range| {
+        json!({
+            "do_rescale": range != "NominalRange_0_255", "do_normalize": range == "Normalized_1_1",
+            "mean": 0.5, "std": 0.5,
+        })
+    });
+    settings["do_flip_channel_order"] = json!(order.map(|order| order == "Bgr8"));
+    Some(settings)
 }
 
-fn scaling_settings(scaling: PixelRange) -> Value {
-    match scaling {
-        PixelRange::SignedBytes => json!({ "do_rescale": false, "mean": 128, "std": 1 }),
-        _ => json!({ "do_rescale": scaling == PixelRange::Unit, "do_normalize": false }),
+/// Returns what the sample code of Custom Vision does.
+fn custom_vision_defaults(model: &GraphInfo) -> Option<Value> {
+    let mut settings = json!({ "size": 224, "interpolation": "bicubic" });
+    if custom_vision_settings(model).is_none() {
+        model.class_names.first()?;
+        settings["do_flip_channel_order"] = true.into();
+        settings["do_rescale"] = false.into();
     }
+    Some(settings)
 }
 
 fn keras_settings(model: &GraphInfo) -> Option<Value> {
@@ -324,15 +372,10 @@ fn keras_settings(model: &GraphInfo) -> Option<Value> {
     }
     let layer = model.first_convolution.to_lowercase();
     let is_family = |families: &[&str]| families.iter().any(|family| layer.contains(family));
-    let mut settings = if is_family(&[
-        "mobilenet",
-        "xception",
-        "inception",
-        "nasnet",
-        "50v2",
-        "101v2",
-        "152v2",
-    ]) {
+    let mut settings = if model.prologue.normalization.is_some() {
+        json!({})
+    } else if is_family(&["mobilenet", "xception", "inception", "nasnet", "50v2", "101v2", "152v2"])
+    {
         json!({ "mean": 0.5, "std": 0.5 })
     } else if is_family(&["resnet", "vgg"]) {
         // ImageNet's mean in BGR order, as in the "caffe" mode of Keras.
@@ -345,7 +388,8 @@ fn keras_settings(model: &GraphInfo) -> Option<Value> {
     Some(settings)
 }
 
-fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, MetadataError> {
+/// Returns the labels in `config.json`.
+pub(crate) fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, MetadataError> {
     let text = |label: &Value| label.as_str().map_or_else(|| label.to_string(), Into::into);
     let numbered = &config["id2label"];
     if let Some(labels) = numbered.as_object() {
@@ -358,27 +402,25 @@ fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, MetadataErro
     Ok(list.map(|labels| labels.iter().map(text).collect()))
 }
 
-/// Parses one label per line, and strips the indexes that Teachable Machine puts before them.
-fn lines(text: &str) -> Vec<String> {
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let numbered =
-        lines.clone().enumerate().map(|(number, line)| line.strip_prefix(&format!("{number} ")));
-    let labels: Vec<&str> = numbered.collect::<Option<_>>().unwrap_or_else(|| lines.collect());
-    labels.into_iter().map(String::from).collect()
-}
-
-/// Extracts the strings from the `repr` of a Python dictionary: `{0: 'rose', 1: "cat's ear"}`.
+/// Extracts the strings from the `repr` of a Python dictionary, in the order of their keys:
+/// `{0: 'rose', 1: "cat's ear"}`.
 fn parse_quoted_strings(text: &str) -> Vec<String> {
     let mut characters = text.chars();
-    let mut texts = Vec::new();
-    while let Some(quote) = characters.find(|next| ['\'', '"'].contains(next)) {
+    let mut entries = Vec::new();
+    let mut key = String::new();
+    while let Some(next) = characters.next() {
+        if !['\'', '"'].contains(&next) {
+            key.extend(Some(next).filter(char::is_ascii_digit));
+            continue;
+        }
         let mut text = String::new();
-        while let Some(character) = characters.next().filter(|next| *next != quote) {
+        while let Some(character) = characters.next().filter(|character| *character != next) {
             text.extend(if character == '\\' { characters.next() } else { Some(character) });
         }
-        texts.push(text);
+        entries.push((std::mem::take(&mut key).parse::<u64>().ok(), text));
     }
-    texts
+    entries.sort_by_key(|(key, _)| *key);
+    entries.into_iter().map(|(_, text)| text).collect()
 }
 
 /// Why the metadata of a model is unusable.
@@ -392,6 +434,14 @@ pub enum MetadataError {
         "the model has a gap in `id2label` of config.json: label every output, starting at \"0\""
     )]
     LabelGap,
+    /// The model has the tags of a WD tagger, but another input.
+    #[error(
+        "it has a selected_tags.csv like a WD tagger, which takes BGR on a white square, but its \
+         graph does not have the channels-last input of those taggers: use `dlc.Model.from_onnx` \
+         in Python, or describe the model in a manifest NAME.toml beside NAME.onnx. Without that \
+         file, `models show NAME.onnx` prints a manifest to start from"
+    )]
+    UnknownTagger,
     /// Nothing says at which size a dynamic YOLO runs.
     #[error(
         "the model takes any size, and does not record the one that it was trained for: put a \
@@ -411,8 +461,7 @@ mod tests {
             parse_quoted_strings(r#"{0: 'a, b', 1: "cat's", 2: 'x\'"\\', 3: 'ü'}"#),
             ["a, b", "cat's", "x'\"\\", "ü"]
         );
-        assert_eq!(lines("0 Class 1\r\n1 Class 2\r\n\r\n"), ["Class 1", "Class 2"]);
-        assert_eq!(lines("0 euros\n5 euros"), ["0 euros", "5 euros"]);
+        assert_eq!(parse_quoted_strings("{10: 'c', 2: 'b1', 0: 'a'}"), ["a", "b1", "c"]);
         let labels = |config: Value| configured_labels(&config).unwrap().unwrap();
         let gap = configured_labels(&json!({"id2label": {"10": "k", "0": "a"}}));
         assert!(matches!(gap, Err(MetadataError::LabelGap)));

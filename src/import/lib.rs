@@ -21,7 +21,9 @@
 //! | `prepare` | derives the manifest of an ONNX file |
 //! | `tasks`, `detectors`, `roles` | decide what the outputs mean |
 //! | `exporters` | collects the metadata that each exporter writes |
+//! | `labels` | reads label files, and compares lists of labels |
 //! | `preprocessor` | derives the image preprocessing from that metadata |
+//! | `conflict` | words the refusal of sources that contradict each other |
 //! | `directory`, `file_names` | find and read the files of an untrusted model |
 //!
 //! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A
@@ -29,6 +31,7 @@
 //! that the model needs no Python.
 
 mod commits;
+mod conflict;
 mod detectors;
 mod directory;
 mod export;
@@ -36,6 +39,7 @@ mod exporters;
 mod file_names;
 mod hub;
 pub mod identity;
+mod labels;
 mod prepare;
 mod preprocessor;
 mod resolve;

@@ -6,18 +6,20 @@ use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use dlc_image::Extent;
+use dlc_image::{Extent, Step};
 use dlc_model::manifest::{
-    Activation, Fit, InputSpec, Layout, Manifest, ManifestError, Role, count_classes,
+    Activation, Detector, Fit, InputSpec, Layout, Manifest, ManifestError, Role, count_classes,
 };
 use dlc_model::onnx::{self, GraphInfo, OnnxError};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
+use crate::conflict::{Conflict, SETTLE};
 use crate::detectors::{DetectorSettings, Evidence, test_run};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::exporters::{self, ExportMetadata, MetadataError};
+use crate::labels;
 use crate::preprocessor::{InputError, Preprocessing, Sourced};
 use crate::tasks::{self, Meaning, UnclearTask};
 
@@ -133,7 +135,7 @@ fn derive_manifest(
     let mut metadata = ExportMetadata::collect(graph, directory)?;
     let mut evidence = Evidence::new(graph, &metadata, settings);
     test_run::observe(&mut evidence, file);
-    let meaning = tasks::interpret(&evidence, request)?;
+    let mut meaning = tasks::interpret(&evidence, request)?;
     if let Some(detector) = meaning.detector {
         metadata.add_family_settings(detector.layout, graph)?;
     }
@@ -142,14 +144,25 @@ fn derive_manifest(
         metadata.guess_stretch();
     }
     let Preprocessing { mut input, mean, std, mut description, is_guess } =
-        Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape)?;
+        metadata.resolve(graph)?;
+    if let Some(detector) = &mut meaning.detector {
+        fit_detector(detector, &input, graph)?;
+    }
     if input.fit == Fit::Letterbox
         && let Some(stride) = exporters::dynamic_stride(graph)
     {
         input = padded_to_stride(&input, stride);
         description += &format!(", padded only to a multiple of {stride}");
     }
-    let labels = choose_labels(&meaning, &metadata);
+    let mut labels = choose_labels(&meaning, &metadata);
+    if let Err(conflict) = check_labels(labels.as_ref(), &meaning, &metadata) {
+        if !matches!(request.task, Some(OutputKind::Raw | OutputKind::Embedding)) {
+            return Err(PrepareError::Labels(conflict));
+        }
+        // This job needs no labels, and a later job must not get either list.
+        labels = None;
+        meaning.is_chosen = true;
+    }
     let note = format!("{description}, {}", describe(&meaning, labels.as_ref()));
     let manifest = Manifest {
         task: meaning.task,
@@ -159,6 +172,24 @@ fn derive_manifest(
         ..Manifest::of_onnx(input, mean, std)
     };
     Ok(Interpretation { manifest, note, is_guess, is_chosen: meaning.is_chosen })
+}
+
+/// Tells a `detector` what its boxes refer to, given its `input`.
+fn fit_detector(
+    detector: &mut Detector,
+    input: &InputSpec,
+    graph: &GraphInfo,
+) -> Result<(), PrepareError> {
+    let steps = &input.steps;
+    // A processor of transformers pads at the bottom and the right, and its boxes ignore that.
+    let mut windows = steps.iter().filter_map(|step| step.window);
+    detector.ignores_padding |= windows.any(|window| window.position == [0.0; 2]);
+    let is_yolo = matches!(detector.layout, Layout::Yolov5 | Layout::Yolov8 | Layout::EndToEnd);
+    let has_own_geometry = graph.prologue.resize.is_some() || graph.prologue.crops;
+    if is_yolo && has_own_geometry && steps[..] == [Step::default()] {
+        return Err(PrepareError::BoxCoordinates);
+    }
+    Ok(())
 }
 
 /// Changes a `letterbox` to pad each side only to the next multiple of `stride` pixels, rather than
@@ -216,6 +247,19 @@ fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced
         None if is_classifier => Sourced::new(imagenet_labels(classes), "ImageNet"),
         None => None,
     }
+}
+
+/// Fails if the `chosen` labels, and the other lists that could have been chosen, disagree.
+fn check_labels(
+    chosen: Option<&Sourced<Vec<String>>>,
+    meaning: &Meaning,
+    metadata: &ExportMetadata,
+) -> Result<(), Conflict> {
+    let Some(count) = chosen.map(|labels| labels.value.len()) else { return Ok(()) };
+    // RF-DETR's labels may leave out its last logit.
+    let is_rf_detr = meaning.detector.is_some_and(|detector| detector.layout == Layout::RfDetr);
+    let slack = usize::from(is_rf_detr);
+    labels::check_order(&metadata.label_lists, count - slack..=count + slack)
 }
 
 /// Returns the labels of ImageNet if the model has exactly 1,000 `classes`.
@@ -276,6 +320,16 @@ pub enum PrepareError {
     /// The model's input or preprocessing is unsupported.
     #[error(transparent)]
     Input(#[from] InputError),
+    /// Two lists of labels contradict each other.
+    #[error("{0}. A file may rename classes, but not reorder their names. {SETTLE}")]
+    Labels(Conflict),
+    /// A detector returns pixels of an image that its graph has resized or cropped.
+    #[error(
+        "its graph resizes or crops the images itself, so its boxes may refer to either size: put \
+         a preprocessor_config.json with the size that the graph makes beside it, such as \
+         {{\"size\": 640, \"letterbox\": true}}, or use `dlc.Model.from_onnx` in Python"
+    )]
+    BoxCoordinates,
     /// The files do not show what the outputs mean.
     #[error(transparent)]
     Task(#[from] UnclearTask),
@@ -310,3 +364,6 @@ pub enum PrepareError {
         gets: RangeInclusive<i32>,
     },
 }
+
+#[cfg(test)]
+mod tests;

@@ -14,6 +14,9 @@ mod describe;
 mod detach;
 mod error;
 mod fingerprint;
+mod node;
+mod numbers;
+mod prologue;
 mod protobuf;
 mod schema;
 
@@ -21,10 +24,11 @@ use std::borrow::Cow;
 
 pub use self::adapt::{InputForm, LEVELS_PREFIX, MASK_NAME, adapt, take_levels};
 pub use self::bind::{FloatTensor, bind_inputs};
-pub use self::describe::{Ending, GraphInfo, GraphOutput, PixelRange, describe};
+pub use self::describe::{Ending, GraphInfo, GraphOutput, describe};
 pub use self::detach::{DETACHED_FILE, detach_weights};
 pub use self::error::OnnxError;
 pub use self::fingerprint::{Fingerprint, fingerprint};
+pub use self::prologue::{OwnNormalization, OwnResize, PixelRange, Prologue};
 use self::protobuf::{Value, encode_header, fields, get_string};
 use self::schema::{
     attribute_proto, data_location, entry_proto, function_proto, graph_proto, model_proto,
@@ -237,8 +241,8 @@ mod tests {
         ));
         let description = describe(&file).expect("valid");
         assert_eq!(
-            (description.pixel_range, description.outputs[0].ending),
-            (Some(PixelRange::Bytes), Ending::Probabilities)
+            (description.prologue.normalization, description.outputs[0].ending),
+            (Some(OwnNormalization::Scales(PixelRange::Bytes)), Ending::Probabilities)
         );
     }
 

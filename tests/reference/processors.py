@@ -42,20 +42,37 @@ RECTANGLE = {"size": {"height": 70, "width": 90}, "crop_size": {"height": 61, "w
 SHORTER = {"size": {"shortest_edge": 72}, "crop_size": 61, "do_center_crop": True}
 BOUNDED = {"size": {"shortest_edge": 64, "longest_edge": 100}}
 STATISTICS = {"image_mean": [0.1, 0.4, 0.7], "image_std": [0.3, 0.6, 0.9], "do_normalize": True}
+WITHIN = {"size": {"max_height": 64, "max_width": 90}}
+PADDED = {"do_pad": True, "pad_size": {"height": 100, "width": 112}}
 
 # Variant: (settings, the classes for which we refuse it although Python does not).
 VARIANTS = {
-    "defaults": ({}, ["MobileViT"]),
-    "integers": (SMALL, ["Siglip"]),
+    "defaults": ({}, []),
+    "integers": (SMALL, []),
     "rectangle": (RECTANGLE, []),
     "cropped": ({**RECTANGLE, "do_center_crop": True}, []),
-    "shorter": (SHORTER, ["ConvNext", "Segformer"]),
+    "shorter": (SHORTER, ["ConvNext"]),
     "statistics": ({**RECTANGLE, **STATISTICS, "rescale_factor": 0.01}, []),
     "bytes": ({**RECTANGLE, **STATISTICS, "do_rescale": False}, []),
     "nulls": ({**RECTANGLE, "do_center_crop": None, "do_normalize": None}, []),
+    "uncropped": ({**SHORTER, "do_center_crop": False}, []),
+    "large-crop": ({**RECTANGLE, "crop_size": 81, "do_center_crop": True}, []),
+    "unresized": ({"do_resize": False, "do_center_crop": False}, []),
+    "only-cropped": ({"do_resize": False, "do_center_crop": True, "crop_size": 120}, []),
+    "within": ({**WITHIN, "do_center_crop": False}, []),
+    "padded": ({**RECTANGLE, **STATISTICS, **PADDED}, []),
 }
 # (class, settings) for what only some classes have.
 SPECIAL = [
+    ("CLIP", {"use_square_size": True, **SMALL}),
+    ("CLIP", {**BOUNDED, "crop_size": 61}),
+    ("Detr", {**BOUNDED, "pad_size": PADDED["pad_size"]}),
+    ("DPT", {"size": 126, "ensure_multiple_of": 14, "keep_aspect_ratio": True}),
+    ("DPT", {"size": 60, "ensure_multiple_of": 14}),
+    ("DPT", {"size": 60, "keep_aspect_ratio": True, "do_pad": True, "size_divisor": 32}),
+    ("DPT", {"do_resize": False, "do_pad": True, "size_divisor": 32}),
+    ("RTDetr", {**WITHIN, **PADDED}),
+    ("Yolos", {**BOUNDED, **PADDED}),
     ("ConvNext", {"size": 96, "crop_pct": 0.9, **STATISTICS}),
     ("ConvNext", {"size": 383}),
     ("DPT", {"size": 56, "ensure_multiple_of": 14, "keep_aspect_ratio": False}),
@@ -69,14 +86,14 @@ SPECIAL = [
     ("ViT", {"size": 64, "resample": 1}),
     *((name, {"size": 64, "max_size": 100}) for name in DETECTORS),
 ]
-# (pretrained_cfg, whether we refuse it).
+# Variants of `pretrained_cfg`.
 TIMM = [
-    *(({"crop_pct": fraction}, False) for fraction in (None, 0.9, 0.95, 0.882, 1.0)),
-    ({"crop_pct": 0.9, "crop_mode": "squash"}, False),
-    ({"crop_pct": 0.9, "crop_mode": "squash", "input_size": [3, 64, 96]}, False),
-    ({"input_size": [3, 64, 96]}, True),
-    ({"crop_mode": "border"}, True),
-    ({"crop_pct": 1.15}, True),
+    *({"crop_pct": fraction} for fraction in (None, 0.9, 0.95, 0.882, 1.0, 1.15)),
+    {"crop_pct": 0.9, "crop_mode": "squash"},
+    {"crop_pct": 0.9, "crop_mode": "squash", "input_size": [3, 64, 96]},
+    {"input_size": [3, 64, 96]},
+    {"crop_mode": "border"},
+    {"crop_mode": "border", "crop_pct": 1.0, "input_size": [3, 64, 96]},
 ]
 
 
@@ -157,10 +174,10 @@ def all_cases():
     for number, (name, settings) in enumerate(SPECIAL):
         content = {"image_processor_type": f"{name}ImageProcessor", **settings}
         yield processor_case(f"{name}-special{number}", content)
-    for number, (settings, is_refused) in enumerate(TIMM):
+    for number, settings in enumerate(TIMM):
         settings = {"input_size": [3, 75, 75], "interpolation": "bicubic", **settings}
         content = {"pretrained_cfg": settings}
-        yield write_case(f"timm-{number}", "config.json", content, load_timm, is_refused)
+        yield write_case(f"timm-{number}", "config.json", content, load_timm)
     yield from hub_cases()
 
 

@@ -14,7 +14,6 @@ use serde::Deserialize;
 use super::evidence::{Evidence, ObservedOutput};
 use super::{queries, yolo};
 use crate::exporters::is_ultralytics_detr;
-use crate::preprocessor::Preprocessing;
 
 /// The side of the test image, in pixels, if neither the graph nor its files give a size.
 const DEFAULT_SIDE: u64 = 640;
@@ -77,7 +76,7 @@ fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
 /// Returns the shape of the test input, `[images, channels, height, width]`.
 fn input_shape(Evidence { graph, metadata, .. }: &Evidence) -> [u64; 4] {
     let mut shape = [1, 3, DEFAULT_SIDE, DEFAULT_SIDE];
-    if let Ok(configured) = Preprocessing::resolve(&metadata.preprocessing, &graph.input_shape)
+    if let Ok(configured) = metadata.resolve(graph)
         && !configured.is_guess
     {
         shape[2] = configured.input.height.into();

@@ -3,6 +3,7 @@
 //!
 //! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX.
 
+mod companions;
 mod identity;
 mod library;
 pub(super) mod tensors;
@@ -206,7 +207,8 @@ fn add_files(
 /// Fails if there is no checkpoint, or its configuration rules out an export.
 pub(super) fn check_directory(directory: &ModelDirectory) -> Result<Library, ExportError> {
     let library = Library::detect(|name| Ok(directory.has(name)))?.ok_or(ExportError::NoModel)?;
-    library.check_configuration(directory).map(|()| library)
+    library.check_configuration(directory)?;
+    companions::check(directory).map(|()| library)
 }
 
 /// Returns whether a repository has a checkpoint that the exporter may support, without downloading
@@ -218,7 +220,9 @@ pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError>
     };
     let directory = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
     fetch(repository, library.configuration_files(), directory.path(), CONFIG_BYTES_MAX)?;
-    match library.check_configuration(&open_directory(directory.path())?) {
+    fetch(repository, companions::names(), directory.path(), CONFIG_BYTES_MAX)?;
+    let files = open_directory(directory.path())?;
+    match library.check_configuration(&files).and_then(|()| companions::check(&files)) {
         Err(_) if repository.find_onnx_file()?.is_some() => Ok(false),
         checked => checked.map(|()| true),
     }

@@ -12,6 +12,7 @@ use dlc_util::cache::CacheError;
 use dlc_util::signals::Interrupted;
 
 use super::compare::Mismatch;
+use crate::conflict::Conflict;
 use crate::directory::ModelFileError;
 use crate::hub::{DownloadError, HubError};
 use crate::prepare::PrepareError;
@@ -50,6 +51,20 @@ pub enum ExportError {
          detection, semantic segmentation or depth"
     )]
     UnsupportedTask(String),
+    /// The checkpoint has the tags of a WD tagger.
+    #[error(
+        "its selected_tags.csv marks a WD tagger, which takes BGR on a white square and needs a \
+         sigmoid, but config.json says nothing of that: run the tagger's model.onnx with only \
+         selected_tags.csv beside it, or load it in Python, and use `dlc.Model.from_torch`. If \
+         config.json is right, remove selected_tags.csv"
+    )]
+    Tagger,
+    /// A file beside the checkpoint contradicts its configuration.
+    #[error(
+        "{0}. Correct or remove the file that is wrong, in a local copy if the model is on the \
+         hub, or load the model in Python, and use `dlc.Model.from_torch`"
+    )]
+    Conflict(#[from] Conflict),
     /// The checkpoint has no configuration of an image processor.
     #[error(
         "it has no preprocessor_config.json: choose a model for images, or save its image \

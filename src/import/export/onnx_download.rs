@@ -12,9 +12,10 @@ use tempfile::TempDir;
 use super::cache::Entry;
 use super::error::ExportError;
 use crate::directory::{CONFIG_BYTES_MAX, is_named_like_weights};
-use crate::exporters::LABEL_FILES;
+use crate::exporters::KERAS_HUB_CONFIG;
 use crate::file_names::CONFIG_FILES;
 use crate::hub::{Repository, is_plain_path};
+use crate::labels::{LABEL_FILES, TAGS_FILE};
 
 /// The local name of the downloaded ONNX file, whatever its name in the repository.
 const GRAPH_FILE: &str = "model.onnx";
@@ -31,16 +32,23 @@ pub(crate) struct Download {
 impl Download {
     /// Returns whether a file that can name the model's classes lies beside the ONNX file.
     pub(crate) fn has_label_file(&self) -> bool {
-        let mut names = std::iter::once(CONFIG_FILES[0]).chain(LABEL_FILES);
+        let mut names = [CONFIG_FILES[0], TAGS_FILE].into_iter().chain(LABEL_FILES);
         names.any(|name| self.path.with_file_name(name).exists())
     }
+}
+
+/// Returns the names of the files that say something about the ONNX file beside them.
+fn companions() -> impl Iterator<Item = &'static str> {
+    CONFIG_FILES.into_iter().chain(LABEL_FILES).chain([TAGS_FILE, KERAS_HUB_CONFIG])
 }
 
 /// Returns the cache entry for a repository's ONNX file. Returns `None` if there is no cache, or if
 /// `repository` names no commit, and so may change.
 fn cache_entry(repository: Repository) -> Option<Entry> {
     repository.pinned_commit()?;
-    Entry::new("onnx", repository.name(), &[&repository.to_string()]).ok()
+    // An entry with fewer kinds of companions would hide what the others say.
+    let companions = Vec::from_iter(companions()).join("/");
+    Entry::new("onnx", repository.name(), &[&repository.to_string(), &companions]).ok()
 }
 
 pub(super) fn is_cached(repository: Repository) -> bool {
@@ -73,7 +81,7 @@ fn download(repository: Repository, directory: &Path) -> Result<(), ExportError>
     // any other directory may have the settings of another model.
     let outer =
         parent.strip_suffix("onnx/").filter(|outer| outer.is_empty() || outer.ends_with('/'));
-    for companion in CONFIG_FILES.into_iter().chain(LABEL_FILES) {
+    for companion in companions() {
         let target = directory.join(companion);
         for place in std::iter::once(parent).chain(outer) {
             if repository.fetch(&format!("{place}{companion}"), &target, CONFIG_BYTES_MAX)? {

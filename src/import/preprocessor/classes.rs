@@ -10,6 +10,20 @@ use super::settings::Size::{self, Bounded, Exact, Shorter};
 const SUFFIXES: [&str; 4] =
     ["ImageProcessor", "ImageProcessorFast", "ImageProcessorPil", "FeatureExtractor"];
 
+/// The names without a suffix that stand for no particular class, as in `ImageFeatureExtractor`.
+const GENERIC_STEMS: [&str; 3] = ["", "Image", "Base"];
+/// The classes that accept `pad_size`, but never read it.
+const IGNORING_PAD_SIZE: [&str; 8] = [
+    "Beit",
+    "ConvNext",
+    "DINOv3ViT",
+    "DPT",
+    "EfficientNet",
+    "MobileNetV2",
+    "MobileViT",
+    "Segformer",
+];
+
 /// The mean and standard deviation of red, green and blue, for values from 0 to 1.
 #[derive(Clone, Copy)]
 pub(super) struct Statistics {
@@ -36,8 +50,7 @@ pub(super) enum Family {
     ConvNext,
     /// Never crops. An integer `size` is the shorter side, and `max_size` bounds the longer side.
     Detr,
-    /// Can keep the aspect ratio, round the size, and pad. dlc refuses these three options of DPT's
-    /// processor.
+    /// Can keep the aspect ratio, round the size, and pad to a multiple of `size_divisor`.
     Dpt,
     /// Subtracts 1 with `rescale_offset`, and divides by `image_std` again with `include_top`.
     EfficientNet,
@@ -49,6 +62,8 @@ pub(super) enum Family {
     PoolFormer,
     /// As [`Family::Detr`], without antialiasing.
     RfDetr,
+    /// Never crops, and takes no `shortest_edge` without a `longest_edge`.
+    RtDetr,
     /// Never crops.
     Uncropped,
     /// As [`Family::Detr`], with sides that are multiples of 16.
@@ -59,7 +74,7 @@ impl Family {
     /// Returns the settings that only this family reads.
     pub(super) fn settings(self) -> &'static [&'static str] {
         match self {
-            Family::Generic | Family::Levit | Family::Uncropped => &[],
+            Family::Generic | Family::Levit | Family::RtDetr | Family::Uncropped => &[],
             Family::ConvNext | Family::PoolFormer => &["crop_pct"],
             Family::Detr | Family::RfDetr | Family::Yolos => &["max_size"],
             Family::Dpt => &["keep_aspect_ratio", "ensure_multiple_of", "size_divisor"],
@@ -120,7 +135,7 @@ pub(super) static CLASSES: [Class; 25] = [
     Class {
         default_to_square: false,
         do_normalize: false,
-        ..class("RTDetr", Exact([640; 2]), Bilinear, IMAGENET).family(Family::Uncropped)
+        ..class("RTDetr", Exact([640; 2]), Bilinear, IMAGENET).family(Family::RtDetr)
     },
     class("Segformer", Exact([512; 2]), Bilinear, IMAGENET).family(Family::Uncropped),
     Class { default_to_square: false, ..class("Siglip", Exact([224; 2]), Bicubic, SYMMETRIC) },
@@ -148,6 +163,17 @@ impl Class {
     pub(super) fn find(name: &str) -> Option<&'static Class> {
         let stem = SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix))?;
         CLASSES.iter().find(|class| class.name == stem)
+    }
+
+    /// Returns whether `name` stands for no particular class, and so has no defaults and no steps
+    /// of its own.
+    pub(super) fn is_generic(name: &str) -> bool {
+        let mut stems = SUFFIXES.iter().filter_map(|suffix| name.strip_suffix(suffix));
+        stems.any(|stem| GENERIC_STEMS.contains(&stem))
+    }
+
+    pub(super) fn ignores_pad_size(&self) -> bool {
+        IGNORING_PAD_SIZE.contains(&self.name)
     }
 
     const fn crop(self, side: u32) -> Class {

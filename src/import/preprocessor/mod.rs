@@ -16,42 +16,31 @@
 //! | `without_class` | what they mean in all other sources |
 //! | `layout` | the resulting resize and crop |
 //! | `colors` | the resulting pixel values |
+//! | `geometry`, `values` | compare what all sources and the graph say about each of the two |
 
 mod classes;
 mod colors;
+mod geometry;
 mod layout;
 mod settings;
+mod values;
 mod with_class;
 mod without_class;
 
 use dlc_model::manifest::InputSpec;
+use dlc_model::onnx::Prologue;
 use serde_json::Value;
 
-use self::colors::Colors;
-use self::layout::{GraphSides, Layout};
+use self::layout::GraphSides;
 pub use self::settings::PreprocessingError;
 use self::settings::Settings;
+use crate::conflict::{Conflict, SETTLE};
 use crate::directory::{ModelDirectory, ReadError};
 
 /// The configuration file of a Hugging Face image processor.
 const HUGGING_FACE_CONFIG: &str = "preprocessor_config.json";
 /// The configuration file of a processor for images and text.
 const PROCESSOR_CONFIG: &str = "processor_config.json";
-
-/// The settings that determine the input size. They are all taken from the same file or other
-/// source of metadata.
-const SIZE_KEYS: [&str; 5] = ["size", "crop_size", "input_size", "crop_pct", "letterbox"];
-const FILTER_KEYS: [&str; 2] = ["resample", "interpolation"];
-const COLOR_KEYS: [&str; 8] = [
-    "image_mean",
-    "image_std",
-    "mean",
-    "std",
-    "do_normalize",
-    "do_rescale",
-    "rescale_factor",
-    "do_flip_channel_order",
-];
 
 /// The prefix of [`Sourced::source`] for settings that are guessed instead of read from the model's
 /// files.
@@ -105,58 +94,99 @@ pub(crate) struct Preprocessing {
     pub(crate) is_guess: bool,
 }
 
+/// All that is known about the preprocessing of a model.
+pub(crate) struct Sources<'a> {
+    /// What the model's files and metadata say. These sources must agree with each other and with
+    /// the graph.
+    pub(crate) stated: &'a [Sourced<Value>],
+    /// What is usual for such a model, in order of precedence. It counts only where the stated
+    /// sources and the graph are silent.
+    pub(crate) assumed: &'a [Sourced<Value>],
+    /// The model's input shape in NCHW order, with `None` for dynamic dimensions. Fixed dimensions
+    /// override the settings.
+    pub(crate) shape: &'a [Option<u64>],
+    /// The preprocessing that the graph performs itself.
+    pub(crate) prologue: Prologue,
+}
+
+/// The parsed [`Sources`].
+struct Evidence<'a> {
+    stated: Vec<Settings<'a>>,
+    assumed: Vec<Settings<'a>>,
+    guess: Settings<'a>,
+    channels: u32,
+    sides: GraphSides,
+    prologue: Prologue,
+}
+
+impl<'a> Evidence<'a> {
+    /// Returns the first assumption that decides any of these settings, or else ImageNet's.
+    fn assumption(&self, keys: &[&str]) -> &Settings<'a> {
+        self.assumed.iter().find(|settings| settings.decides(keys)).unwrap_or(&self.guess)
+    }
+}
+
 impl Preprocessing {
-    /// Derives the preprocessing from `sources`, which are in order of precedence. The size, the
-    /// filter and the colors each come from the first source that has any setting for them, or that
-    /// names an image processor class of `transformers`.
-    ///
-    /// `graph` is the model's input shape in NCHW order, with `None` for dynamic dimensions. Fixed
-    /// dimensions override the settings.
+    /// Derives the preprocessing. Each of the size, the filter, the pixel values and the channel
+    /// order comes from the stated sources, or else from the graph, or else from an assumption.
     ///
     /// # Errors
-    /// The graph does not take images, or the settings are unknown or cannot be reproduced.
-    pub(crate) fn resolve(
-        sources: &[Sourced<Value>],
-        graph: &[Option<u64>],
-    ) -> Result<Preprocessing, InputError> {
-        let (channels, sides) = split_shape(graph)?;
-        let sources = sources.iter().map(Settings::new);
-        let sources = sources.collect::<Result<Vec<_>, _>>()?;
-        sources.iter().try_for_each(check_steps)?;
-        let guess = Settings::new(&NO_SETTINGS)?;
-        let find = |keys: &[&str]| {
-            let has_any = |settings: &Settings| keys.iter().any(|key| settings.has(key));
-            let mut sources = sources.iter();
-            sources.find(|settings| settings.class.is_some() || has_any(settings)).unwrap_or(&guess)
-        };
-        let size_settings = find(&SIZE_KEYS);
-        let color_settings = find(&COLOR_KEYS);
-        let layout = derive_layout(size_settings, sides)?;
-        let colors = derive_colors(color_settings, channels)?;
-        let input = InputSpec {
+    /// The graph does not take images, two sources contradict each other, or the settings are
+    /// unknown or cannot be reproduced.
+    pub(crate) fn resolve(sources: &Sources) -> Result<Preprocessing, InputError> {
+        let (channels, sides) = split_shape(sources.shape)?;
+        let evidence = Evidence {
+            stated: sources.stated.iter().map(Settings::new).collect::<Result<_, _>>()?,
+            assumed: sources.assumed.iter().map(Settings::new).collect::<Result<_, _>>()?,
+            guess: Settings::new(&NO_SETTINGS)?,
             channels,
-            height: layout.sides[0],
-            width: layout.sides[1],
-            fit: layout.fit,
-            resize: layout.resize,
-            multiple_of: layout.multiple_of,
-            filter: find(&FILTER_KEYS).filter()?,
-            rounds_down: size_settings.is_processor_file() && layout.resize.is_some(),
-            is_bgr: colors.is_bgr,
-            ..InputSpec::default()
+            sides,
+            prologue: sources.prologue,
         };
+        let layout = geometry::choose(&evidence)?;
+        let colors = values::choose(&evidence)?;
         let description = format!(
             "{} ({}{}), {} ({})",
-            layout.describe(&input),
-            size_settings.source,
-            layout.describe_override().map(|text| format!(", {text}")).unwrap_or_default(),
-            colors.describe(),
-            color_settings.source,
+            layout.value.describe(),
+            layout.source,
+            layout.value.describe_override().map(|text| format!(", {text}")).unwrap_or_default(),
+            colors.value.describe(),
+            colors.source,
         );
-        let is_guess =
-            size_settings.source.starts_with(GUESS) || color_settings.source.starts_with(GUESS);
-        Ok(Preprocessing { input, mean: colors.mean, std: colors.std, description, is_guess })
+        Ok(Preprocessing {
+            input: layout.value.to_input(channels, &colors.value),
+            mean: colors.value.mean,
+            std: colors.value.std,
+            description,
+            is_guess: layout.source.starts_with(GUESS) || colors.source.starts_with(GUESS),
+        })
     }
+}
+
+/// Derives the preprocessing that the `stated` sources ask for, without a graph's own operators.
+pub(crate) fn resolve_stated(
+    stated: &[Sourced<Value>],
+    shape: &[Option<u64>],
+) -> Result<Preprocessing, InputError> {
+    Preprocessing::resolve(&Sources { stated, assumed: &[], shape, prologue: Prologue::default() })
+}
+
+/// Returns the first of the `claims`, and fails unless all of them `agree` with each other.
+fn unanimous<T>(
+    claims: Vec<Sourced<T>>,
+    agree: impl Fn(&T, &T) -> bool,
+    describe: impl Fn(&T) -> String,
+) -> Result<Option<Sourced<T>>, Conflict> {
+    for (index, first) in claims.iter().enumerate() {
+        for second in &claims[index + 1..] {
+            if !agree(&first.value, &second.value) {
+                let [first, second] = [first, second]
+                    .map(|claim| (claim.source, format!("asks for {}", describe(&claim.value))));
+                return Err(Conflict::new(first, second));
+            }
+        }
+    }
+    Ok(claims.into_iter().next())
 }
 
 /// Splits an NCHW input shape into the number of channels, and the height and width.
@@ -174,39 +204,6 @@ fn split_shape(graph: &[Option<u64>]) -> Result<(u32, GraphSides), InputError> {
     Ok((channels, [height, width].map(|side| side.map(saturate))))
 }
 
-/// Fails if the `settings` skip the resize, or pad to a fixed size.
-fn check_steps(settings: &Settings) -> Result<(), PreprocessingError> {
-    if !settings.flag("do_resize", true)? {
-        return Err(settings.refuse("do_resize", "true"));
-    }
-    // Without `pad_size`, transformers pads to the largest image of a batch. That has no effect
-    // here, because each image is preprocessed alone.
-    if settings.has("pad_size") && settings.get("do_pad") != false {
-        return Err(settings.refuse("pad_size", "null, because images are not padded"));
-    }
-    Ok(())
-}
-
-fn derive_layout(settings: &Settings, graph: GraphSides) -> Result<Layout, PreprocessingError> {
-    let layout = match settings.class {
-        Some(class) => with_class::layout(settings, class, graph)?,
-        None => without_class::layout(settings, graph)?,
-    };
-    if layout.needs_padding() {
-        let key = if settings.has("crop_pct") { "crop_pct" } else { "crop_size" };
-        return Err(settings.refuse(key, "such that the crop is no larger than the resized image"));
-    }
-    Ok(layout)
-}
-
-fn derive_colors(settings: &Settings, channels: u32) -> Result<Colors, PreprocessingError> {
-    let colors = match settings.class {
-        Some(class) => with_class::colors(settings, class, channels as usize)?,
-        None => without_class::colors(settings, channels as usize)?,
-    };
-    Ok(Colors { is_bgr: colors.is_bgr && channels == 3, ..colors })
-}
-
 /// Why images cannot be turned into the input of a model.
 #[derive(Debug, thiserror::Error)]
 pub enum InputError {
@@ -217,6 +214,16 @@ pub enum InputError {
          beside it. Without that file, `models show NAME.onnx` prints a manifest to start from"
     )]
     Preprocessing(#[from] PreprocessingError),
+    /// Two sources contradict each other.
+    #[error("{0}. {SETTLE}")]
+    Conflict(#[from] Conflict),
+    /// The graph normalizes its input, but nothing says which values it takes.
+    #[error(
+        "its graph normalizes the pixels itself, but does not show which values it takes: put a \
+         preprocessor_config.json beside it, with {{\"do_normalize\": false}} for values from 0 to \
+         1, and also \"do_rescale\": false for values from 0 to 255"
+    )]
+    UnclearRange,
     /// The input has this many dimensions instead of four.
     #[error(
         "the model takes an input with {0} dimensions instead of [batch, channels, height, \

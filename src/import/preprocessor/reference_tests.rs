@@ -38,7 +38,7 @@ fn derive_manifest(case_directory: &Path) -> Result<Manifest, InputError> {
     let timm = directory.read_json("config.json").unwrap()["pretrained_cfg"].clone();
     let source = read_processor_file(&directory).unwrap();
     let source = source.unwrap_or(Sourced { value: timm, source: "config.json" });
-    let Preprocessing { input, mean, std, .. } = Preprocessing::resolve(&[source], &DYNAMIC)?;
+    let Preprocessing { input, mean, std, .. } = resolve_stated(&[source], &DYNAMIC)?;
     let manifest = json!({
         "name": "net", "architecture": "onnx", "weights": "net.onnx",
         "input": input, "mean": mean, "std": std,
@@ -71,6 +71,7 @@ fn find_difference(root: &Path, case: &Case) -> Option<String> {
     case.shapes.iter().enumerate().find_map(|(index, shape)| {
         let image = std::fs::read(root.join(format!("images/{index}.png"))).expect("written");
         let expected = std::fs::read(directory.join(format!("{index}.f32"))).expect("written");
+        manifest.input.check().expect("a valid input");
         let tensor = manifest.preprocess(&image).expect("a valid image");
         if [3, tensor.height, tensor.width] != *shape {
             return Some(format!("{}x{} instead of {shape:?}", tensor.width, tensor.height));
@@ -86,7 +87,7 @@ fn find_difference(root: &Path, case: &Case) -> Option<String> {
 fn find_size_difference(class: &str, rows: &[[u32; 4]]) -> Option<String> {
     let value = json!({ "image_processor_type": format!("{class}ImageProcessor") });
     let sources = [Sourced { value, source: HUGGING_FACE_CONFIG }];
-    let input = Preprocessing::resolve(&sources, &DYNAMIC).unwrap().input;
+    let input = resolve_stated(&sources, &DYNAMIC).unwrap().input;
     let sizes =
         rows.iter().map(|row| (row, dlc_image::Plan::new(&input, (row[0], row[1])).tensor_size()));
     let wrong: Vec<_> = sizes.filter(|(row, size)| *size != (row[2], row[3])).collect();

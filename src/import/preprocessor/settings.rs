@@ -80,6 +80,8 @@ pub(super) enum Size {
     Shorter(u32),
     /// The shorter side and a bound on the longer side, from `shortest_edge` and `longest_edge`.
     Bounded { shorter: u32, longer: u32 },
+    /// The bounds of both sides, from `max_height` and `max_width`.
+    Within([u32; 2]),
 }
 
 /// The preprocessing settings from one source, such as `preprocessor_config.json`.
@@ -116,12 +118,20 @@ impl<'a> Settings<'a> {
         };
         match name.as_str().and_then(Class::find) {
             Some(class) => Ok(Some(class)),
+            None if name.as_str().is_some_and(Class::is_generic) && self.is_complete() => Ok(None),
             None => Err(PreprocessingError::UnknownClass {
                 file: self.source,
                 class: name.to_string(),
                 choices: CLASSES.iter().map(|class| class.name).collect(),
             }),
         }
+    }
+
+    /// Returns whether the settings leave neither the size nor the normalization to a class.
+    fn is_complete(&self) -> bool {
+        let has_statistics = self.has("image_mean") && self.has("image_std");
+        (self.has("size") || self.get("do_resize") == false)
+            && (has_statistics || self.get("do_normalize") == false)
     }
 
     fn check_names(&self) -> Result<(), PreprocessingError> {
@@ -135,7 +145,8 @@ impl<'a> Settings<'a> {
                 || IRRELEVANT_KEYS.contains(&key)
                 || value.is_null()
                 // Some versions of CLIP's and BiT's processors saved this default.
-                || (key == "use_square_size" && *value == false);
+                || (key == "use_square_size" && *value == false)
+                || (key == "use_square_size" && self.class.is_some_and(|class| class.name == "CLIP"));
             if !is_known {
                 return Err(PreprocessingError::UnknownSetting {
                     file: self.source,
@@ -165,6 +176,11 @@ impl<'a> Settings<'a> {
     /// Returns whether the source has a value other than `null` for a setting.
     pub(super) fn has(&self, key: &str) -> bool {
         !self.get(key).is_null()
+    }
+
+    /// Returns whether the source decides any of these settings, by naming it or through its class.
+    pub(super) fn decides(&self, keys: &[&str]) -> bool {
+        self.class.is_some() || keys.iter().any(|key| self.has(key))
     }
 
     /// Returns the error for a value that we cannot reproduce. `expected` names the choices.
@@ -227,7 +243,8 @@ impl<'a> Settings<'a> {
         key: &'static str,
         default: Option<Size>,
     ) -> Result<Option<Size>, PreprocessingError> {
-        let expected = "a positive integer, `height` and `width`, or `shortest_edge`";
+        let expected = "a positive integer, `height` and `width`, `shortest_edge`, or `max_height` \
+                        and `max_width`";
         self.read(key, default, expected, parse_size)
     }
 
@@ -240,7 +257,7 @@ impl<'a> Settings<'a> {
         let parse = |value: &Value| match parse_size(value)? {
             Size::Integer(side) => Some([side; 2]),
             Size::Exact(sides) => Some(sides),
-            Size::Shorter(_) | Size::Bounded { .. } => None,
+            Size::Shorter(_) | Size::Bounded { .. } | Size::Within(_) => None,
         };
         let expected = "a positive integer, or `height` and `width`";
         self.read(key, default.map(|side| [side; 2]), expected, parse)
@@ -303,6 +320,11 @@ fn parse_size(value: &Value) -> Option<Size> {
         _ => return parse_pixels(value).map(Size::Integer),
     };
     let count = entries.values().filter(|entry| !entry.is_null()).count();
+    if let (2, Some(height), Some(width)) =
+        (count, parse_pixels(&value["max_height"]), parse_pixels(&value["max_width"]))
+    {
+        return Some(Size::Within([height, width]));
+    }
     let keys = ["height", "width", "shortest_edge", "longest_edge"];
     match (count, keys.map(|key| parse_pixels(&value[key]))) {
         (2, [Some(height), Some(width), ..]) => Some(Size::Exact([height, width])),

@@ -13,7 +13,7 @@ fn fixed(side: u64) -> [Option<u64>; 4] {
 
 fn resolve(settings: &Value, graph: [Option<u64>; 4]) -> Result<Preprocessing, InputError> {
     let sources = [Sourced { value: settings.clone(), source: HUGGING_FACE_CONFIG }];
-    Preprocessing::resolve(&sources, &graph)
+    resolve_stated(&sources, &graph)
 }
 
 fn with_class(name: &str, mut settings: Value) -> Value {
@@ -117,6 +117,45 @@ fn a_detector_keeps_the_aspect_ratio_unless_its_graph_has_fixed_sides() {
     assert!(description.contains("stretched to the model's fixed size"), "{description}");
 }
 
+/// `reference_tests` compares the tensors of these settings with those of Python.
+#[test]
+fn settings_beyond_a_resize_and_a_crop_become_steps() {
+    let within = json!({"max_height": 60, "max_width": 90});
+    let dpt = json!({"size": 70, "keep_aspect_ratio": true, "ensure_multiple_of": 14});
+    for (settings, size, is_padded) in [
+        (with_class("ViT", json!({"do_resize": false})), (300, 150), false),
+        (with_class("CLIP", json!({"do_resize": false, "crop_size": 99})), (99, 99), false),
+        (with_class("CLIP", json!({"do_center_crop": false})), (448, 224), false),
+        (with_class("MobileViT", json!({})), (256, 256), true),
+        (with_class("RTDetr", json!({"size": within, "pad_size": 96})), (90, 45), false),
+        (with_class("Detr", json!({"size": within, "pad_size": 96})), (96, 96), true),
+        (with_class("DPT", dpt), (140, 70), false),
+        (
+            with_class("DPT", json!({"size": 70, "do_pad": true, "size_divisor": 32})),
+            (96, 96),
+            true,
+        ),
+        (json!({"input_size": [3, 64, 64], "crop_mode": "border"}), (64, 64), true),
+    ] {
+        let input = resolve(&settings, DYNAMIC).unwrap().input;
+        input.check().unwrap();
+        let plan = dlc_image::Plan::new(&input, (300, 150));
+        let actual = (plan.tensor_size(), plan.padding().bottom > 0);
+        assert_eq!(actual, (size, is_padded), "{settings}");
+    }
+}
+
+#[test]
+fn a_generic_class_needs_no_defaults_if_the_file_has_every_setting() {
+    let settings = json!({
+        "feature_extractor_type": "ImageFeatureExtractor", "size": {"height": 64, "width": 64},
+        "image_mean": 0.5, "image_std": 1, "do_pad": false,
+    });
+    let Preprocessing { input, mean, .. } = resolve(&settings, DYNAMIC).unwrap();
+    assert_eq!(input.resize, Some(Exact([64; 2])));
+    assert_close(&mean, [0.5; 3]);
+}
+
 #[test]
 fn the_description_says_if_the_graph_overrides_the_size() {
     let describe = |side| resolve(&with_class("DeiT", json!({})), fixed(side)).unwrap().description;
@@ -135,22 +174,18 @@ fn a_refusal_names_the_file_the_cause_the_choices_and_the_way_out() {
     for (settings, cause, choice) in [
         (with_class("Donut", json!({})), "DonutImageProcessor", "ConvNext, "),
         (with_class("ViT", json!({"include_top": true})), "include_top", "image_mean"),
-        (with_class("ViT", json!({"do_resize": false})), "do_resize", "true"),
         (with_class("ViT", json!({"resample": 6})), "resample", "3 (bicubic)"),
         (with_class("ViT", json!({"image_std": [1, 2]})), "image_std", "each channel"),
-        (with_class("ViT", json!({"size": {"max_height": 9, "max_width": 9}})), "size", "height"),
-        (with_class("CLIP", json!({"do_center_crop": false})), "size", "before a crop"),
-        (with_class("CLIP", json!({"use_square_size": true})), "use_square_size", "size"),
-        (with_class("MobileViT", json!({})), "crop_size", "no larger"),
-        (with_class("Detr", json!({"pad_size": 1333})), "pad_size", "null"),
-        (with_class("DPT", json!({"keep_aspect_ratio": true})), "keep_aspect_ratio", "false"),
+        (with_class("ViT", json!({"size": {"max_height": 9}})), "size", "max_width"),
+        (with_class("Detr", json!({"pad_size": 800})), "pad_size", "no smaller"),
+        (with_class("DPT", json!({"do_pad": true})), "size_divisor", "integer"),
+        (json!({"feature_extractor_type": "ImageFeatureExtractor", "size": 9}), "Image", "ViT"),
         (json!({"image_means": 0.5}), "image_means", "image_mean, "),
         (json!({"size": "224"}), "size", "integer"),
         (json!({"size": bounded}), "longest_edge", "image_processor_type"),
         (json!({"do_normalize": "no"}), "do_normalize", "true or false"),
         (json!({"interpolation": "cubic"}), "interpolation", "bicubic"),
-        (json!({"input_size": [3, 8, 8], "crop_mode": "border"}), "crop_mode", "squash"),
-        (json!({"size": 8, "crop_pct": 1.15}), "crop_pct", "no larger"),
+        (json!({"input_size": [3, 8, 8], "crop_mode": "edge"}), "crop_mode", "squash"),
     ] {
         let message = resolve(&settings, DYNAMIC).unwrap_err().to_string();
         for part in [HUGGING_FACE_CONFIG, cause, choice, "models show"] {
@@ -160,15 +195,17 @@ fn a_refusal_names_the_file_the_cause_the_choices_and_the_way_out() {
 }
 
 #[test]
-fn normalization_comes_from_the_first_source_that_sets_it() {
+fn an_assumption_counts_only_if_no_stated_source_sets_the_normalization() {
     let resolve = |settings: Value| {
         let sources = [json!({"size": 9}), settings, json!({"mean": 7, "std": 7})]
             .map(|value| Sourced { value, source: "" });
-        Preprocessing::resolve(&sources, &DYNAMIC).unwrap()
+        let (stated, assumed) = sources.split_at(2);
+        let prologue = Prologue::default();
+        Preprocessing::resolve(&Sources { stated, assumed, shape: &DYNAMIC, prologue }).unwrap()
     };
     assert_close(&resolve(json!({"do_normalize": false})).std, [1.0; 3]);
     assert_close(&resolve(json!({})).std, [7.0; 3]);
-    assert_close(&resolve(with_class("ViT", json!({}))).std, [0.5; 3]);
+    assert_close(&resolve(with_class("ViT", json!({"size": 9}))).std, [0.5; 3]);
     let bytes = resolve(json!({"image_mean": [51], "image_std": [102], "do_rescale": false}));
     assert_close(&bytes.mean, [0.2; 3]);
     assert_close(&bytes.std, [0.4; 3]);

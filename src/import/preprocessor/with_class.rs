@@ -1,7 +1,8 @@
 //! Interprets a Hugging Face image processor's configuration that names its class, such as
 //! `ViTImageProcessor`, as `transformers` does.
 
-use dlc_model::manifest::{Fit, Resize};
+use dlc_image::{Extent, Formula, Rounding, Scaling, Window};
+use dlc_model::manifest::Resize;
 
 use super::classes::{Class, Family};
 use super::colors::Colors;
@@ -24,15 +25,20 @@ pub(super) fn layout(
     class: &Class,
     graph: GraphSides,
 ) -> Result<Layout, PreprocessingError> {
+    if !settings.flag("do_resize", true)? {
+        let crop = read_crop(settings, class, class.size)?;
+        return pad_for_dpt(settings, class, Layout::of_step(None, crop));
+    }
     let size = read_size(settings, class)?;
     let crop = read_crop(settings, class, size)?;
     let size = match class.family {
         Family::ConvNext => return convnext_layout(settings, size, graph),
-        Family::Dpt => check_dpt(settings, size).map(|()| size)?,
+        Family::Dpt => return dpt_layout(settings, class, size, crop, graph),
         Family::Levit => levit_size(size),
         Family::PoolFormer => poolformer_size(settings, size)?,
         _ => size,
     };
+    let is_detector = class.family.is_detr() || class.family == Family::RtDetr;
     match (size, crop, graph) {
         (Size::Exact(sides), crop, _) => {
             Ok(Layout::crop(Resize::Exact(sides), crop.unwrap_or(sides), graph))
@@ -40,30 +46,33 @@ pub(super) fn layout(
         (Size::Shorter(side), Some(crop), _) => {
             Ok(Layout::crop(Resize::Shorter(side), crop, graph))
         }
-        (_, Some(_), _) => Err(settings.refuse("size", "without `longest_edge` before a crop")),
-        // The processor's output size depends on the image, but the graph accepts only one size.
-        (_, None, [Some(height), Some(width)]) => {
-            Ok(Layout { configured: None, ..Layout::stretch([height, width], graph) })
-        }
+        (_, None, [Some(height), Some(width)]) => Ok(Layout::forced([height, width])),
         (Size::Bounded { shorter, longer }, None, [None, None]) if shorter <= longer => {
-            Ok(Layout {
-                sides: [shorter, longer],
-                fit: Fit::Variable,
-                resize: None,
-                multiple_of: (class.family == Family::Yolos).then_some(YOLOS_PATCH_SIDE),
-                configured: None,
-            })
+            let multiple = (class.family == Family::Yolos).then_some(YOLOS_PATCH_SIDE);
+            Ok(Layout::bounded([shorter, longer], multiple))
         }
+        (Size::Bounded { shorter, longer }, Some(_), _) if shorter <= longer => {
+            Ok(Layout::of_step(Layout::bounded([shorter, longer], None).scaling(), crop))
+        }
+        (Size::Shorter(side), None, _) if !is_detector => Ok(Layout::of_step(
+            Some(Scaling { cover: Some([side; 2]), ..Scaling::default() }),
+            None,
+        )),
+        (Size::Within(sides), crop, _) => Ok(Layout::within(sides, crop)),
         _ => Err(settings.refuse(
             "size",
-            "`height` and `width`, `shortest_edge` before a crop, or `shortest_edge` and a larger \
-             `longest_edge` for a model with two dynamic sides",
+            "`height` and `width`, or `shortest_edge` and a larger `longest_edge` for a model with \
+             two dynamic sides",
         )),
     }
 }
 
 /// Reads `size`, and gives an integer the meaning that it has for the class.
 fn read_size(settings: &Settings, class: &Class) -> Result<Size, PreprocessingError> {
+    // CLIP's processor then ignores `size`, and stretches to its default.
+    if let (true, Size::Shorter(side)) = (settings.flag("use_square_size", false)?, class.size) {
+        return Ok(Size::Exact([side; 2]));
+    }
     let size = settings.size("size", Some(class.size))?;
     let size = size.ok_or_else(|| settings.refuse("size", "a size in pixels"))?;
     let Size::Integer(side) = size else {
@@ -88,13 +97,15 @@ fn read_crop(
     if !settings.flag("do_center_crop", class.do_center_crop)? {
         return Ok(None);
     }
-    if class.family.is_detr() || class.family == Family::Uncropped {
+    if class.family.is_detr() || matches!(class.family, Family::RtDetr | Family::Uncropped) {
         return Ok(None);
     }
     let crop = settings.sides("crop_size", class.crop_size)?;
     let crop = crop.ok_or_else(|| settings.refuse("crop_size", "a size in pixels"))?;
     // ConvNeXt crops as part of its resize, so a further crop must have no effect.
-    if class.family == Family::ConvNext && !matches!(size, Size::Shorter(side) if crop == [side; 2])
+    if class.family == Family::ConvNext
+        && settings.flag("do_resize", true)?
+        && !matches!(size, Size::Shorter(side) if crop == [side; 2])
     {
         return Err(settings.refuse("crop_size", "the same as `size`"));
     }
@@ -117,20 +128,49 @@ fn convnext_layout(
     Ok(stretched.with_crop_fraction(fraction))
 }
 
-/// Fails if DPT's processor would keep the aspect ratio, pad, or round the size.
-fn check_dpt(settings: &Settings, size: Size) -> Result<(), PreprocessingError> {
-    for key in ["keep_aspect_ratio", "do_pad"] {
-        if settings.flag(key, false)? {
-            return Err(settings.refuse(key, "false"));
-        }
-    }
+fn dpt_layout(
+    settings: &Settings,
+    class: &Class,
+    size: Size,
+    crop: Option<[u32; 2]>,
+    graph: GraphSides,
+) -> Result<Layout, PreprocessingError> {
+    let Size::Exact(sides) = size else {
+        return Err(settings.refuse("size", "`height` and `width`"));
+    };
     let multiple = settings.pixels("ensure_multiple_of", None)?.unwrap_or(1);
-    match size {
-        Size::Exact(sides) if sides.iter().all(|side| side % multiple == 0) => Ok(()),
-        _ => {
-            Err(settings.refuse("size", "`height` and `width`, multiples of `ensure_multiple_of`"))
-        }
+    let layout = if settings.flag("keep_aspect_ratio", false)? {
+        let scaling = Scaling {
+            closest: Some(sides),
+            formula: Formula::Scale,
+            rounding: Rounding::None,
+            multiple_of: Some(multiple),
+            multiple_rounding: Rounding::Even,
+            ..Scaling::default()
+        };
+        Layout::of_step(Some(scaling), crop)
+    } else {
+        let multiple = f64::from(multiple);
+        let round = |side| ((f64::from(side) / multiple).round_ties_even() * multiple) as u32;
+        let sides = sides.map(round);
+        let graph = if settings.flag("do_pad", false)? { [None; 2] } else { graph };
+        Layout::crop(Resize::Exact(sides), crop.unwrap_or(sides), graph)
+    };
+    pad_for_dpt(settings, class, layout)
+}
+
+/// Adds the padding of DPT's processor, which centers the image within multiples of `size_divisor`.
+fn pad_for_dpt(
+    settings: &Settings,
+    class: &Class,
+    layout: Layout,
+) -> Result<Layout, PreprocessingError> {
+    if class.family != Family::Dpt || !settings.flag("do_pad", false)? {
+        return Ok(layout);
     }
+    let divisor = settings.pixels("size_divisor", None)?;
+    let divisor = divisor.ok_or_else(|| settings.refuse("size_divisor", "a positive integer"))?;
+    Ok(layout.padded(Window::centered(Extent::MultipleOf(divisor))))
 }
 
 fn levit_size(size: Size) -> Size {
@@ -147,6 +187,7 @@ fn poolformer_size(settings: &Settings, size: Size) -> Result<Size, Preprocessin
         return Ok(size);
     };
     Ok(match size {
+        Size::Within(_) => return Err(settings.refuse("size", "without `max_height`")),
         Size::Exact(sides) if sides[0] != sides[1] => {
             Size::Exact(sides.map(|side| enlarge(side, fraction)))
         }

@@ -2,11 +2,13 @@
 //! a handwritten `preprocessor_config.json`, and the hints that [`super::super::exporters`]
 //! collects.
 
-use dlc_model::manifest::{Fit, Resize};
+use dlc_image::{Formula, Rounding, Scaling};
+use dlc_model::manifest::Resize;
+use dlc_model::onnx::Prologue;
 
 use super::classes::IMAGENET;
 use super::colors::Colors;
-use super::layout::{GraphSides, Layout, enlarge};
+use super::layout::{Fill, GraphSides, Layout, enlarge};
 use super::settings::{PreprocessingError, Settings, Size};
 
 /// Input size in pixels if neither the graph nor the settings give one.
@@ -21,6 +23,12 @@ pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, P
     }
     let is_cropped = settings.flag("do_center_crop", true)?;
     let crop = if is_cropped { settings.sides("crop_size", None)? } else { None };
+    if !settings.flag("do_resize", true)? {
+        return Ok(Layout::of_step(None, crop));
+    }
+    if let Some(Size::Within(sides)) = settings.size("size", None)? {
+        return Ok(Layout::within(sides, crop));
+    }
     let resize = read_resize(settings, crop.is_some())?;
     let resized_sides = resize.map(|resize| match resize {
         Resize::Shorter(side) => [side; 2],
@@ -29,32 +37,42 @@ pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, P
     let configured = crop.or(resized_sides).unwrap_or([DEFAULT_SIDE; 2]);
     let stretched = Layout::stretch(configured, graph);
     if settings.flag("letterbox", false)? {
-        return Ok(Layout { fit: Fit::Letterbox, resize: None, ..stretched });
+        return Ok(stretched.letterboxed());
+    }
+    if settings.flag("pad_to_white_square", false)? {
+        return Ok(stretched.after_white_square());
     }
     // `input_size` marks timm's configuration, which omits `crop_pct` if it has the default value.
     let default_fraction = settings.has("input_size").then_some(DEFAULT_CROP_FRACTION);
-    match (settings.factor("crop_pct", None)?.or(default_fraction), is_squashed(settings)?) {
-        (Some(fraction), true) => {
-            let sides = stretched.sides.map(|side| enlarge(side, fraction));
-            Ok(Layout { resize: Some(Resize::Exact(sides)), ..stretched })
+    let mode = read_crop_mode(settings)?;
+    let fraction = settings.factor("crop_pct", None)?.or(default_fraction);
+    let Some(fraction) = fraction.filter(|_| crop.is_none() || mode != CropMode::Center) else {
+        return Ok(resize.map_or(stretched, |resize| Layout::crop(resize, configured, graph)));
+    };
+    let sides = stretched.sides();
+    let enlarged = sides.map(|side| enlarge(side, fraction));
+    // This is the arithmetic of timm's `ResizeKeepRatio`.
+    let scaling =
+        Scaling { formula: Formula::Ratio, rounding: Rounding::Even, ..Scaling::default() };
+    Ok(match mode {
+        CropMode::Squash => stretched.with_resize(Resize::Exact(enlarged)),
+        CropMode::Border => {
+            Layout::of_step(Some(Scaling { within: Some(enlarged), ..scaling }), Some(sides))
+                .with_fill(Fill::RoundedMean)
         }
-        (Some(fraction), false) if crop.is_none() => {
-            // timm and Keras scale an image until it covers a rectangle, which `Resize` cannot do.
-            if configured[0] != configured[1] && !settings.is_processor_file() {
-                let key = if settings.has("size") { "size" } else { "input_size" };
-                return Err(settings.refuse(key, "a square, because the image is cropped"));
-            }
-            Ok(stretched.with_crop_fraction(fraction))
+        // timm and Keras scale an image until it covers a rectangle.
+        CropMode::Center if configured[0] != configured[1] && !settings.is_processor_file() => {
+            Layout::of_step(Some(Scaling { cover: Some(enlarged), ..scaling }), Some(sides))
         }
-        _ => Ok(resize.map_or(stretched, |resize| Layout::crop(resize, configured, graph))),
-    }
+        CropMode::Center => stretched.with_crop_fraction(fraction),
+    })
 }
 
 /// Guesses the resize and the crop of a model that comes without preprocessing settings.
 fn guess_layout(graph: GraphSides) -> Layout {
     let layout = Layout::stretch(graph.map(|side| side.unwrap_or(DEFAULT_SIDE)), graph);
     // Models with a rectangular input are usually trained on stretched, uncropped images.
-    if layout.sides[0] != layout.sides[1] {
+    if layout.sides()[0] != layout.sides()[1] {
         return layout;
     }
     layout.with_crop_fraction(DEFAULT_CROP_FRACTION)
@@ -76,22 +94,37 @@ fn read_resize(settings: &Settings, has_crop: bool) -> Result<Option<Resize>, Pr
                 "without `longest_edge`, unless the file has `image_processor_type`",
             ));
         }
-        None => settings.sides("input_size", None)?.map(Resize::Exact),
+        Some(Size::Within(_)) | None => settings.sides("input_size", None)?.map(Resize::Exact),
     })
 }
 
-/// Returns whether timm's `crop_mode` says to ignore the aspect ratio in the resize before the
-/// crop.
-fn is_squashed(settings: &Settings) -> Result<bool, PreprocessingError> {
+/// How timm resizes an image before its crop.
+#[derive(Clone, Copy, PartialEq)]
+enum CropMode {
+    /// The image covers the crop.
+    Center,
+    /// The image is stretched.
+    Squash,
+    /// The image fits into the crop, and is padded.
+    Border,
+}
+
+fn read_crop_mode(settings: &Settings) -> Result<CropMode, PreprocessingError> {
     match settings.get("crop_mode") {
-        mode if mode == "squash" => Ok(true),
-        mode if mode == "center" || mode.is_null() => Ok(false),
-        _ => Err(settings.refuse("crop_mode", "center or squash")),
+        mode if mode == "center" || mode.is_null() => Ok(CropMode::Center),
+        mode if mode == "squash" => Ok(CropMode::Squash),
+        mode if mode == "border" => Ok(CropMode::Border),
+        _ => Err(settings.refuse("crop_mode", "center, squash or border")),
     }
 }
 
-/// Derives the normalization and the channel order.
-pub(super) fn colors(settings: &Settings, channels: usize) -> Result<Colors, PreprocessingError> {
+/// Derives the normalization and the channel order. Settings without statistics get those of
+/// ImageNet, unless the graph has a normalization of its own.
+pub(super) fn colors(
+    settings: &Settings,
+    channels: usize,
+    graph: &Prologue,
+) -> Result<Colors, PreprocessingError> {
     let mut colors = Colors::identity(channels);
     colors.is_bgr = settings.flag("do_flip_channel_order", false)?;
     if !settings.flag("do_normalize", true)? {
@@ -99,6 +132,7 @@ pub(super) fn colors(settings: &Settings, channels: usize) -> Result<Colors, Pre
     }
     // Default to ImageNet's statistics, but only for RGB values from 0 to 1.
     if channels == 3
+        && (graph.normalization.is_none() || settings.get("do_normalize") == true)
         && !settings.has("do_flip_channel_order")
         && settings.flag("do_rescale", true)?
     {

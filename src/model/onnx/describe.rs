@@ -5,6 +5,9 @@ use std::ops::RangeInclusive;
 
 use super::adapt::{InputForm, MASK_NAME};
 use super::error::OnnxError;
+use super::node::Node;
+use super::numbers::Constants;
+use super::prologue::{self, OwnNormalization, PixelRange, Prologue};
 use super::protobuf::{Value, fields, get_bytes, get_integer, get_repeated, get_string};
 use super::schema::{
     attribute_proto, data_type, dimension_proto, entry_proto, graph_proto, model_proto, node_proto,
@@ -43,8 +46,6 @@ const SQUASHING_OPERATORS: [&str; 7] =
     ["Softmax", "Sigmoid", "HardSigmoid", "Exp", "Reciprocal", "Tanh", "Clip"];
 /// The second input of a DETR-like model, which marks the pixels that are not padding.
 const MASK_INPUT: &[u8] = b"pixel_mask";
-/// Number of leading operators that are searched for built-in normalization.
-const NORMALIZATION_DEPTH_MAX: usize = 8;
 
 /// What an ONNX file reveals about a model's input and output.
 #[derive(Debug, Default)]
@@ -53,9 +54,8 @@ pub struct GraphInfo<'a> {
     pub input_shape: Vec<Option<u64>>,
     /// How the graph's own input differs from the NCHW layout.
     pub form: InputForm,
-    /// The expected range of pixel values, if the input type or built-in normalization implies
-    /// one.
-    pub pixel_range: Option<PixelRange>,
+    /// The preprocessing that the graph performs itself.
+    pub prologue: Prologue,
     /// The values that the input can hold, if it has an 8-bit type.
     pub integer_range: Option<RangeInclusive<i32>>,
     /// The outputs that are tensors of numbers, in the graph's order.
@@ -134,17 +134,6 @@ pub enum Ending {
     Other,
 }
 
-/// The range of pixel values that a model expects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PixelRange {
-    /// 0 to 255.
-    Bytes,
-    /// -128 to 127.
-    SignedBytes,
-    /// 0 to 1.
-    Unit,
-}
-
 /// A graph input or output (`ValueInfoProto`).
 #[derive(Clone, Debug, Default)]
 pub(super) struct ValueInfo<'a> {
@@ -189,29 +178,6 @@ impl<'a> ValueInfo<'a> {
     }
 }
 
-struct Node<'a> {
-    message: &'a [u8],
-    operator: &'a str,
-    inputs: Vec<&'a [u8]>,
-    outputs: Vec<&'a [u8]>,
-}
-
-impl<'a> Node<'a> {
-    fn parse(message: &'a [u8]) -> Result<Node<'a>, OnnxError> {
-        let operator = str::from_utf8(get_bytes(message, node_proto::OP_TYPE)?).unwrap_or_default();
-        Ok(Node {
-            message,
-            operator,
-            inputs: get_repeated(message, node_proto::INPUT)?,
-            outputs: get_repeated(message, node_proto::OUTPUT)?,
-        })
-    }
-
-    fn first_output(&self) -> &'a [u8] {
-        self.outputs.first().copied().unwrap_or_default()
-    }
-}
-
 /// Analyzes the graph of an ONNX file.
 ///
 /// # Errors
@@ -240,6 +206,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     let unusable = outputs.iter().filter(|output| !is_number(output));
     let unusable_outputs =
         unusable.map(|output| String::from_utf8_lossy(output.name).into()).collect();
+    let output_names = Vec::from_iter(outputs.iter().map(|output| output.name));
     let outputs = describe_outputs(&outputs, &nodes, image_input.shape.first().copied().flatten())?;
     let mut input_shape = image_input.shape.clone();
     let is_channel_count = |dimension| matches!(dimension, Some(1 | 3));
@@ -250,17 +217,20 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     if is_channels_last {
         input_shape[1..].rotate_right(1);
     }
+    let input = prologue::Input {
+        name: image_input.name,
+        is_gray: input_shape.get(1) == Some(&Some(1)),
+        is_channels_last,
+    };
+    let mut prologue = prologue::trace(&input, &nodes, &output_names, Constants::new(&constants));
+    prologue.normalization = implied_by_type(image_input.element_type).or(prologue.normalization);
     let entry =
         |entry| Ok((get_string(entry, entry_proto::KEY)?, get_string(entry, entry_proto::VALUE)?));
     let first_convolution = nodes.iter().find(|node| node.operator == "Conv");
     let mut info = GraphInfo {
         input_shape,
         form: InputForm { is_channels_last, ..InputForm::default() },
-        pixel_range: match image_input.element_type {
-            data_type::INT8 => Some(PixelRange::SignedBytes),
-            element_type if data_type::is_integer(element_type) => Some(PixelRange::Bytes),
-            _ => infer_pixel_range(&nodes, &constants, image_input.name),
-        },
+        prologue,
         integer_range: match image_input.element_type {
             data_type::INT8 => Some(-128..=127),
             data_type::UINT8 => Some(0..=255),
@@ -399,58 +369,12 @@ fn is_number(output: &ValueInfo) -> bool {
     data_type::is_float(output.element_type) || data_type::is_integer(output.element_type)
 }
 
-/// Infers the pixel range by following the input through the first operators, until one of them
-/// rescales it or subtracts a mean.
-fn infer_pixel_range<'a>(
-    nodes: &[Node<'a>],
-    constants: &HashMap<&[u8], &[u8]>,
-    mut name: &'a [u8],
-) -> Option<PixelRange> {
-    for _ in 0..NORMALIZATION_DEPTH_MAX {
-        let node =
-            nodes.iter().find(|node| node.operator != "Shape" && node.inputs.contains(&name))?;
-        name = node.first_output();
-        if PASS_THROUGH_OPERATORS.contains(&node.operator) || node.operator == "Resize" {
-            continue;
-        }
-        let constant = node.inputs.iter().find_map(|input| constants.get(input))?;
-        match (node.operator, max_abs(constant)?) {
-            // A factor such as 1/255, or a mean such as 127.5, implies values from 0 to 255.
-            ("Mul", ..0.05) | ("Div" | "Sub" | "Add", 20.0..) => return Some(PixelRange::Bytes),
-            // A mean such as 0.485 implies values from 0 to 1.
-            ("Sub" | "Add", 0.1..=1.0) => return Some(PixelRange::Unit),
-            ("Mul" | "Div" | "Sub" | "Add", _) => {}
-            _ => return None,
-        }
+/// Returns the normalization that an input of an integer type implies.
+fn implied_by_type(element_type: u64) -> Option<OwnNormalization> {
+    if element_type == data_type::INT8 {
+        return Some(OwnNormalization::Centers(PixelRange::SignedBytes));
     }
-    None
-}
-
-/// Returns the largest absolute value in a float tensor that is a scalar or has one element per
-/// channel.
-fn max_abs(tensor: &[u8]) -> Option<f32> {
-    let parts = [
-        get_repeated(tensor, tensor_proto::FLOAT_DATA).ok()?,
-        get_repeated(tensor, tensor_proto::RAW_DATA).ok()?,
-    ]
-    .concat();
-    // Four 32-bit floats suffice to see whether there are more values than color channels.
-    let bytes: Vec<u8> = parts.into_iter().flatten().copied().take(16).collect();
-    // Widen f16 to f32: shift the bits into place, then correct the exponent bias (127 - 15 = 112).
-    let widen = |word: &[u8; 2]| {
-        f32::from_bits(u32::from(u16::from_le_bytes(*word) & 0x7fff) << 13) * 2f32.powi(112)
-    };
-    let values: Vec<f32> = match get_integer(tensor, tensor_proto::DATA_TYPE)? {
-        data_type::FLOAT => {
-            bytes.as_chunks().0.iter().map(|word| f32::from_le_bytes(*word).abs()).collect()
-        }
-        data_type::FLOAT16 => bytes.as_chunks().0.iter().map(widen).collect(),
-        _ => return None,
-    };
-    if values.len() > 3 {
-        return None;
-    }
-    values.into_iter().reduce(f32::max)
+    data_type::is_integer(element_type).then_some(OwnNormalization::Scales(PixelRange::Bytes))
 }
 
 /// Classifies the output `name` by its last operators, following the first input of each operator

@@ -132,6 +132,12 @@ pub(crate) fn get_integer(message: &[u8], number: u64) -> Option<u64> {
     values.last()
 }
 
+/// Iterates over the integers of a packed field.
+pub(crate) fn unpack_varints(packed: &[u8]) -> impl Iterator<Item = u64> {
+    let mut reader = fields(packed);
+    std::iter::from_fn(move || reader.read_varint())
+}
+
 fn encode_varint(mut value: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     while value > 0x7f {

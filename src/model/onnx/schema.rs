@@ -54,9 +54,12 @@ pub(super) mod node_proto {
 /// Fields of `AttributeProto`.
 pub(super) mod attribute_proto {
     pub(crate) const NAME: u64 = 1;
+    pub(crate) const F: u64 = 2;
     pub(crate) const I: u64 = 3;
+    pub(crate) const S: u64 = 4;
     pub(crate) const T: u64 = 5;
     pub(crate) const G: u64 = 6;
+    pub(crate) const FLOATS: u64 = 7;
     pub(crate) const INTS: u64 = 8;
     pub(crate) const STRINGS: u64 = 9;
     pub(crate) const TENSORS: u64 = 10;
@@ -72,8 +75,11 @@ pub(super) mod tensor_proto {
     pub(crate) const DIMS: u64 = 1;
     pub(crate) const DATA_TYPE: u64 = 2;
     pub(crate) const FLOAT_DATA: u64 = 4;
+    pub(crate) const INT32_DATA: u64 = 5;
+    pub(crate) const INT64_DATA: u64 = 7;
     pub(crate) const NAME: u64 = 8;
     pub(crate) const RAW_DATA: u64 = 9;
+    pub(crate) const DOUBLE_DATA: u64 = 10;
     pub(crate) const DOC_STRING: u64 = 12;
     pub(crate) const EXTERNAL_DATA: u64 = 13;
     pub(crate) const DATA_LOCATION: u64 = 14;
@@ -132,10 +138,11 @@ pub(super) mod data_type {
     pub(crate) const FLOAT: u64 = 1;
     pub(crate) const UINT8: u64 = 2;
     pub(crate) const INT8: u64 = 3;
+    pub(crate) const INT32: u64 = 6;
     pub(crate) const INT64: u64 = 7;
     const BOOL: u64 = 9;
     pub(crate) const FLOAT16: u64 = 10;
-    const DOUBLE: u64 = 11;
+    pub(crate) const DOUBLE: u64 = 11;
     const UINT32: u64 = 12;
     const UINT64: u64 = 13;
 

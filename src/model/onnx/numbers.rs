@@ -1,0 +1,170 @@
+//! Reads the small constants of an ONNX graph, such as a mean per channel or a list of axes.
+
+use std::collections::HashMap;
+use std::ops::Deref;
+
+use super::node::Node;
+use super::protobuf::{Value, fields, get_bytes, get_integer, unpack_varints};
+use super::schema::{attribute_proto, data_type, tensor_proto};
+
+/// The most values in a small constant.
+const VALUES_MAX: usize = 8;
+
+/// The values of a small constant. NaN stands for a part that is computed when the graph runs.
+#[derive(Clone)]
+pub(super) struct Numbers {
+    values: Vec<f64>,
+    is_scalar: bool,
+}
+
+impl Deref for Numbers {
+    type Target = [f64];
+
+    fn deref(&self) -> &[f64] {
+        &self.values
+    }
+}
+
+impl Numbers {
+    fn new(values: Vec<f64>, is_scalar: bool) -> Option<Numbers> {
+        (1..=VALUES_MAX).contains(&values.len()).then_some(Numbers { values, is_scalar })
+    }
+
+    fn of_tensor(tensor: &[u8]) -> Option<Numbers> {
+        let raw = get_bytes(tensor, tensor_proto::RAW_DATA).ok()?;
+        let words = || integers(tensor, tensor_proto::INT32_DATA);
+        let values = match get_integer(tensor, tensor_proto::DATA_TYPE)? {
+            data_type::FLOAT => {
+                [decode(raw, single), floats(tensor, tensor_proto::FLOAT_DATA, single)]
+            }
+            data_type::DOUBLE => [
+                decode(raw, f64::from_le_bytes),
+                floats(tensor, tensor_proto::DOUBLE_DATA, f64::from_le_bytes),
+            ],
+            data_type::FLOAT16 => [
+                decode(raw, |word| half(u16::from_le_bytes(word))),
+                words().into_iter().map(|word| half(word as u16)).collect(),
+            ],
+            data_type::INT32 => [decode(raw, |word| i32::from_le_bytes(word).into()), words()],
+            data_type::INT64 => [
+                decode(raw, |word| i64::from_le_bytes(word) as f64),
+                integers(tensor, tensor_proto::INT64_DATA),
+            ],
+            _ => return None,
+        };
+        Numbers::new(values.concat(), integers(tensor, tensor_proto::DIMS).is_empty())
+    }
+
+    /// Reads the attribute `name` of a node: a number, a list or a tensor.
+    pub(super) fn of_attribute(node: &Node, name: &str) -> Option<Numbers> {
+        let attribute = node.attribute(name)?;
+        let scalar = [
+            floats(attribute, attribute_proto::F, single),
+            integers(attribute, attribute_proto::I),
+        ];
+        let list = [
+            floats(attribute, attribute_proto::FLOATS, single),
+            integers(attribute, attribute_proto::INTS),
+        ];
+        Numbers::new(list.concat(), false)
+            .or_else(|| Numbers::of_tensor(get_bytes(attribute, attribute_proto::T).ok()?))
+            .or_else(|| Numbers::new(scalar.concat(), true))
+    }
+
+    /// Returns whether the constant has no axes.
+    pub(super) fn is_scalar(&self) -> bool {
+        self.is_scalar
+    }
+
+    /// Returns one value for each of the `channels`, if the constant has that many, or only one.
+    pub(super) fn per_channel(self, channels: usize) -> Option<Vec<f64>> {
+        let values = if self.len() == 1 { self.repeat(channels) } else { self.values };
+        (values.len() == channels && values.iter().all(|value| value.is_finite())).then_some(values)
+    }
+}
+
+/// The small constants of a graph, by name.
+pub(super) struct Constants<'a>(HashMap<&'a [u8], Numbers>);
+
+impl<'a> Constants<'a> {
+    /// Reads those of the `tensors` that are small.
+    pub(super) fn new(tensors: &HashMap<&'a [u8], &'a [u8]>) -> Constants<'a> {
+        let read = tensors.iter().map(|(name, tensor)| Some((*name, Numbers::of_tensor(tensor)?)));
+        Constants(read.flatten().collect())
+    }
+
+    /// Returns the input of a node at this `index`, if it is a constant.
+    pub(super) fn input(&self, node: &Node, index: usize) -> Option<Numbers> {
+        self.0.get(node.inputs.get(index)?).cloned()
+    }
+
+    /// Returns an argument that is an input in recent opsets, and an attribute in earlier ones.
+    pub(super) fn argument(&self, node: &Node, index: usize, name: &str) -> Option<Numbers> {
+        self.input(node, index).or_else(|| Numbers::of_attribute(node, name))
+    }
+
+    /// Records the output of a node that only creates, reshapes or joins constants.
+    pub(super) fn fold(&mut self, node: &Node<'a>) {
+        let folded = match node.operator {
+            "Constant" => ["value", "value_float", "value_floats", "value_int", "value_ints"]
+                .into_iter()
+                .find_map(|name| Numbers::of_attribute(node, name)),
+            "Identity" | "Cast" | "CastLike" => self.input(node, 0),
+            "Reshape" | "Unsqueeze" => {
+                self.input(node, 0).and_then(|numbers| Numbers::new(numbers.values, false))
+            }
+            "Concat" => {
+                let part = |name| self.0.get(name).map_or(&[f64::NAN][..], |numbers| numbers);
+                Numbers::new(node.inputs.iter().flat_map(part).copied().collect(), false)
+                    .filter(|numbers| !numbers.iter().all(|value| value.is_nan()))
+            }
+            _ => None,
+        };
+        if let Some(numbers) = folded {
+            self.0.insert(node.first_output(), numbers);
+        }
+    }
+}
+
+fn single(word: [u8; 4]) -> f64 {
+    f32::from_le_bytes(word).into()
+}
+
+/// Widens an f16: shifts the bits into place, then corrects the exponent's bias (127 - 15 = 112).
+fn half(word: u16) -> f64 {
+    let magnitude = f64::from(f32::from_bits(u32::from(word & 0x7fff) << 13)) * 2f64.powi(112);
+    if word & 0x8000 == 0 { magnitude } else { -magnitude }
+}
+
+/// Decodes enough little-endian words to tell whether there are more than [`VALUES_MAX`].
+fn decode<const N: usize>(bytes: &[u8], convert: fn([u8; N]) -> f64) -> Vec<f64> {
+    bytes.as_chunks().0.iter().take(VALUES_MAX + 1).copied().map(convert).collect()
+}
+
+/// Returns the first entries of a repeated field of `message`, each of which may be packed.
+fn entries(message: &[u8], number: u64) -> impl Iterator<Item = Value<'_>> {
+    let matching =
+        fields(message).map_while(Result::ok).filter(move |field| field.number == number);
+    matching.map(|field| field.value).take(VALUES_MAX + 1)
+}
+
+fn floats<const N: usize>(message: &[u8], number: u64, convert: fn([u8; N]) -> f64) -> Vec<f64> {
+    let mut values = Vec::new();
+    for entry in entries(message, number) {
+        if let Value::Bytes(bytes) = entry {
+            values.extend(decode(bytes, convert));
+        }
+    }
+    values
+}
+
+fn integers(message: &[u8], number: u64) -> Vec<f64> {
+    let mut values = Vec::new();
+    for entry in entries(message, number) {
+        match entry {
+            Value::Varint(value) => values.push(value),
+            Value::Bytes(packed) => values.extend(unpack_varints(packed).take(VALUES_MAX + 1)),
+        }
+    }
+    values.into_iter().map(|value| value as i64 as f64).collect()
+}

@@ -51,8 +51,8 @@ pub(crate) fn are_placeholders(labels: &[String]) -> bool {
     })
 }
 
-/// Fails if two of the `lists` whose lengths are among `counts` give names to different classes. A list of
-/// another length may belong to another model.
+/// Fails if two of the `lists` have the same names for different classes. A list whose length is
+/// not among `counts` may belong to another model, and is ignored.
 pub(crate) fn check_order(
     lists: &[Sourced<Vec<String>>],
     counts: RangeInclusive<usize>,

@@ -148,6 +148,9 @@ def class_cases(name):
         # These classes fail with a TypeError if they normalize bytes.
         if variant == "bytes" and name in ("DINOv3ViT", "RfDetr"):
             continue
+        # DPT fails with a TypeError if it pads without a `size_divisor`.
+        if variant == "padded" and name == "DPT":
+            continue
         content = {"image_processor_type": full_name, **settings}
         yield processor_case(f"{name}-{variant}", content, name in refused)
     legacy = {"feature_extractor_type": f"{name}FeatureExtractor", **SMALL}

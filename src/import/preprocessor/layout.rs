@@ -81,6 +81,11 @@ impl Layout {
         Layout::new(InputSpec { height, width, fit, multiple_of, ..InputSpec::default() }, None)
     }
 
+    /// Resizes the shorter side to `side`, without a crop.
+    pub(super) fn covering(side: u32) -> Layout {
+        Layout::of_step(Some(Scaling { cover: Some([side; 2]), ..Scaling::default() }), None)
+    }
+
     /// Makes an image just fit into `sides`, as `max_height` and `max_width` do in `transformers`.
     pub(super) fn within(sides: [u32; 2], crop: Option<[u32; 2]>) -> Layout {
         let scaling =

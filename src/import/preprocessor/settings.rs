@@ -138,6 +138,7 @@ impl<'a> Settings<'a> {
         let own_keys = self.class.map_or(&CLASSLESS_KEYS[..], |class| class.family.settings());
         let choices = [&COMMON_KEYS, own_keys].concat();
         let Some(entries) = self.values.as_object() else { return Ok(()) };
+        let is_clip = self.class.is_some_and(|class| class.name == "CLIP");
         for (key, value) in entries {
             let key = key.as_str();
             let is_known = choices.contains(&key)
@@ -145,8 +146,7 @@ impl<'a> Settings<'a> {
                 || IRRELEVANT_KEYS.contains(&key)
                 || value.is_null()
                 // Some versions of CLIP's and BiT's processors saved this default.
-                || (key == "use_square_size" && *value == false)
-                || (key == "use_square_size" && self.class.is_some_and(|class| class.name == "CLIP"));
+                || (key == "use_square_size" && (*value == false || is_clip));
             if !is_known {
                 return Err(PreprocessingError::UnknownSetting {
                     file: self.source,

@@ -126,6 +126,7 @@ fn settings_beyond_a_resize_and_a_crop_become_steps() {
         (with_class("ViT", json!({"do_resize": false})), (300, 150), false),
         (with_class("CLIP", json!({"do_resize": false, "crop_size": 99})), (99, 99), false),
         (with_class("CLIP", json!({"do_center_crop": false})), (448, 224), false),
+        (json!({"size": {"shortest_edge": 50}, "do_center_crop": false}), (100, 50), false),
         (with_class("MobileViT", json!({})), (256, 256), true),
         (with_class("RTDetr", json!({"size": within, "pad_size": 96})), (90, 45), false),
         (with_class("Detr", json!({"size": within, "pad_size": 96})), (96, 96), true),

@@ -34,6 +34,9 @@ pub(super) fn layout(
     let size = match class.family {
         Family::ConvNext => return convnext_layout(settings, size, graph),
         Family::Dpt => return dpt_layout(settings, class, size, crop, graph),
+        Family::Levit | Family::PoolFormer if matches!(size, Size::Within(_)) => {
+            return Err(settings.refuse("size", "`height` and `width`, or `shortest_edge`"));
+        }
         Family::Levit => levit_size(size),
         Family::PoolFormer => poolformer_size(settings, size)?,
         _ => size,
@@ -54,10 +57,7 @@ pub(super) fn layout(
         (Size::Bounded { shorter, longer }, Some(_), _) if shorter <= longer => {
             Ok(Layout::of_step(Layout::bounded([shorter, longer], None).scaling(), crop))
         }
-        (Size::Shorter(side), None, _) if !is_detector => Ok(Layout::of_step(
-            Some(Scaling { cover: Some([side; 2]), ..Scaling::default() }),
-            None,
-        )),
+        (Size::Shorter(side), None, _) if !is_detector => Ok(Layout::covering(side)),
         (Size::Within(sides), crop, _) => Ok(Layout::within(sides, crop)),
         _ => Err(settings.refuse(
             "size",
@@ -187,7 +187,7 @@ fn poolformer_size(settings: &Settings, size: Size) -> Result<Size, Preprocessin
         return Ok(size);
     };
     Ok(match size {
-        Size::Within(_) => return Err(settings.refuse("size", "without `max_height`")),
+        Size::Within(_) => size,
         Size::Exact(sides) if sides[0] != sides[1] => {
             Size::Exact(sides.map(|side| enlarge(side, fraction)))
         }

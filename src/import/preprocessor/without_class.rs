@@ -26,8 +26,12 @@ pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, P
     if !settings.flag("do_resize", true)? {
         return Ok(Layout::of_step(None, crop));
     }
-    if let Some(Size::Within(sides)) = settings.size("size", None)? {
-        return Ok(Layout::within(sides, crop));
+    match settings.size("size", None)? {
+        Some(Size::Within(sides)) => return Ok(Layout::within(sides, crop)),
+        Some(Size::Shorter(side)) if !is_cropped && !settings.has("crop_pct") => {
+            return Ok(Layout::covering(side));
+        }
+        _ => {}
     }
     let resize = read_resize(settings, crop.is_some())?;
     let resized_sides = resize.map(|resize| match resize {
@@ -42,30 +46,38 @@ pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, P
     if settings.flag("pad_to_white_square", false)? {
         return Ok(stretched.after_white_square());
     }
+    let layout = resize.map_or(stretched.clone(), |resize| Layout::crop(resize, configured, graph));
     // `input_size` marks timm's configuration, which omits `crop_pct` if it has the default value.
     let default_fraction = settings.has("input_size").then_some(DEFAULT_CROP_FRACTION);
     let mode = read_crop_mode(settings)?;
     let fraction = settings.factor("crop_pct", None)?.or(default_fraction);
     let Some(fraction) = fraction.filter(|_| crop.is_none() || mode != CropMode::Center) else {
-        return Ok(resize.map_or(stretched, |resize| Layout::crop(resize, configured, graph)));
+        return Ok(layout);
     };
+    let is_rectangle = configured[0] != configured[1] && !settings.is_processor_file();
+    Ok(crop_fraction(stretched, fraction, mode, is_rectangle))
+}
+
+/// Returns a layout whose tensor has the size of `stretched`, and is `fraction` of the resized
+/// image. If `is_rectangle`, an image covers that size, rather than a square around it.
+fn crop_fraction(stretched: Layout, fraction: f64, mode: CropMode, is_rectangle: bool) -> Layout {
     let sides = stretched.sides();
     let enlarged = sides.map(|side| enlarge(side, fraction));
     // This is the arithmetic of timm's `ResizeKeepRatio`.
     let scaling =
         Scaling { formula: Formula::Ratio, rounding: Rounding::Even, ..Scaling::default() };
-    Ok(match mode {
+    match mode {
         CropMode::Squash => stretched.with_resize(Resize::Exact(enlarged)),
         CropMode::Border => {
             Layout::of_step(Some(Scaling { within: Some(enlarged), ..scaling }), Some(sides))
                 .with_fill(Fill::RoundedMean)
         }
         // timm and Keras scale an image until it covers a rectangle.
-        CropMode::Center if configured[0] != configured[1] && !settings.is_processor_file() => {
+        CropMode::Center if is_rectangle => {
             Layout::of_step(Some(Scaling { cover: Some(enlarged), ..scaling }), Some(sides))
         }
         CropMode::Center => stretched.with_crop_fraction(fraction),
-    })
+    }
 }
 
 /// Guesses the resize and the crop of a model that comes without preprocessing settings.

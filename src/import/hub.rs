@@ -4,11 +4,12 @@ mod cache;
 mod digest;
 mod download;
 mod error;
+mod partial;
 mod request;
 mod settings;
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dlc_protocol::model::HubCommit;
@@ -17,6 +18,7 @@ use url::Url;
 
 pub(crate) use self::cache::CachedSnapshot;
 pub use self::error::{DownloadError, HubError};
+use self::partial::Extent;
 use self::request::{RemoteFile, Retries, Wanted, request};
 use crate::file_names::{
     ADAPTER_CONFIG, CONFIG_FILES, HUB_ONNX_FILES, OPEN_CLIP_CONFIG, is_onnx_path,
@@ -252,25 +254,58 @@ impl<'a> Repository<'a> {
             None => HubError::NoModel,
         })
     }
+}
+
+/// Downloads the files of one model. If the hub fails or the user presses Ctrl-C, the files so far
+/// are set aside for the next command.
+pub(crate) struct Downloads<'a> {
+    repository: Repository<'a>,
+    /// The URLs and the paths of the files that have come from the hub.
+    finished: Vec<(Url, PathBuf)>,
+}
+
+impl<'a> Downloads<'a> {
+    pub(crate) fn new(repository: Repository<'a>) -> Downloads<'a> {
+        partial::remove_expired();
+        Downloads { repository, finished: Vec::new() }
+    }
 
     /// Downloads the file `name`, of at most `bytes_max`, to `path`. Returns whether it exists.
     pub(crate) fn fetch(
-        &self,
+        &mut self,
         name: &str,
         path: &Path,
         bytes_max: u64,
     ) -> Result<bool, DownloadError> {
-        if let Some(snapshot) = self.snapshot_with(name) {
-            snapshot.copy(name, path, bytes_max).map_err(|cause| self.error(cause))?;
+        let result = self.copy_or_download(name, path, bytes_max);
+        if result.as_ref().is_err_and(HubError::is_resumable) {
+            for (url, path) in self.finished.drain(..) {
+                partial::set_aside(&url, Extent::Whole, &path);
+            }
+        }
+        result.map_err(|cause| self.repository.error(cause))
+    }
+
+    fn copy_or_download(
+        &mut self,
+        name: &str,
+        path: &Path,
+        bytes_max: u64,
+    ) -> Result<bool, HubError> {
+        if let Some(snapshot) = self.repository.snapshot_with(name) {
+            snapshot.copy(name, path, bytes_max)?;
             return Ok(true);
         }
-        if self.is_offline() {
+        if self.repository.is_offline() {
             return Ok(false);
         }
-        let commit = parse_commit(self.revision);
-        let url = self.url(name).map_err(|cause| self.error(cause))?;
-        download::download(&url, commit.as_deref(), path, bytes_max)
-            .map_err(|cause| self.error(cause))
+        let commit = parse_commit(self.repository.revision);
+        let url = self.repository.url(name)?;
+        let exists = download::download(&url, commit.as_deref(), path, bytes_max)?;
+        if exists && commit.is_some() {
+            self.finished.push((url, path.into()));
+        }
+        Ok(exists)
     }
 }
 

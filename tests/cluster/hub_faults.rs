@@ -7,8 +7,9 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Output;
 use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, SystemTime};
 
-use test_support::onnx::columns;
+use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
 
 use crate::custom_models::draw_bars;
 use crate::standalone::{dlc, text};
@@ -30,24 +31,30 @@ enum Fault {
 /// Serves `model.onnx` in any repository, with `faults` in its first downloads. Returns the hub's
 /// URL, and the offsets that the downloads have asked for.
 fn serve(faults: &[Fault]) -> (String, Receiver<usize>) {
+    serve_files(vec![("model.onnx", columns(3, 4))], faults)
+}
+
+/// Serves `files` by their names, like [`serve`].
+fn serve_files(files: Vec<(&'static str, Vec<u8>)>, faults: &[Fault]) -> (String, Receiver<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, offsets) = channel();
     let mut faults = VecDeque::from(faults.to_vec());
-    let model = columns(3, 4);
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let request = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
-            let (head, body) = if !request[0].contains("/model.onnx ") {
-                ("404 Not Found".into(), &[][..])
-            } else if request[0].starts_with("HEAD") {
-                ("200 OK".into(), &[][..])
-            } else {
-                let range = request.iter().find_map(|line| line.strip_prefix("range: bytes="));
-                let offset = range.map_or(0, |range| range.trim_end_matches('-').parse().unwrap());
-                sender.send(offset).unwrap();
-                respond(&model, offset, faults.pop_front())
+            let file = files.iter().find(|(name, _)| request[0].contains(&format!("/{name} ")));
+            let (head, body) = match file {
+                None => ("404 Not Found".into(), &[][..]),
+                Some(_) if request[0].starts_with("HEAD") => ("200 OK".into(), &[][..]),
+                Some((_, content)) => {
+                    let range = request.iter().find_map(|line| line.strip_prefix("range: bytes="));
+                    let offset =
+                        range.map_or(0, |range| range.trim_end_matches('-').parse().unwrap());
+                    sender.send(offset).unwrap();
+                    respond(content, offset, faults.pop_front())
+                }
             };
             let head =
                 format!("HTTP/1.1 {head}\r\nX-Repo-Commit: {COMMIT}\r\nConnection: close\r\n\r\n");
@@ -106,6 +113,33 @@ fn the_next_command_resumes_a_download_that_has_failed() {
     let resumed = infer(home.path(), &hub, "some/bars:model.onnx");
     assert!(resumed.status.success(), "{resumed:?}");
     assert_eq!(Vec::from_iter(offsets.try_iter()), [0, 10, 10]);
+}
+
+#[test]
+fn finished_files_wait_for_the_next_command_but_not_forever() {
+    let weights = ["a", "b"].map(|name| external(name, &[4], &format!("{name}.data"), 0));
+    let nodes = [
+        node("ReduceMean", &["x"], &["mean"], &[integers("axes", &[1, 2]), integer("keepdims", 0)]),
+        node("Sum", &["mean", "a", "b"], &["y"], &[]),
+    ];
+    let model = graph(&nodes, &weights, &[value("x", 1, &[1, 3, 4, 4])], &[value("y", 1, &[1, 4])]);
+    let files = vec![("model.onnx", file(model)), ("a.data", vec![0; 16]), ("b.data", vec![0; 16])];
+    // A request from the start has no range to ignore, so the first two files arrive whole.
+    let refusal = Fault::Status("429 No\r\nRetry-After: 9999");
+    let faults = [Fault::IgnoredRange, Fault::IgnoredRange, Fault::Cut(10), refusal, refusal];
+    let (hub, offsets) = serve_files(files, &faults);
+    let home = tempfile::tempdir().unwrap();
+    let partial = home.path().join(".cache/dlc/partial");
+    for expected in [&[0, 0, 0, 10][..], &[10]] {
+        assert!(!infer(home.path(), &hub, "some/bars:model.onnx").status.success());
+        assert_eq!(Vec::from_iter(offsets.try_iter()), expected);
+    }
+    let abandoned = fs::File::create(partial.join("abandoned")).unwrap();
+    abandoned.set_modified(SystemTime::now() - Duration::from_secs(8 * 24 * 3_600)).unwrap();
+    let resumed = infer(home.path(), &hub, "some/bars:model.onnx");
+    assert!(resumed.status.success(), "{resumed:?}");
+    assert_eq!(Vec::from_iter(offsets.try_iter()), [10]);
+    assert_eq!(fs::read_dir(partial).unwrap().count(), 0);
 }
 
 #[test]

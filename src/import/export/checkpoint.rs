@@ -27,7 +27,7 @@ use super::error::{ExportError, invalid};
 use crate::commits::Snapshot;
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
-use crate::hub::Repository;
+use crate::hub::{Downloads, Repository};
 
 const TOKENIZER_FILES: [&str; 9] = [
     "tokenizer.json",
@@ -219,8 +219,9 @@ pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError>
         return Ok(false);
     };
     let directory = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
-    fetch(repository, library.configuration_files(), directory.path(), CONFIG_BYTES_MAX)?;
-    fetch(repository, companions::names(), directory.path(), CONFIG_BYTES_MAX)?;
+    let downloads = &mut Downloads::new(repository);
+    fetch(downloads, library.configuration_files(), directory.path(), CONFIG_BYTES_MAX)?;
+    fetch(downloads, companions::names(), directory.path(), CONFIG_BYTES_MAX)?;
     let files = open_directory(directory.path())?;
     match library.check_configuration(&files).and_then(|()| companions::check(&files)) {
         Err(_) if repository.find_onnx_file()?.is_some() => Ok(false),
@@ -302,11 +303,12 @@ fn download_files(repository: Repository) -> Result<Entry, ExportError> {
         terminal::detail(&format!("downloading {repository}"));
         let has = |name: &str| Ok(repository.has(name)?);
         let library = Library::detect(has)?.ok_or(ExportError::NoModel)?;
-        fetch(repository, library.configuration_files(), directory, CONFIG_BYTES_MAX)?;
+        let downloads = &mut Downloads::new(repository);
+        fetch(downloads, library.configuration_files(), directory, CONFIG_BYTES_MAX)?;
         let weights = weights_files(library, has)?;
-        fetch(repository, &weights, directory, FILE_BYTES_MAX)?;
+        fetch(downloads, &weights, directory, FILE_BYTES_MAX)?;
         let names = further_files(&open_directory(directory)?, &weights)?;
-        fetch(repository, names, directory, FILE_BYTES_MAX)
+        fetch(downloads, names, directory, FILE_BYTES_MAX)
     })?;
     Ok(entry)
 }
@@ -314,13 +316,13 @@ fn download_files(repository: Repository) -> Result<Entry, ExportError> {
 /// Downloads the files with these `names` into `directory`, and skips any that the repository
 /// lacks.
 fn fetch(
-    repository: Repository,
+    downloads: &mut Downloads,
     names: impl IntoIterator<Item = impl AsRef<str>>,
     directory: &Path,
     bytes_max: u64,
 ) -> Result<(), ExportError> {
     for name in names {
-        repository.fetch(name.as_ref(), &directory.join(name.as_ref()), bytes_max)?;
+        downloads.fetch(name.as_ref(), &directory.join(name.as_ref()), bytes_max)?;
     }
     Ok(())
 }

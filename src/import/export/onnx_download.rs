@@ -14,7 +14,7 @@ use super::error::ExportError;
 use crate::directory::{CONFIG_BYTES_MAX, is_named_like_weights};
 use crate::exporters::KERAS_HUB_CONFIG;
 use crate::file_names::CONFIG_FILES;
-use crate::hub::{Repository, is_plain_path};
+use crate::hub::{Downloads, Repository, is_plain_path};
 use crate::labels::{LABEL_FILES, TAGS_FILE};
 
 /// The local name of the downloaded ONNX file, whatever its name in the repository.
@@ -73,7 +73,8 @@ pub(crate) fn get(repository: Repository) -> Result<Download, ExportError> {
 fn download(repository: Repository, directory: &Path) -> Result<(), ExportError> {
     let name = repository.find_onnx_file()?.ok_or_else(|| repository.missing_model())?;
     let path = directory.join(GRAPH_FILE);
-    if !repository.fetch(name, &path, FILE_BYTES_MAX)? {
+    let mut downloads = Downloads::new(repository);
+    if !downloads.fetch(name, &path, FILE_BYTES_MAX)? {
         return Err(repository.missing_model().into());
     }
     let parent = &name[..name.rfind('/').map_or(0, |slash| slash + 1)];
@@ -84,7 +85,7 @@ fn download(repository: Repository, directory: &Path) -> Result<(), ExportError>
     for companion in companions() {
         let target = directory.join(companion);
         for place in std::iter::once(parent).chain(outer) {
-            if repository.fetch(&format!("{place}{companion}"), &target, CONFIG_BYTES_MAX)? {
+            if downloads.fetch(&format!("{place}{companion}"), &target, CONFIG_BYTES_MAX)? {
                 break;
             }
         }
@@ -95,7 +96,7 @@ fn download(repository: Repository, directory: &Path) -> Result<(), ExportError>
     for weights in list_weights_files(&graph) {
         let target = directory.join(&weights);
         fs::create_dir_all(target.with_file_name("")).map_err(ExportError::io(&target))?;
-        if repository.fetch(&format!("{parent}{weights}"), &target, FILE_BYTES_MAX - bytes)? {
+        if downloads.fetch(&format!("{parent}{weights}"), &target, FILE_BYTES_MAX - bytes)? {
             bytes += target.metadata().map_err(ExportError::io(&target))?.len();
         }
     }

@@ -1,22 +1,21 @@
 //! Downloads one file from the hub, and resumes where a failed attempt has stopped.
 //!
-//! If a command gives up or is interrupted, it moves its *partial file* into the cache, where the
-//! next command finds it. Both moves are renames, so two commands never write the same file.
+//! If a command gives up or is interrupted, it [sets aside](super::partial) what it has.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_protocol::address::redact;
-use dlc_protocol::types::Digest;
 use dlc_source::http;
+use dlc_util::progress;
 use dlc_util::signals::Interruptible;
-use dlc_util::{cache, progress};
 use indicatif::ProgressBar;
 use url::Url;
 
+use super::partial::{self, Extent};
 use super::request::{RemoteFile, Retries, Version, Wanted, request};
 use super::{CHUNK_BYTES, HubError, POLL_PERIOD, settings};
 
@@ -32,8 +31,11 @@ pub(super) fn download(
     bytes_max: u64,
 ) -> Result<bool, HubError> {
     // Only the file of a commit is sure to be the same file in a later command.
-    let partial = commit.and_then(|_| partial_path(url));
-    if partial.as_ref().is_none_or(|partial| fs::rename(partial, path).is_err()) {
+    let is_pinned = commit.is_some();
+    if is_pinned && partial::restore(url, Extent::Whole, path) {
+        return Ok(true);
+    }
+    if !(is_pinned && partial::restore(url, Extent::Start, path)) {
         File::create(path).map_err(HubError::Write)?;
     }
     let file = File::options().append(true).open(path).map_err(HubError::Write)?;
@@ -44,8 +46,8 @@ pub(super) fn download(
     download.bar.finish_and_clear();
     if !matches!(result, Ok(true)) {
         let is_worth_keeping =
-            result.as_ref().is_err_and(HubError::is_resumable) && download.saved > 0;
-        if !is_worth_keeping || partial.is_none_or(|partial| fs::rename(path, partial).is_err()) {
+            is_pinned && result.as_ref().is_err_and(HubError::is_resumable) && download.saved > 0;
+        if !(is_worth_keeping && partial::set_aside(url, Extent::Start, path)) {
             fs::remove_file(path).map_err(HubError::Write)?;
         }
         return result;
@@ -56,11 +58,6 @@ pub(super) fn download(
         return Err(HubError::WrongDigest(redact(url.as_str())));
     }
     Ok(true)
-}
-
-fn partial_path(url: &Url) -> Option<PathBuf> {
-    let name = Digest::of(url.as_str().as_bytes()).to_string();
-    Some(cache::private_directory("partial").ok()?.join(name))
 }
 
 struct Download<'a> {
@@ -111,7 +108,8 @@ impl Download<'_> {
     fn attempt(&mut self) -> Result<bool, HubError> {
         let interruptible = Interruptible::begin();
         let (sender, events) = bounded(CHUNKS_MAX);
-        let (url, offset) = (self.url.clone(), self.saved);
+        let url = self.url.clone();
+        let offset = self.saved;
         // A read cannot be interrupted, so it gets its own thread, which ends with `events`.
         std::thread::spawn(move || {
             let end = read_response(&url, offset, &sender);

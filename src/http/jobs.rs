@@ -16,6 +16,7 @@ use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::address::normalize_root;
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
+use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::scheme::{SchemeError, check_scheme};
 use dlc_protocol::types::{Digest, JobId, ModelName, NameError};
@@ -219,7 +220,7 @@ pub(crate) fn submit(
     request: &Request,
     body: &[u8],
 ) -> Result<Value, HttpError> {
-    let mut fields = Fields(serde_json::from_slice(body).map_err(JobsError::from)?);
+    let mut fields = Fields(json::parse(body, JsonKind::Message).map_err(JobsError::from)?);
     let idempotency_key =
         request.idempotency_key.as_ref().map(|key| fields.identify(key)).transpose()?;
     let model: String = fields.required("model")?;

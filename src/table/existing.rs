@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
 
+use dlc_protocol::json::{self, JsonKind};
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use serde::de::IgnoredAny;
 
@@ -12,6 +13,8 @@ use crate::writer::{TableFormat, TableLayout};
 
 /// The maximum size of a CSV header that dlc writes.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
+/// The maximum size of a line of JSON Lines that is recognized. A row has at most 4 MiB of values.
+const LINE_BYTES_MAX: u64 = 128 << 20;
 
 /// Returns whether `file` is a table in `format` with exactly the columns of one of `schemas`, in
 /// any order.
@@ -40,15 +43,29 @@ fn has_columns(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> b
             // The reader rejects a row with more or fewer fields than the header.
             is_known && reader.byte_records().all(|row| row.is_ok())
         }
-        TableFormat::JsonLines => BufReader::new(file).lines().all(|line| {
-            let row: Option<BTreeMap<String, IgnoredAny>> =
-                line.ok().and_then(|line| serde_json::from_str(&line).ok());
-            row.is_some_and(|row| accepts(&sorted(row.keys())))
-        }),
+        TableFormat::JsonLines => has_keys(file, accepts),
         TableFormat::Parquet => SerializedFileReader::new(file).is_ok_and(|reader| {
             let fields = reader.metadata().file_metadata().schema().get_fields();
             accepts(&sorted(fields.iter().map(|field| field.name())))
         }),
+    }
+}
+
+/// Returns whether each line of `file` is a JSON object whose sorted keys satisfy `accepts`.
+fn has_keys(file: File, accepts: impl Fn(&[String]) -> bool) -> bool {
+    let mut reader = BufReader::new(file);
+    let mut line = Vec::new();
+    loop {
+        line.clear();
+        match reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
+            Ok(0) => return true,
+            Ok(_) => {}
+            Err(_) => return false,
+        }
+        let row = json::parse::<BTreeMap<String, IgnoredAny>>(&line, JsonKind::Row);
+        if !row.is_ok_and(|row| accepts(&sorted(row.keys()))) {
+            return false;
+        }
     }
 }
 
@@ -119,6 +136,16 @@ mod tests {
         for other in [r#"{"file":"a","label":"b"}"#, &annotated, "notes"] {
             assert!(!is_ours(format!("{row}\n{other}\n"), TableFormat::JsonLines), "{other}");
         }
+    }
+
+    #[test]
+    fn a_json_row_may_have_many_values_but_not_many_keys() {
+        let may_be_ours = |rest: String| {
+            let row = format!(r#"{{"file":"a","error":null{rest}}}"#);
+            may_be_table(to_file(row.as_bytes()), TableFormat::JsonLines)
+        };
+        assert!(may_be_ours(format!(r#","raw":[{}0]"#, "0,".repeat(600_000))));
+        assert!(!may_be_ours(r#","a":0"#.repeat(300_000)));
     }
 
     #[test]

@@ -5,10 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use dlc_protocol::json::{self, JsonKind};
+use serde::de::{Error, Visitor};
+use serde::{Deserialize, Deserializer};
 
 use super::matching::{Rectangle, TrueBox};
 
@@ -25,7 +27,7 @@ pub struct AnnotationsError {
 /// What is wrong with a file of annotations.
 #[derive(Debug, thiserror::Error)]
 pub enum AnnotationsProblem {
-    /// The file cannot be read.
+    /// The file cannot be read, or is too large.
     #[error(transparent)]
     Unreadable(#[from] io::Error),
     /// The file is not JSON, or lacks a required field.
@@ -103,8 +105,7 @@ struct CocoBox {
     iscrowd: Option<Flag>,
 }
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
-#[serde(untagged, expecting = "an id must be an integer or a string")]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Id {
     Number(i64),
     Text(Box<str>),
@@ -119,11 +120,59 @@ impl fmt::Display for Id {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "`iscrowd` must be 0 or 1")]
-enum Flag {
-    Number(u8),
-    Boolean(bool),
+// `Id` and `Flag` have visitors, because `#[serde(untagged)]` would buffer a value of any size.
+impl<'de> Deserialize<'de> for Id {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Id, D::Error> {
+        deserializer.deserialize_any(IdVisitor)
+    }
+}
+
+struct IdVisitor;
+
+impl Visitor<'_> for IdVisitor {
+    type Value = Id;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        formatter.write_str("an integer or a string as an id")
+    }
+
+    fn visit_i64<E: Error>(self, number: i64) -> Result<Id, E> {
+        Ok(Id::Number(number))
+    }
+
+    fn visit_u64<E: Error>(self, number: u64) -> Result<Id, E> {
+        number.try_into().map(Id::Number).map_err(|_| E::custom("an id must be below 2^63"))
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Id, E> {
+        Ok(Id::Text(text.into()))
+    }
+}
+
+struct Flag(bool);
+
+impl<'de> Deserialize<'de> for Flag {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Flag, D::Error> {
+        deserializer.deserialize_any(FlagVisitor)
+    }
+}
+
+struct FlagVisitor;
+
+impl Visitor<'_> for FlagVisitor {
+    type Value = Flag;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        formatter.write_str("0 or 1 as `iscrowd`")
+    }
+
+    fn visit_bool<E: Error>(self, is_set: bool) -> Result<Flag, E> {
+        Ok(Flag(is_set))
+    }
+
+    fn visit_u64<E: Error>(self, number: u64) -> Result<Flag, E> {
+        Ok(Flag(number > 0))
+    }
 }
 
 impl Annotations {
@@ -136,9 +185,9 @@ impl Annotations {
         parsed.map_err(|cause| AnnotationsError { path: path.into(), cause })
     }
 
-    pub(super) fn parse(json: impl Read) -> Result<Annotations, AnnotationsProblem> {
-        let CocoFile { images, categories, annotations } =
-            serde_json::from_reader(BufReader::new(json)).map_err(|error| {
+    pub(super) fn parse(file: impl Read) -> Result<Annotations, AnnotationsProblem> {
+        let CocoFile { images, categories, annotations } = json::read(file, JsonKind::Annotations)
+            .map_err(|error| {
                 if error.is_io() {
                     AnnotationsProblem::Unreadable(error.into())
                 } else {
@@ -165,7 +214,7 @@ impl Annotations {
                 class: *class,
                 rectangle,
                 area: area.unwrap_or(rectangle.area()),
-                is_crowd: matches!(iscrowd, Some(Flag::Number(1..) | Flag::Boolean(true))),
+                is_crowd: iscrowd.is_some_and(|Flag(is_set)| is_set),
             });
         }
         Ok(Annotations { classes, images: images.into_values().collect(), orphans })
@@ -209,4 +258,21 @@ fn index_images(
         }
     }
     Ok(by_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_in_place_of_an_id_or_a_flag_is_refused_before_it_is_read() {
+        for field in ["image_id", "iscrowd"] {
+            let text =
+                format!(r#"{{"annotations": [{{"{field}": [{}0]}}]}}"#, "0,".repeat(100_000));
+            let mut unread = text.as_bytes();
+            let result = Annotations::parse(&mut unread);
+            assert!(matches!(result, Err(AnnotationsProblem::Malformed(_))), "{result:?}");
+            assert!(unread.len() > text.len() / 2, "{field}");
+        }
+    }
 }

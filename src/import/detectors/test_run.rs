@@ -8,6 +8,7 @@ use std::error::Error;
 use dlc_inference::RawRunner;
 use dlc_model::onnx;
 use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_protocol::json::{self, JsonKind};
 use dlc_util::terminal::detail;
 use serde::Deserialize;
 
@@ -100,6 +101,6 @@ fn run(evidence: &Evidence, file: &[u8], shape: [u64; 4]) -> Result<NamedTensors
 
     let adapted = onnx::adapt(file, evidence.graph)?;
     let (runner, signature) = RawRunner::start(adapted.as_deref().unwrap_or(file))?;
-    let Signature { outputs } = serde_json::from_slice(&signature)?;
+    let Signature { outputs } = json::parse(&signature, JsonKind::Message)?;
     Ok(runner.run_on_tensor(image, &Vec::from_iter(outputs.iter().map(String::as_str)))?)
 }

@@ -7,6 +7,7 @@
 
 use dlc_model::manifest::{Detector, Layout, Role, YoloHead};
 use dlc_model::onnx::GraphInfo;
+use dlc_protocol::json::{self, JsonKind};
 
 use super::error::DetectorError;
 use super::evidence::{Evidence, Found, ObservedOutput};
@@ -102,7 +103,8 @@ fn find_head(evidence: &Evidence, shape: [i64; 2]) -> Result<Option<YoloHead>, D
         "pose" => {
             // The entry is a list or a tuple of Python.
             let sizes = graph.property("kpt_shape").replace('(', "[").replace(')', "]");
-            let sizes = serde_json::from_str(&sizes).or(Err(DetectorError::KeypointShape))?;
+            let sizes = json::parse(sizes.as_bytes(), JsonKind::Settings)
+                .or(Err(DetectorError::KeypointShape))?;
             Ok(Some(YoloHead::Pose(sizes)))
         }
         // YOLOv5 records no task, and some tools drop all metadata.

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use dlc_model::linear::{LinearHead, stack_rows};
+use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::model::ModelOrigin;
 use dlc_util::progress::StepClock;
 use serde::Deserialize;
@@ -46,7 +47,7 @@ pub(crate) fn head(
         directory.read(OUTPUT_FILE, OUTPUT_BYTES_MAX).map_err(ExportError::file(OUTPUT_FILE))?;
     let invalid = |reason: String| invalid(OUTPUT_FILE, reason);
     let TextEmbeddings { embeddings, scale, bias } =
-        serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+        json::parse(&bytes, JsonKind::Embeddings).map_err(|error| invalid(error.to_string()))?;
     if embeddings.len() != labels.len() {
         return Err(invalid("it has another number of labels".into()));
     }

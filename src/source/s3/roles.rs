@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
+use dlc_protocol::json::{self, JsonKind};
 use rusty_s3::Credentials;
 use serde_json::Value;
 use ureq::http::{Response, Uri};
@@ -189,7 +190,8 @@ fn read_response(response: Result<Response<Body>, ureq::Error>) -> Result<String
 }
 
 fn parse_json(text: &str) -> Result<Session, RoleError> {
-    let object: Value = serde_json::from_str(text).map_err(|_| RoleError::Malformed)?;
+    let object: Value =
+        json::parse(text.as_bytes(), JsonKind::Message).map_err(|_| RoleError::Malformed)?;
     if object.get("Version").is_some_and(|version| version != 1) {
         return Err(RoleError::Malformed);
     }

@@ -132,8 +132,8 @@ write_samples() {
 }
 
 FLOWERS=${FLOWERS:+$(cd "$OLDPWD" && realpath -m "$FLOWERS")}
-cache=$(cache_dir)
-take_lock "$cache/data.lock"
+lock=$(cached data.lock)
+take_lock "$lock"
 for dataset in "${@:-}"; do
     case $dataset in
         mnist) fetch_mnist ;;

@@ -3,6 +3,8 @@
 
 PYTHON=${PYTHON:-python3}
 CLONE=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+# The cache is refused if other users can write it, so the umask must not allow that.
+umask go-w
 
 say() {
     echo "$*" >&2
@@ -18,16 +20,18 @@ fail() {
     exit 1
 }
 
-# Creates the download cache directory, and prints its path.
-cache_dir() {
+# cached NAME: prints the path of NAME in the cache. Fails if another user can write the cache or
+# NAME, so assign the result to a variable, and stop if that fails.
+cached() {
     local base=${XDG_CACHE_HOME:-${HOME:+$HOME/.cache}}
     local remedy="Set XDG_CACHE_HOME to the absolute path of a writable directory."
     [[ $base == /* ]] ||
         fail "cannot locate the cache directory: HOME is unset, or the path is relative" "$remedy"
-    if ! (umask go-w && mkdir -p "$base/dlc") 2>/dev/null || [ ! -w "$base/dlc" ]; then
+    if ! mkdir -p "$base/dlc" 2>/dev/null || [ ! -w "$base/dlc" ]; then
         fail "cannot write to $base/dlc" "$remedy"
     fi
-    echo "$base/dlc"
+    run_module dlc.fetch.ownership "$base/dlc" "$1" || exit 1
+    echo "$base/dlc/$1"
 }
 
 WORK_DIRS=()
@@ -51,18 +55,23 @@ need_python() {
         fail "Python 3.8 or newer is required" "Install it, or set PYTHON=/path/to/python3."
 }
 
+# run_module MODULE ARGUMENT...: runs a module of the Python package in this clone.
+run_module() {
+    need_python
+    PYTHONPATH=$CLONE/src/python${PYTHONPATH:+:$PYTHONPATH} "$PYTHON" -B -m "$@"
+}
+
 # fetch COMPONENT...: installs pinned files in the user's cache, and prints their directories.
 fetch() {
-    need_python
-    PYTHONPATH=$CLONE/src/python${PYTHONPATH:+:$PYTHONPATH} "$PYTHON" -B -m dlc.fetch "$@"
+    run_module dlc.fetch "$@"
 }
 
 # fetch_into DIRECTORY COMPONENT: copies its files there. Returns 1 if it cannot be downloaded.
 fetch_into() {
-    local cached file
-    cached=$(fetch "$2") || return 1
+    local fetched file
+    fetched=$(fetch "$2") || return 1
     mkdir -p "$1"
-    for file in "$cached"/*; do
+    for file in "$fetched"/*; do
         if ! cmp -s "$file" "$1/${file##*/}"; then
             # With a rename, a running node never reads a partial file.
             make_work_dir "$1/copy"
@@ -80,7 +89,7 @@ install_requirements() {
 # python_environment NAME REQUIREMENTS: prints the directory of a virtual environment that has them.
 python_environment() {
     local directory
-    directory=$(cache_dir)/$1
+    directory=$(cached "$1") || exit 1
     # Several tests may ask at once.
     take_lock "$directory.lock"
     if ! cmp -s "$2" "$directory/installed" || [ ! -x "$directory/bin/python" ]; then
@@ -97,7 +106,7 @@ python_environment() {
 # target/NAME, which borrows those packages from the cache.
 wheel_environment() {
     local packages site venv=$CLONE/target/$1
-    packages=$(python_environment "$1-tests" "$2")
+    packages=$(python_environment "$1-tests" "$2") || exit 1
     "$packages/bin/python" -m venv --clear --without-pip "$venv"
     for site in "$venv"/lib/python*/site-packages; do
         echo "$packages"/lib/python*/site-packages >"$site/tests.pth"
@@ -114,9 +123,10 @@ install_wheel() {
 # need_java: puts a Java for Spark on the PATH.
 need_java() {
     if ! java -version 2>&1 | grep -Eq 'version "(17|21)'; then
-        conda_install "$(cache_dir)/java" openjdk=17
-        export JAVA_HOME
-        JAVA_HOME=$(cache_dir)/java/lib/jvm
+        local prefix
+        prefix=$(cached java) || exit 1
+        conda_install "$prefix" openjdk=17
+        export JAVA_HOME=$prefix/lib/jvm
         PATH=$JAVA_HOME/bin:$PATH
     fi
 }

@@ -18,6 +18,21 @@ check_rust() {
     RUSTDOCFLAGS="-D warnings" "$CARGO" doc "${flags[@]}" --no-deps --document-private-items
 }
 
+# Untrusted JSON must go through src/protocol/json.rs. Clippy cannot check that, because it has one
+# list of disallowed methods for all crates.
+check_json_readers() {
+    # These read what dlc or the administrator has written, or into a type of a small size.
+    local exempt=(
+        bin/torch_runner.rs src/cli/slurm/meeting.rs src/daemon/disk/data_directory.rs
+        src/import/export/{cache,confinement,shipped}.rs src/inference src/node/stored_refusal.rs
+        src/protocol/json.rs src/image/isolated.rs src/sandbox/lib.rs
+        src/source/shards/text_list/json.rs '*tests*'
+    )
+    ! git grep -nE 'serde_json::(from_(slice|str|reader)|Deserializer)' -- \
+        'bin/*.rs' 'src/*.rs' "${exempt[@]/#/:!}" ||
+        fail "these lines parse JSON without a bound on memory" "Use dlc_protocol::json."
+}
+
 check_browser_code() {
     command -v npx >/dev/null || fail "npx is missing, so the browser code cannot be checked" \
         "Install Node.js and npm."
@@ -35,8 +50,10 @@ check_scripts() {
 }
 
 check_workflows() {
-    conda_install "$(cache_dir)/actionlint" actionlint
-    "$(cache_dir)/actionlint/bin/actionlint"
+    local prefix
+    prefix=$(cached actionlint)
+    conda_install "$prefix" actionlint
+    "$prefix/bin/actionlint"
 }
 
 check_report() {
@@ -69,6 +86,7 @@ check_dependencies() {
 
 "$PYTHON" -B bin/scripts/check_links.py
 "$PYTHON" -B bin/scripts/check_imports.py
+check_json_readers
 check_report
 check_scripts
 check_workflows

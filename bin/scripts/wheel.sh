@@ -18,7 +18,7 @@ x86_64) packages=(gxx_linux-64=13 "sysroot_linux-64=$WHEEL_GLIBC") ;;
 aarch64) packages=(gxx_linux-aarch64=14 "sysroot_linux-aarch64=$WHEEL_GLIBC") ;;
 *) fail "there is no wheel for $DLC_ARCH" "Use ARCH=x86_64 or ARCH=aarch64." ;;
 esac
-toolchain=$(cache_dir)/wheel-toolchain-$DLC_ARCH
+toolchain=$(cached "wheel-toolchain-$DLC_ARCH")
 conda_install "$toolchain" "${packages[@]}"
 prefix=$toolchain/bin/$DLC_ARCH-conda-linux-gnu
 target=${CARGO_BUILD_TARGET//-/_}

@@ -30,7 +30,7 @@ use dlc_protocol::types::NodeId;
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::signals::Interruptible;
-use dlc_util::{progress, terminal};
+use dlc_util::{links, progress, terminal};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -380,7 +380,7 @@ impl NodeDirectory {
             .prefix(DIRECTORY_PREFIX)
             .rand_bytes(16)
             .permissions(Permissions::from_mode(0o700))
-            .tempdir_in(parent)?;
+            .tempdir_in(links::resolve(parent)?)?;
         let mut owner = File::create_new(path.path().join(OWNER_FILE))?;
         // The boot id is written only under the lock, so a directory in use never looks abandoned.
         if owner.lock().is_ok() {

@@ -411,7 +411,7 @@ impl KeyArgument {
             && let Some(directory) = path.parent()
         {
             // If this fails, creating the key file fails too, with an error that names the path.
-            let _ = std::fs::create_dir_all(directory);
+            let _ = dlc_util::links::create_directories(directory, 0o777);
         }
         Keyring::load_or_create(&path)
     }

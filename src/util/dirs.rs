@@ -1,11 +1,13 @@
 //! The user's directories, following the XDG Base Directory Specification.
 
-use std::fs::{DirBuilder, Permissions};
+use std::fs::Permissions;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
+
+use crate::links;
 
 /// Returns the directory named by the environment variable `variable`, or else `default` under the
 /// home directory. Returns `None` if that requires `HOME` and it is not set.
@@ -24,7 +26,8 @@ pub fn user_dir(variable: &str, default: &str) -> Option<PathBuf> {
 ///
 /// Fails if it cannot be created.
 pub fn temporary() -> io::Result<TempDir> {
-    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()
+    let parent = links::resolve(&std::env::temp_dir())?;
+    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(parent)
 }
 
 /// Makes sure that `directory` exists, and that no other user can enter it.
@@ -35,8 +38,8 @@ pub fn temporary() -> io::Result<TempDir> {
 /// files.
 pub fn create_private(directory: &Path) -> io::Result<()> {
     let parent = directory.parent().unwrap_or(directory);
-    std::fs::create_dir_all(parent)?;
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    links::create_directories(parent, 0o777)?;
+    links::create_directories(directory, 0o700)?;
     make_private(directory)
 }
 
@@ -67,4 +70,24 @@ pub fn install_root() -> PathBuf {
     let mut directories = program.ancestors().skip(1).chain([clone]);
     let root = directories.find(|directory| directory.join("models").is_dir());
     root.unwrap_or(clone).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{lchown, symlink};
+
+    use super::*;
+
+    #[test]
+    fn a_private_directory_is_not_reached_through_a_link_of_another_user() {
+        if !rustix::process::geteuid().is_root() {
+            return test_support::skipped("only root can create the links of another user");
+        }
+        let public = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(&public, Permissions::from_mode(0o1777)).unwrap();
+        let link = public.path().join("link");
+        symlink(".", &link).unwrap();
+        lchown(&link, Some(54_321), None).unwrap();
+        assert_eq!(create_private(&link).unwrap_err().kind(), ErrorKind::PermissionDenied);
+    }
 }

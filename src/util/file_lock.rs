@@ -8,6 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
+use crate::links::{self, Opening};
+
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
 /// Time after its last renewal at which a lease file, the substitute for `flock`, expires. It
 /// allows for clock skew, and for the attribute caching of network file systems.
@@ -68,7 +70,7 @@ impl FileLock {
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    File::options().create(true).truncate(false).write(true).open(path)
+    links::open_for_writing(path, Opening::Kept(0o666))
 }
 
 impl Drop for FileLock {
@@ -99,7 +101,7 @@ impl Lease {
             // The modification time is in the future, because the holder's clock is ahead. Reset
             // it, so that the lease of a dead holder expires on time by this machine's clock.
             Ok(Err(_)) => {
-                let file = File::options().write(true).open(&path);
+                let file = links::open_for_writing(&path, Opening::Existing);
                 let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
             }
             _ => {}

@@ -9,7 +9,7 @@
 //! following any link, so a link that appears meanwhile leads nowhere.
 
 use std::ffi::OsString;
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
@@ -36,6 +36,15 @@ pub enum LinkError {
     /// A component of this path cannot be examined.
     #[error("{0}: {1}")]
     Io(PathBuf, io::Error),
+}
+
+impl From<LinkError> for io::Error {
+    fn from(error: LinkError) -> io::Error {
+        match error {
+            LinkError::Untrusted(_) => io::Error::new(ErrorKind::PermissionDenied, error),
+            LinkError::Io(_, cause) => cause,
+        }
+    }
 }
 
 /// Returns `path` without its symbolic links. Its last components need not exist. A relative path
@@ -83,6 +92,13 @@ fn resolve_trusting(path: &Path, is_trusted: fn(u32) -> bool) -> Result<PathBuf,
     Ok(resolved)
 }
 
+/// Returns whether `directory` belongs to another user than root, who may have created it in or
+/// below a public directory before this user could.
+pub fn is_squatted(directory: &Path) -> bool {
+    let is_foreign = directory.metadata().is_ok_and(|found| !is_trusted_user(found.uid()));
+    is_foreign && is_planted(directory, is_trusted_user)
+}
+
 fn is_public(directory: &Path) -> bool {
     directory.metadata().is_ok_and(|found| found.mode() & WRITABLE_BY_EVERYONE != 0)
 }
@@ -115,8 +131,49 @@ pub(crate) fn examine(path: &Path) -> io::Result<Option<Metadata>> {
 pub enum IfMissing {
     /// The call fails.
     Fail,
-    /// The directory is created, with the mode that the umask allows.
-    Create,
+    /// The directory is created, with as much of this mode as the umask allows.
+    Create(u32),
+}
+
+/// What [`open_for_writing`] expects of a file. A new file gets as much of the variant's mode as the
+/// umask allows.
+#[derive(Clone, Copy)]
+pub enum Opening {
+    /// The file must exist.
+    Existing,
+    /// The file must not exist.
+    New(u32),
+    /// The file is created if it is missing, and otherwise keeps its content.
+    Kept(u32),
+    /// The file is created if it is missing, and otherwise loses its content.
+    Emptied(u32),
+}
+
+/// Opens the file `path` for writing, without following a link that [`resolve`] refuses.
+///
+/// # Errors
+/// The path cannot be resolved, or the file cannot be opened.
+pub fn open_for_writing(path: &Path, opening: Opening) -> io::Result<File> {
+    let resolved = resolve(path)?;
+    let name = resolved.file_name().ok_or(Errno::ISDIR)?;
+    let directory = open_directory(&resolved.with_file_name(""), IfMissing::Fail)?;
+    let (creation, mode) = match opening {
+        Opening::Existing => (OFlags::empty(), 0),
+        Opening::New(mode) => (OFlags::CREATE | OFlags::EXCL, mode),
+        Opening::Kept(mode) => (OFlags::CREATE, mode),
+        Opening::Emptied(mode) => (OFlags::CREATE | OFlags::TRUNC, mode),
+    };
+    let flags = creation | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::openat(directory, name, flags, Mode::from_raw_mode(mode))?.into())
+}
+
+/// Creates the directory `path` and its missing parents, with as much of `mode` as the umask allows,
+/// and without following a link that [`resolve`] refuses.
+///
+/// # Errors
+/// The path cannot be resolved, or a directory cannot be created.
+pub fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
+    open_directory(&resolve(path)?, IfMissing::Create(mode)).map(drop)
 }
 
 /// Returns an `O_PATH` handle of the directory `resolved`, which is a result of [`resolve`].
@@ -130,8 +187,8 @@ pub fn open_directory(resolved: &Path, if_missing: IfMissing) -> io::Result<Owne
     for component in resolved.components() {
         let open = || rustix::fs::openat(&directory, component, flags, Mode::empty());
         directory = match open() {
-            Err(Errno::NOENT) if if_missing == IfMissing::Create => {
-                match rustix::fs::mkdirat(&directory, component, Mode::from_raw_mode(0o777)) {
+            Err(Errno::NOENT) if let IfMissing::Create(mode) = if_missing => {
+                match rustix::fs::mkdirat(&directory, component, Mode::from_raw_mode(mode)) {
                     // Another process may create the same directory.
                     Ok(()) | Err(Errno::EXIST) => open()?,
                     Err(cause) => return Err(cause.into()),

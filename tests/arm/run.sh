@@ -21,7 +21,8 @@ cp "$(DLC_ARCH=aarch64 LIBTORCH='' fetch libtorch)"/lib/* "$root/dlc/lib"
 cp -L /usr/aarch64-linux-gnu/lib/*.so.? "$root/lib"
 zcat "$INSTALLER/initrd.gz" | (cd "$root" && cpio --quiet --extract --make-directories bin/busybox)
 cp tests/arm/init "$root"
-"$(python_environment python-tests tests/python/requirements.txt)/bin/python" -B tests/arm/inputs.py "$root/inputs"
+venv=$(python_environment python-tests tests/python/requirements.txt)
+"$venv/bin/python" -B tests/arm/inputs.py "$root/inputs"
 (cd "$root" && find . | cpio --quiet --create --format newc) >"$WORK/initrd"
 
 timeout 1800 qemu-system-aarch64 -M virt -cpu neoverse-n1 -smp 2 -m 6G -nographic -nic none -no-reboot \

@@ -9,7 +9,7 @@ if [ -z "${DLC_PYTHON:-}" ]; then
     DLC_PYTHON=python3
     if ! python3 -c 'import onnxscript, open_clip, peft, scipy, timm, transformers' 2>/dev/null; then
         # No shipped graph fits this fake checkpoint, so dlc must install timm to reject it.
-        checkpoint=$(cache_dir)/no-checkpoint
+        checkpoint=$(cached no-checkpoint)
         mkdir -p "$checkpoint"
         echo '{"architecture": "none"}' >"$checkpoint/config.json"
         touch "$checkpoint/model.safetensors"
@@ -17,7 +17,8 @@ if [ -z "${DLC_PYTHON:-}" ]; then
         answer=$("$DLC_BIN/dlc" --node private models show "$checkpoint" 2>&1 || true)
         [[ $answer == *"does not know the architecture"* ]] || fail "$answer"
         # Environments with earlier requirements stay in the cache.
-        for environment in "$(cache_dir)"/export/environments/*/environment; do
+        exports=$(cached export)
+        for environment in "$exports"/environments/*/environment; do
             [ "${newest:-}" -nt "$environment" ] || newest=$environment
         done
         DLC_PYTHON=$newest/bin/python

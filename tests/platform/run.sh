@@ -56,7 +56,7 @@ END
 parts=("$@")
 [ $# != 0 ] || parts=(http slurm compose kubernetes)
 PATH=$PATH:/usr/sbin:/sbin
-tools=$(cache_dir)/platform
+tools=$(cached platform)
 mkdir -p "$tools"
 install_programs
 

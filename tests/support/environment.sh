@@ -8,7 +8,7 @@ cd "$(dirname "$0")/../.."
 # It borrows the exporter's packages, which have 2 GB.
 models_environment() {
     local exporter site stamp venv
-    venv=$(cache_dir)/model-tests
+    venv=$(cached model-tests) || exit 1
     take_lock "$venv.lock"
     exporter=$(tests/models/python.sh -c 'import sys; print(sys.executable)')
     stamp=$(echo "$exporter" && cat tests/models/requirements.txt)

@@ -4,6 +4,6 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-prefix=$(cache_dir)/cuda-driver
+prefix=$(cached cuda-driver)
 conda_install "$prefix" cuda-compat-impl
 find "$prefix" -name libcuda.so.1 -print -quit

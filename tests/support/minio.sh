@@ -9,6 +9,6 @@ if command -v minio >/dev/null; then
     dirname "$(command -v minio)"
     exit
 fi
-prefix=$(cache_dir)/minio
+prefix=$(cached minio)
 (conda_install "$prefix" minio-server) || say "MinIO cannot be installed, so the parts that need it are skipped"
 echo "$prefix/bin"

@@ -191,7 +191,8 @@ impl Meeting {
     /// Removes the directories that this Slurm job used before it was requeued, and the
     /// directories of any job that are older than [`STALE_AFTER`].
     fn remove_stale_meetings(&self) {
-        for name in names(&self.parent).unwrap_or_default() {
+        let names = names(&self.parent).unwrap_or_default();
+        for name in names.into_iter().filter(|name| name.starts_with("job-")) {
             let rest = name.strip_prefix(&format!("job-{}-", self.task.job));
             let restarts = rest.and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
             let path = self.parent.join(name);

@@ -173,12 +173,10 @@ fn refuse_link(path: PathBuf) -> Result<PathBuf, DatasetDownloadError> {
 }
 
 fn create_directory(path: &Path) -> Result<(), DatasetDownloadError> {
-    match std::fs::create_dir(path) {
-        Err(cause) if !path.is_dir() => {
-            Err(DatasetDownloadError::CreateDirectory { path: path.into(), cause })
-        }
-        _ => Ok(()),
-    }
+    // A missing parent is probably a typing error, so it is not created.
+    let parent = Path::new(".").join(path).with_file_name("").metadata();
+    let created = parent.and_then(|_| links::create_directories(path, 0o777));
+    created.map_err(|cause| DatasetDownloadError::CreateDirectory { path: path.into(), cause })
 }
 
 /// Builds the `labels.csv` of a dataset while its files are downloaded.

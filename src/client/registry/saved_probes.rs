@@ -12,8 +12,8 @@ use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{Digest, ModelName};
-use dlc_util::atomic_file;
 use dlc_util::terminal::notice;
+use dlc_util::{atomic_file, links};
 
 use super::probes::find_embedding_model;
 use super::stored::ModelContent;
@@ -51,7 +51,7 @@ pub fn check_writable() -> Result<(), ClientError> {
 
 fn writable_directory() -> Result<PathBuf, ClientError> {
     let path = directory().ok_or(SavedProbeError::NoDataDirectory)?;
-    match std::fs::create_dir_all(&path).and_then(|()| tempfile::tempfile_in(&path)) {
+    match links::create_directories(&path, 0o777).and_then(|()| tempfile::tempfile_in(&path)) {
         Ok(_) => Ok(path),
         Err(cause) => Err(SavedProbeError::ProbesUnwritable { path, cause }.into()),
     }

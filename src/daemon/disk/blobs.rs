@@ -23,9 +23,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Term};
+use dlc_util::links::{self, Opening};
 use parking_lot::Mutex;
 
-use super::durable::{private_file, sync_directory};
+use super::durable::{PRIVATE_MODE, sync_directory};
 use super::error::{DiskError, io_error};
 
 /// Uploads always leave this many bytes free, so that the Raft log stays writable.
@@ -82,7 +83,8 @@ impl BlobStore {
         for folder in
             [&blobs.blobs_dir, &blobs.incoming_dir, &blobs.corrupt_dir, &blobs.unreadable_dir]
         {
-            fs::create_dir_all(folder).map_err(io_error("create the directory", folder))?;
+            links::create_directories(folder, 0o777)
+                .map_err(io_error("create the directory", folder))?;
         }
         sync_directory(directory)?;
         for entry in list_directory(&blobs.incoming_dir)? {
@@ -329,7 +331,8 @@ impl BlobStore {
         }
         let path = self.path(blob);
         let directory = path.parent().expect("a blob path has a parent");
-        fs::create_dir_all(directory).map_err(io_error("create the directory", directory))?;
+        links::create_directories(directory, 0o777)
+            .map_err(io_error("create the directory", directory))?;
         sync_directory(&self.blobs_dir)?;
         shard_created.store(true, Ordering::Release);
         Ok(())
@@ -457,8 +460,8 @@ impl<'a> Reservation<'a> {
         let blobs = self.blobs;
         let id = blobs.next_temporary_id.fetch_add(1, Ordering::Relaxed);
         let path = blobs.incoming_dir.join(id.to_string());
-        let file =
-            private_file().create_new(true).open(&path).map_err(io_error("create", &path))?;
+        let file = links::open_for_writing(&path, Opening::New(PRIVATE_MODE))
+            .map_err(io_error("create", &path))?;
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         Ok(BlobWriter {

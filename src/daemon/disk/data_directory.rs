@@ -6,14 +6,14 @@
 //! A directory belongs to one node name, and is used by one process at a time. A node can restart
 //! on a full disk and save its identity later.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use dlc_protocol::types::{ClusterId, Identity, Incarnation, NodeId, StorageId};
 use dlc_util::file_lock::FileLock;
+use dlc_util::links;
 use serde::{Deserialize, Serialize};
 
 use super::durable::replace_file;
@@ -163,8 +163,8 @@ impl DataDirectory {
     ///
     /// # Errors
     ///
-    /// Fails if the directory is in use, belongs to another node, has another format or is corrupt,
-    /// or if it is new and the disk is full.
+    /// Fails if the directory is in use, belongs to another node or user, has another format or is
+    /// corrupt, or if it is new and the disk is full.
     pub(crate) fn open(
         path: &Path,
         node: &NodeId,
@@ -173,9 +173,10 @@ impl DataDirectory {
         users: Users,
     ) -> Result<Self, DiskError> {
         // Only the node's user may read the SDFS files stored here.
-        let mut builder = DirBuilder::new();
-        let created = builder.recursive(true).mode(0o700).create(path);
-        created.map_err(io_error("create the directory", path))?;
+        links::create_directories(path, 0o700).map_err(io_error("create the directory", path))?;
+        if links::is_squatted(path) {
+            return Err(DiskError::OtherOwner(path.into()));
+        }
         let lock = lock(path, users)?;
         let identity = next_identity(path, node, name_source, new_storage)?;
         let mut directory = DataDirectory {

@@ -1,19 +1,16 @@
 //! Crash-safe file operations: atomic replacement, and directory syncs.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use dlc_util::links::{self, Opening};
 
 use super::error::{DiskError, io_error};
 
-/// Returns the options for writing a file that only the node's user and group can read. A data
-/// directory that the user has created may be open to everyone.
-pub(crate) fn private_file() -> OpenOptions {
-    let mut options = OpenOptions::new();
-    options.write(true).mode(0o640);
-    options
-}
+/// The mode of a file that only the node's user and group can read. A data directory that the user
+/// has created may be open to everyone.
+pub(crate) const PRIVATE_MODE: u32 = 0o640;
 
 /// Makes file creations, renames and removals in `directory` durable.
 pub(super) fn sync_directory(directory: &Path) -> Result<(), DiskError> {
@@ -31,7 +28,7 @@ pub(super) fn replace_file(path: &Path, parts: &[&[u8]]) -> Result<(), DiskError
 /// Writes the new content of `path` to a temporary file and syncs it. `path` itself is untouched.
 pub(super) fn write_replacement(path: &Path, parts: &[&[u8]]) -> Result<File, DiskError> {
     let temporary = path.with_extension("new");
-    let created = private_file().create(true).truncate(true).open(&temporary);
+    let created = links::open_for_writing(&temporary, Opening::Emptied(PRIVATE_MODE));
     let mut file = created.map_err(io_error("create", &temporary))?;
     let written = parts.iter().try_for_each(|part| file.write_all(part));
     if let Err(error) = written.and_then(|()| file.sync_all()) {

@@ -32,6 +32,12 @@ pub enum DiskError {
         /// Bytes available, excluding the space reserved for the log and for other uploads.
         free: u64,
     },
+    /// Another user may have created this data directory, in order to read or forge its files.
+    #[error(
+        "{0} belongs to another user, and is below a directory that everyone can write: use \
+         another --data-dir"
+    )]
+    OtherOwner(PathBuf),
     /// An operating system error. If it came from a write, the data is treated as lost.
     #[error("cannot {action} {path}: {cause}")]
     Io {

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use dlc_protocol::raft::{Entry, HardState};
 use dlc_protocol::types::Index;
 use dlc_raft::{LogWrite, PersistentState, Snapshot};
+use dlc_util::links::{self, Opening};
 use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
@@ -205,8 +206,7 @@ fn state_bytes(snapshot: &Option<Arc<Snapshot>>) -> u64 {
 }
 
 fn open(path: &Path) -> Result<File, DiskError> {
-    let opened = File::options().write(true).open(path);
-    opened.map_err(io_error("open", path))
+    links::open_for_writing(path, Opening::Existing).map_err(io_error("open", path))
 }
 
 /// Creates an empty log if `directory` has none.

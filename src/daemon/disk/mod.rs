@@ -36,7 +36,7 @@ pub(crate) use self::blobs::FREE_BYTES_MIN;
 pub use self::blobs::{BlobBatch, BlobStore, BlobWriter};
 pub use self::data_directory::{DataDirectory, last_address};
 pub(crate) use self::data_directory::{Users, replace_identity};
-pub(crate) use self::durable::private_file;
+pub(crate) use self::durable::PRIVATE_MODE;
 pub use self::error::{DiskError, IdentityError, LogDamage};
 pub use self::journal::Journal;
 

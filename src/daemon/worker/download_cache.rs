@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use dlc_protocol::types::Digest;
+use dlc_util::links::{self, Opening};
 
-use crate::disk::private_file;
+use crate::disk::PRIVATE_MODE;
 
 /// Size limit of the cache, in bytes. The cache is also limited to half of the disk space that
 /// would be free without it.
@@ -52,7 +53,7 @@ impl DownloadCache {
     }
 
     fn write(&self, path: &Path, content: &[u8], free_bytes: u64) -> io::Result<()> {
-        fs::create_dir_all(&self.directory)?;
+        links::create_directories(&self.directory, 0o777)?;
         let mut files = self.list()?;
         let mut used: u64 = files.iter().map(|file| file.bytes).sum();
         let limit = BYTES_MAX.min((used + free_bytes) / 2);
@@ -66,7 +67,7 @@ impl DownloadCache {
             fs::remove_file(file.path)?;
             used -= file.bytes;
         }
-        private_file().create(true).truncate(true).open(path)?.write_all(content)
+        links::open_for_writing(path, Opening::Emptied(PRIVATE_MODE))?.write_all(content)
     }
 
     fn list(&self) -> io::Result<Vec<CachedFile>> {

@@ -14,6 +14,7 @@ from typing import Any, Callable, Iterator, Mapping, Sequence, TypedDict, get_ar
 
 from . import _programs
 from ._errors import InvalidInputError, UnsupportedModelError
+from ._links import UntrustedPathError, pin_directory
 from ._options import Task
 from ._replacement import backup_path, replace_directory
 
@@ -152,8 +153,11 @@ class Model:
         for path in [target, backup_path(target)]:
             if path.exists() and not (path / "description.json").exists():
                 raise InvalidInputError(f"{path} is not a saved model: choose another directory")
-        target.parent.mkdir(parents=True, exist_ok=True)
-        replace_directory(self._directory / _EXPORT, target)
+        try:
+            with pin_directory(target.parent) as parent:
+                replace_directory(self._directory / _EXPORT, parent / _EXPORT)
+        except UntrustedPathError as error:
+            raise InvalidInputError(str(error)) from None
 
 
 def _remove(directory: str, owner: int) -> None:

@@ -7,7 +7,11 @@ import errno
 import os
 import shutil
 import tempfile
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Iterator
+
+from ._links import check_not_squatted
 
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
@@ -29,8 +33,7 @@ def replace_directory(source: Path, target: Path) -> None:
     """
     earlier = backup_path(target)
     _restore(earlier, target)
-    with tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as directory:
-        scratch = Path(directory)
+    with _scratch_beside(target) as scratch:
         copy = shutil.copytree(source, scratch / "new")
         _sync(copy)
         if not _rename_if_absent(copy, target) and not _exchange(copy, target):
@@ -42,6 +45,19 @@ def replace_directory(source: Path, target: Path) -> None:
             finally:
                 _restore(earlier, target)
         _discard(earlier, scratch / "old")
+
+
+@contextmanager
+def _scratch_beside(target: Path) -> Iterator[Path]:
+    """Yields a temporary directory that not even the owner of its parent can exchange."""
+    with tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as directory:
+        descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            scratch = Path(f"/proc/self/fd/{descriptor}")
+            check_not_squatted(scratch)
+            yield scratch
+        finally:
+            os.close(descriptor)
 
 
 def _sync(directory: Path) -> None:

@@ -62,7 +62,7 @@ impl DirectoryDestination {
                 return Err(of_errno(Errno::NOTDIR));
             }
             // The parent of a writable root may be outside the confinement.
-            open_by_trusted_links(path, IfMissing::Create)?;
+            open_by_trusted_links(path, IfMissing::Create(0o777))?;
         } else {
             let (parent, name) =
                 path.parent().zip(path.file_name()).ok_or(StorageError::Missing)?;

@@ -6,11 +6,12 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_util::links::{self, Opening};
 use parking_lot::{Mutex, RwLock};
 use tempfile::NamedTempFile;
 
@@ -206,9 +207,8 @@ impl Keyring {
     ///
     /// Fails if the file cannot be written.
     pub fn write_token(&self, scope: TokenScope, path: &Path) -> io::Result<()> {
-        let mut options = File::options();
-        let mut file = options.create(true).write(true).truncate(true).mode(0o640).open(path)?;
-        // `mode` applies only to a new file.
+        let mut file = links::open_for_writing(path, Opening::Emptied(0o640))?;
+        // That mode applies only to a new file.
         let mode = file.metadata()?.permissions().mode() & 0o777;
         if mode & !0o640 != 0 {
             file.set_permissions(std::fs::Permissions::from_mode(mode & 0o640))?;
@@ -278,8 +278,9 @@ fn read(path: &Path) -> Result<Vec<Key>, KeyError> {
 fn create(path: &Path) -> io::Result<()> {
     let mut key = [0; KEY_LENGTH];
     getrandom::fill(&mut key)?;
+    let path = links::resolve(path)?;
     // Temporary files are created with mode 0600.
-    let mut file = NamedTempFile::new_in(std::path::absolute(path)?.with_file_name(""))?;
+    let mut file = NamedTempFile::new_in(path.with_file_name(""))?;
     file.write_all(&key)?;
     file.as_file().sync_all()?;
     Ok(file.persist_noclobber(path).map(drop)?)

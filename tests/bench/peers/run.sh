@@ -14,7 +14,7 @@ isolate=(unshare --net)
         "Install util-linux and iproute2. Run as root if user namespaces are disabled."
 
 # The torch on PyPI needs 3.4 GB of CUDA libraries, so the environment borrows that of conda-forge.
-torch=$(cache_dir)/bench-torch
+torch=$(cached bench-torch)
 conda_install "$torch" python=3.11 pytorch-cpu=2.12.1 'torchvision=0.27.1=cpu*'
 venv=$(PYTHON=$torch/bin/python python_environment bench-peers tests/bench/peers/requirements.txt)
 echo "$torch/lib/python3.11/site-packages" >"$venv/lib/python3.11/site-packages/torch.pth"

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Callable, Iterator
 
+from .. import _links
 from . import FetchError, ownership, report
 
 # This subdirectory does not count toward a component's digest.
@@ -88,10 +89,10 @@ def _root() -> Path:
     if not base.is_absolute():
         raise FetchError(f"the cache directory is unknown: {_REMEDY}")
     try:
-        (base / "dlc").mkdir(mode=0o755, parents=True, exist_ok=True)
+        with _links.pin_directory(base / "dlc", mode=0o755):
+            return base / "dlc"
     except OSError as error:
         raise FetchError(f"{error}: {_REMEDY}") from None
-    return base / "dlc"
 
 
 def _check_ownership(root: Path, directory: Path) -> None:
@@ -99,8 +100,8 @@ def _check_ownership(root: Path, directory: Path) -> None:
     # A directory outside the cache is the user's explicit choice.
     if root not in directory.parents:
         return
-    ownership.check_parents(root)
-    for path in (root, directory.parent, _beside(directory, ".verified")):
+    ownership.check_root(root)
+    for path in (directory.parent, _beside(directory, ".verified")):
         ownership.check(path)
     ownership.check_tree(directory)
 

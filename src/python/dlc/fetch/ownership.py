@@ -1,6 +1,7 @@
 """Checks that only this user and root can have written the cache, from which dlc loads libraries.
 
-`src/util/cache.rs` has the same rule.
+`src/util/cache.rs` has the same rule. The scripts of `make` run this module with the cache's root,
+and the entries that they use.
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ import grp
 import os
 import pwd
 import stat
+import sys
 from pathlib import Path
 
+from .. import _links
 from . import FetchError
 
 _REMEDY = "set XDG_CACHE_HOME to a directory of your own"
@@ -31,12 +34,15 @@ def check(path: Path) -> None:
         )
 
 
-def check_parents(root: Path) -> None:
-    """Raises `FetchError` if `root` is below another user's entry in a public directory."""
-    for parent in root.parent.resolve().joinpath(root.name).parents:
-        is_foreign = parent.stat().st_uid not in (0, os.geteuid())
-        if is_foreign and parent.parent.stat().st_mode & stat.S_IWOTH:
-            raise FetchError(f"{parent} belongs to another user, so dlc does not use it: {_REMEDY}")
+def check_root(root: Path) -> None:
+    """Raises `FetchError` if another user can change or replace the cache directory `root`."""
+    try:
+        _links.resolve(root)
+    except _links.UntrustedPathError as error:
+        raise FetchError(str(error)) from None
+    if planted := _links.find_planted(root.parent):
+        raise FetchError(f"{planted} belongs to another user, so dlc does not use it: {_REMEDY}")
+    check(root)
 
 
 def check_tree(path: Path) -> None:
@@ -64,3 +70,12 @@ def _is_trusted_group(gid: int) -> bool:
         return False
     # A user's private group has that user's name, and no other members.
     return {group.gr_name, *group.gr_mem} == {user}
+
+
+if __name__ == "__main__":
+    try:
+        check_root(Path(sys.argv[1]))
+        for name in sys.argv[2:]:
+            check(Path(sys.argv[1], name))
+    except FetchError as error:
+        sys.exit(f"error: {error}")

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use dlc_client::{Client, jobs};
 use dlc_evaluation::report::{self, SIGNATURE};
 use dlc_evaluation::{EndedJob, EvaluationError};
-use dlc_protocol::results::{ResultSummary, Row};
+use dlc_protocol::results::{ResultSummary, Row, RowImage};
 use dlc_protocol::types::JobId;
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::progress;
@@ -73,11 +73,12 @@ impl EndedJob for StoredJob<'_> {
         Ok(())
     }
 
-    fn thumbnail(&mut self, file: &str, side: u32) -> Option<Vec<u8>> {
+    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
         if self.summary.spec.temporary_dataset().is_some() {
             // The uploaded images were deleted when the job ended, so read the local original.
-            return jobs::local_thumbnail(&self.summary.spec.dataset, file, side);
+            // Such a job has no table, so it has computed each row itself.
+            return jobs::local_thumbnail(&self.summary.spec.dataset, &image.file, side);
         }
-        jobs::thumbnail(self.client, &self.summary.location, file, side).ok()
+        jobs::thumbnail(self.client, &self.summary.location, image, side).ok()
     }
 }

@@ -224,8 +224,8 @@ impl NodeService {
             ConnectionRequest::ListShard(shard) => self.survey(shard),
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
-            ConnectionRequest::Thumbnail { location, file, side } => {
-                self.thumbnails.make(location, file, side)
+            ConnectionRequest::Thumbnail { location, image, side } => {
+                self.thumbnails.make(location, image, side)
             }
             ConnectionRequest::Dashboard => self.dashboard(),
             ConnectionRequest::TableCommits(root) => parts::reading::commits(&self.writable, &root),

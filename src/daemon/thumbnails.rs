@@ -6,7 +6,7 @@ use std::time::Duration;
 use crossbeam_channel::bounded;
 use dlc_image::isolated;
 use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::results::SharedLocation;
+use dlc_protocol::results::{RowImage, SharedLocation};
 use dlc_source::{FileError, Lookup, Shares, SourceError, WebError};
 
 /// How long a request waits for its image. A read that times out continues in the background, so
@@ -23,33 +23,33 @@ impl Thumbnails {
         Thumbnails { shares, lookup: Arc::default() }
     }
 
-    /// Returns a reply with a JPEG thumbnail of `file`, at most `side` pixels wide and high. The
+    /// Returns a reply with a JPEG thumbnail of `image`, at most `side` pixels wide and high. The
     /// original file is never sent, because it may be something other than an image.
-    pub(crate) fn make(&self, location: SharedLocation, file: String, side: u32) -> Reply {
-        let image = match self.read(location, file) {
-            Ok(image) => image,
+    pub(crate) fn make(&self, location: SharedLocation, image: RowImage, side: u32) -> Reply {
+        let content = match self.read(location, image) {
+            Ok(content) => content,
             Err(refusal) => return Reply::Refused(refusal),
         };
-        match isolated::thumbnail(&image, side) {
+        match isolated::thumbnail(&content, side) {
             Ok(jpeg) => Reply::Bytes(jpeg),
             Err(error) => Reply::Refused(Refusal::Failed(error.to_string())),
         }
     }
 
-    /// Reads `file` on the I/O threads of its directory or bucket, so that a hung mount blocks the
+    /// Reads `image` on the I/O threads of its directory or bucket, so that a hung mount blocks the
     /// caller for at most [`READ_TIMEOUT`].
-    fn read(&self, location: SharedLocation, file: String) -> Result<Vec<u8>, Refusal> {
+    fn read(&self, location: SharedLocation, image: RowImage) -> Result<Vec<u8>, Refusal> {
         let SharedLocation { root, selection } = location;
         let not_shared = Refusal::NotShared(root.clone());
         let threads = self.shares.threads(&root);
         let shares = self.shares.clone();
         let lookup = self.lookup.clone();
         let (sender, result) = bounded(1);
-        let read = move || drop(sender.send(lookup.read(&shares, &root, selection, &file)));
+        let read = move || drop(sender.send(lookup.read(&shares, &root, selection, &image)));
         let _operation =
             threads.submit(read).map_err(|error| Refusal::Failed(error.to_string()))?;
         match result.recv_timeout(READ_TIMEOUT) {
-            Ok(Ok(image)) => Ok(image),
+            Ok(Ok(content)) => Ok(content),
             // Another node may be able to read the file.
             Ok(Err(
                 SourceError::Root(_)

@@ -32,9 +32,9 @@ pub fn evaluate<J: EndedJob>(
     }
     let mut evaluator = Evaluator::new(MISTAKES_MAX);
     job.for_each_row("evaluate", |row| {
-        if let Some(truth) = row.truth.filter(|truth| !truth.trim().is_empty()) {
+        if let Some(truth) = row.truth.as_ref().filter(|truth| !truth.trim().is_empty()) {
             let best = classification::prediction(&row.outcome).ok().flatten();
-            evaluator.add(&row.file, &truth, prediction(best.as_ref()))?;
+            evaluator.add(row.image(), truth, prediction(best.as_ref()))?;
         }
         Ok(())
     })?;

@@ -1,7 +1,7 @@
 //! The interface through which an evaluation reads a job, and the reasons why a job cannot be
 //! evaluated.
 
-use dlc_protocol::results::{ResultSummary, Row};
+use dlc_protocol::results::{ResultSummary, Row, RowImage};
 use dlc_protocol::types::{JobId, ModelName};
 use dlc_source::LabelsError;
 use dlc_util::terminal::counted;
@@ -23,9 +23,9 @@ pub trait EndedJob {
         visit: impl FnMut(Row) -> Result<(), EvaluationError>,
     ) -> Result<(), Self::Error>;
 
-    /// Returns the image of the row `file` as a JPEG whose longer side has `side` pixels, or `None`
-    /// if it cannot be read.
-    fn thumbnail(&mut self, file: &str, side: u32) -> Option<Vec<u8>>;
+    /// Returns the `image` of a row as a JPEG whose longer side has `side` pixels, or `None` if
+    /// it has changed or cannot be read.
+    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>>;
 }
 
 /// Why a job cannot be evaluated.

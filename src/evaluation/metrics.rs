@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use dlc_protocol::results::RowImage;
 use dlc_util::terminal::counted;
 use indicatif::HumanCount;
 
@@ -43,8 +44,8 @@ pub enum Prediction<'a> {
 /// An image whose predicted label differs from its true label.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mistake {
-    /// The image's name.
-    pub file: String,
+    /// The image's name and version.
+    pub image: RowImage,
     /// The image's true label.
     pub truth: String,
     /// The predicted label.
@@ -176,13 +177,13 @@ impl Evaluator {
         Evaluator { tallies: HashMap::new(), label_ids: HashMap::new(), mistakes, mistakes_max }
     }
 
-    /// Counts the prediction for the image `file`, whose true label is `truth`.
+    /// Counts the prediction for `image`, whose true label is `truth`.
     ///
     /// # Errors
     /// `truth` is a new class, and there are already `CLASSES_MAX` classes.
     pub fn add(
         &mut self,
-        file: &str,
+        image: RowImage,
         truth: &str,
         prediction: Prediction,
     ) -> Result<(), TooManyClasses> {
@@ -202,7 +203,7 @@ impl Evaluator {
                 *tally.labels.entry(id).or_default() += 1;
                 if label != truth {
                     self.add_mistake(Mistake {
-                        file: file.into(),
+                        image,
                         truth: truth.into(),
                         label: label.into(),
                         confidence,

@@ -5,6 +5,7 @@
 mod examples;
 
 use dlc_model::linear::{LinearHead, stack_rows};
+use dlc_protocol::results::RowImage;
 use dlc_source::Split;
 use ndarray::Array2;
 
@@ -37,7 +38,7 @@ pub fn validate(examples: &Examples) -> Result<Evaluation, EvaluationError> {
             let best = best(&probabilities);
             let label = &examples.classes[best];
             evaluator.add(
-                file,
+                RowImage::of_dataset(file),
                 truth,
                 Prediction::Label { label, confidence: probabilities[best] },
             )?;
@@ -152,7 +153,8 @@ mod tests {
     fn only_confident_mistakes_in_a_class_with_high_recall_are_flagged_as_mislabeled() {
         let mut evaluator = Evaluator::new(10);
         let mut add = |file, truth, label, confidence| {
-            evaluator.add(file, truth, Prediction::Label { label, confidence }).unwrap();
+            let image = RowImage::of_dataset(file);
+            evaluator.add(image, truth, Prediction::Label { label, confidence }).unwrap();
         };
         (0..3).for_each(|_| add("right", "cat", "cat", 0.9));
         add("confident", "cat", "dog", 0.9);
@@ -160,7 +162,7 @@ mod tests {
         add("not learned", "dog", "cat", 0.9);
         let evaluation = evaluator.finish();
         let flagged: Vec<&str> =
-            mislabeled(&evaluation).map(|mistake| mistake.file.as_str()).collect();
+            mislabeled(&evaluation).map(|mistake| mistake.image.file.as_str()).collect();
         assert_eq!(flagged, ["confident"]);
     }
 

@@ -4,7 +4,7 @@ use dlc_model::postprocess::classification;
 use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::{FileLocation, ResultSummary, Row};
+use dlc_protocol::results::{FileLocation, ResultSummary, Row, RowImage};
 use dlc_protocol::types::{Digest, JobId, ModelName};
 
 use crate::classification::{evaluate, explain_absence, unknown_labels};
@@ -23,7 +23,7 @@ impl EndedJob for Vec<Row> {
         self.iter().cloned().try_for_each(visit)
     }
 
-    fn thumbnail(&mut self, _: &str, _: u32) -> Option<Vec<u8>> {
+    fn thumbnail(&mut self, _: &RowImage, _: u32) -> Option<Vec<u8>> {
         Some(Vec::new())
     }
 }
@@ -111,19 +111,22 @@ fn only_the_most_confident_mistakes_are_kept() {
     for number in 0..1000 {
         let confidence = (number % 400) as f32 / 400.0;
         let wrong = Prediction::Label { label: "dog", confidence };
-        evaluator.add(&number.to_string(), "cat", wrong).unwrap();
-        evaluator.add("right", "cat", Prediction::Label { label: "cat", confidence: 1.0 }).unwrap();
+        evaluator.add(RowImage::of_dataset(&number.to_string()), "cat", wrong).unwrap();
+        evaluator
+            .add(RowImage::default(), "cat", Prediction::Label { label: "cat", confidence: 1.0 })
+            .unwrap();
         assert!(evaluator.mistakes.len() <= 8);
     }
     let files: Vec<String> =
-        evaluator.finish().mistakes.into_iter().map(|mistake| mistake.file).collect();
+        evaluator.finish().mistakes.into_iter().map(|mistake| mistake.image.file).collect();
     assert_eq!(files, ["399", "799", "398"]);
 }
 
 #[test]
 fn the_number_of_classes_is_bounded() {
     let mut evaluator = Evaluator::new(0);
-    let mut add = |class: usize| evaluator.add("a.png", &class.to_string(), Prediction::Error);
+    let mut add =
+        |class: usize| evaluator.add(RowImage::default(), &class.to_string(), Prediction::Error);
     (0..CLASSES_MAX).try_for_each(&mut add).unwrap();
     assert!(add(CLASSES_MAX).is_err());
     assert!(add(0).is_ok());

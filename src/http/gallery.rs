@@ -66,7 +66,7 @@ impl Samples {
         self.latest
             .iter()
             .chain(&self.previous)
-            .find(|sample| sample.file_of(row).is_some())
+            .find(|sample| sample.image_of(row).is_some())
             .cloned()
     }
 }
@@ -101,11 +101,11 @@ impl Gallery {
             HttpError::new(404, "not_found", format!("the gallery of job {job} has no such row"))
         };
         let sample = self.samples_of(job).lock().containing(row).ok_or_else(unknown)?;
-        let file = sample.file_of(row).ok_or_else(unknown)?;
+        let image = sample.image_of(row).ok_or_else(unknown)?;
         let location = sample.location.as_ref().ok_or_else(unknown)?;
         let (busy, done) = &self.decoders;
         busy.send(()).expect("the gallery has the receiver");
-        let jpeg = jobs::thumbnail(client, location, file, IMAGE_SIDE);
+        let jpeg = jobs::thumbnail(client, location, image, IMAGE_SIDE);
         let jpeg = jpeg.map(|jpeg| sample.draw_map(row, jpeg));
         done.recv().expect("the gallery has the sender");
         if jpeg.is_err() && sample.have_images_expired(client) {

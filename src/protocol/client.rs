@@ -27,7 +27,7 @@ use crate::model::{HubCommit, Model, ModelFiles, ModelSlot};
 use crate::omissions::{Omissions, Tally};
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
 use crate::rate_chart::RateChart;
-use crate::results::{FileLocation, Row, RowSpan, SharedLocation};
+use crate::results::{FileLocation, Row, RowImage, RowSpan, SharedLocation};
 use crate::sdfs::{LocatedBlob, LocatedVersion, Placement};
 use crate::stages::JobStages;
 use crate::task_times::TaskTimes;
@@ -106,8 +106,8 @@ pub enum ConnectionRequest {
     Thumbnail {
         /// The location of the job's dataset.
         location: SharedLocation,
-        /// The name of the image, as in [`Row::file`].
-        file: String,
+        /// The image.
+        image: RowImage,
         /// The length of the thumbnail's longer side, in pixels.
         side: u32,
     },

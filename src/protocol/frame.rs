@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use crate::membership::{DATAGRAM_PAYLOAD_MAX, Datagram};
 
 /// The version of the wire protocol. Increment it whenever a message format changes.
-pub const PROTOCOL_VERSION: u8 = 63;
+pub const PROTOCOL_VERSION: u8 = 64;
 /// Maximum payload of a frame, in bytes. A larger frame closes the connection.
 pub const FRAME_MAX: usize = 16 << 20;
 /// Maximum size of a value for [`decode_large`], in bytes.
@@ -115,6 +115,14 @@ pub fn decode_large<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     } else {
         decode_with(bytes, codec().with_limit::<LARGE_MAX>())
     }
+}
+
+/// Decodes a value of at most `BYTES_MAX` from the start of `bytes`. Returns it with its size.
+pub(crate) fn decode_start<T: DeserializeOwned, const BYTES_MAX: usize>(
+    bytes: &[u8],
+) -> Result<(T, usize), WireError> {
+    let decoded = bincode::serde::decode_from_slice(bytes, codec().with_limit::<BYTES_MAX>());
+    decoded.map_err(|error| WireError::Malformed(error.to_string()))
 }
 
 fn encoded_size(value: &impl Serialize, codec: impl Config) -> usize {

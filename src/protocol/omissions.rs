@@ -59,11 +59,12 @@ impl Tally {
         }
     }
 
-    /// Checks a tally from an untrusted file: no group may count more than `paths`, or have
-    /// oversized text.
+    /// Checks a tally from an untrusted file: it may have no excess groups, and no group may count
+    /// more than `paths`, or have oversized text.
     pub fn is_plausible(&self, paths: u64) -> bool {
         let is_small = |group: &Group| group.cause.len() + group.example.len() < 4 * TEXT_BYTES_MAX;
-        self.0.iter().all(|group| group.count <= paths && is_small(group))
+        self.0.len() <= CAUSES_MAX + 1
+            && self.0.iter().all(|group| group.count <= paths && is_small(group))
     }
 
     /// Returns how many paths (of skipped files, for example) were counted, summed over all causes.

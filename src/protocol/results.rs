@@ -16,7 +16,7 @@ use crate::accuracy::Accuracy;
 use crate::job::JobSpec;
 use crate::omissions::Tally;
 use crate::outcome::{Outcome, RowBytes};
-use crate::parts::{Identity, PartsSummary};
+use crate::parts::{Identity, PartsSummary, hash};
 use crate::sdfs::UploadedFile;
 use crate::selection::Selection;
 use crate::stored::{Stored, StoredFormat};
@@ -106,10 +106,46 @@ pub struct Row {
 }
 
 impl Row {
-    /// Returns the size of the row's name and values, in bytes.
+    /// Returns the size of the row's name, true label and values, in bytes.
     pub fn bytes(&self) -> usize {
         let kept = self.kept.as_ref().map_or(0, |values| values.0.len());
-        self.file.len() + kept + self.outcome.bytes()
+        let truth = self.truth.as_ref().map_or(0, String::len);
+        self.file.len() + truth + kept + self.outcome.bytes()
+    }
+
+    /// Returns the image that the row was computed from.
+    pub fn image(&self) -> RowImage {
+        let version = match self.identity {
+            None => None,
+            Some(identity) if identity.kind.is_member() => Some(identity.revision),
+            Some(identity) => Some(identity.content),
+        };
+        RowImage { file: self.file.clone(), version }
+    }
+}
+
+/// The input image of a row, which a report or a gallery may show.
+///
+/// A table may come from a stranger, whose rows can name any of the user's images. A stranger does
+/// not know the version of a private file, so a reader must check [`RowImage::has_version`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowImage {
+    /// The row's [`Row::file`].
+    pub file: String,
+    /// The hash of the version that a table has recorded, or `None` if the row is in no table.
+    version: Option<u64>,
+}
+
+impl RowImage {
+    /// Names an image that the job itself has found in its dataset, so that any version is right.
+    pub fn of_dataset(file: &str) -> RowImage {
+        RowImage { file: file.into(), version: None }
+    }
+
+    /// Returns whether the row was computed from the file or the shard with this `version`, which
+    /// is a stamp, or the digest of a file in SDFS.
+    pub fn has_version(&self, version: &impl Serialize) -> bool {
+        self.version.is_none_or(|recorded| recorded == hash(version))
     }
 }
 

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::frame::{WireError, decode_large, encode};
+use crate::frame::{WireError, decode_large, decode_start, encode};
 use crate::types::Digest;
 
 /// The version of the binary layout that this program writes. All kinds of stored values have this
@@ -19,17 +19,26 @@ pub const VERSION: u8 = 4;
 const PREVIOUS_VERSION: u8 = 3;
 
 thread_local! {
-    /// The version that [`decode_version`] is decoding. Serde has no parameter to pass it down.
+    /// The version that [`in_version`] is decoding. Serde has no parameter to pass it down.
     static DECODED_VERSION: Cell<u8> = const { Cell::new(VERSION) };
 }
 
-/// Decodes a value that was stored in the layout `version`.
+/// Decodes a value in the layout `version` from the start of `bytes`, which anyone may have
+/// written. Returns the value and its size.
 ///
 /// # Errors
-/// The value does not have that layout.
-pub fn decode_version<T: DeserializeOwned>(version: u8, body: &[u8]) -> Result<T, WireError> {
+/// The value does not have that layout, or has more than `BYTES_MAX`.
+pub fn decode_untrusted<T: DeserializeOwned, const BYTES_MAX: usize>(
+    version: u8,
+    bytes: &[u8],
+) -> Result<(T, usize), WireError> {
+    in_version(version, || decode_start::<T, BYTES_MAX>(bytes))
+}
+
+/// Runs `decode` for a value that was stored in the layout `version`.
+fn in_version<T>(version: u8, decode: impl FnOnce() -> T) -> T {
     let outer = DECODED_VERSION.replace(version);
-    let value = decode_large(body);
+    let value = decode();
     DECODED_VERSION.set(outer);
     value
 }
@@ -115,7 +124,7 @@ pub trait Stored: Serialize + DeserializeOwned {
     fn from_stored(bytes: &[u8]) -> Result<Self, FormatError> {
         match bytes.strip_prefix(&Self::FORMAT.tag).and_then(<[u8]>::split_first) {
             Some((&version @ (PREVIOUS_VERSION | VERSION), body)) => {
-                Ok(decode_version(version, body)?)
+                Ok(in_version(version, || decode_large(body))?)
             }
             Some((&found @ 1..PREVIOUS_VERSION, _)) => {
                 Err(FormatError::Outdated { format: Self::FORMAT, found })

@@ -4,6 +4,8 @@
 //! number that identifies a row in the table. A *member* is an image in a shard, such as a tar
 //! archive. A *revision* is a hash of an input's version.
 
+use std::fmt;
+use std::marker::PhantomData;
 use std::num::NonZero;
 use std::ops::Range;
 
@@ -12,7 +14,8 @@ use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::{DECODER_VERSION, Outcome, RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_protocol::parts::{Identity, IdentityKind, SourceColumns, hash};
 use dlc_protocol::results::Row;
-use serde::{Deserialize, Serialize};
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::environment::Encoder;
 
@@ -122,11 +125,48 @@ pub struct PartIndex {
     /// The size of the Parquet file's rows in memory, in bytes.
     pub(crate) row_bytes: u32,
     pub(crate) errors: Tally,
+    #[serde(deserialize_with = "per_row")]
     pub(crate) spans: Vec<Span>,
     /// For each row that comes from a shard, a hash of the shard's id and the row's column `file`.
+    #[serde(deserialize_with = "per_row")]
     pub(crate) names: Vec<u64>,
     /// The ground-truth label of each row. Empty if no row has such a label.
+    #[serde(deserialize_with = "per_row")]
     pub(crate) truths: Vec<Option<String>>,
+}
+
+/// The fields of a [`PartIndex`] before its lists with an element per row.
+pub(crate) type IndexStart = (SourceColumns, Lengths, Option<u32>, u32, Tally);
+
+/// Deserializes a list with at most one element per row. A limit on the encoded size is not enough,
+/// because an element of one byte can take 24 bytes in memory.
+pub(crate) fn per_row<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    deserializer.deserialize_seq(PerRow(PhantomData))
+}
+
+struct PerRow<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for PerRow<T> {
+    type Value = Vec<T>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        write!(formatter, "at most {ROWS_MAX} elements")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
+        // Bincode always knows the length.
+        let length = elements.size_hint().unwrap_or(usize::MAX);
+        if length as u64 > ROWS_MAX {
+            return Err(A::Error::invalid_length(length, &self));
+        }
+        let mut list = Vec::with_capacity(length);
+        while let Some(element) = elements.next_element()? {
+            list.push(element);
+        }
+        Ok(list)
+    }
 }
 
 /// Returns what identifies the input of `row` across jobs. The row must come from a job with `--out

@@ -26,7 +26,7 @@ use dlc_protocol::listing::ByteRange;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, PartFile, SourceColumns};
 use dlc_protocol::results::Row;
-use dlc_protocol::stored::decode_version;
+use dlc_protocol::stored::decode_untrusted;
 use dlc_protocol::types::Digest;
 use dlc_protocol::{decode, encode};
 use serde::de::DeserializeOwned;
@@ -34,12 +34,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::environment::{Cause, Encoder, Storage, StorageError, TableLayout};
 use crate::error::WriteError;
-use crate::index::Lengths;
 pub use crate::index::PartIndex;
+use crate::index::{IndexStart, Lengths};
 pub use crate::stored_index::StoredIndex;
 
 /// The maximum size of a Parquet file of a job's rows, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
+/// The maximum size of an index, in bytes. A full part with the longest labels needs 105 MiB.
+const INDEX_BYTES_MAX: usize = 128 << 20;
+/// The maximum size of an [`IndexStart`], whose column types take several times that in memory.
+const INDEX_START_BYTES_MAX: usize = 4 << 20;
 const MAGIC: [u8; 8] = *b"dlcpart3";
 /// dlc's own magic number for a Parquet file in SDFS, which has a [`StoredIndex`].
 const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
@@ -84,6 +88,7 @@ impl Header {
         // Anyone may have written the file, and these sizes decide how much of it is read.
         let is_valid = header.file_bytes == file_bytes
             && file_bytes <= PART_BYTES_MAX
+            && header.index_bytes <= INDEX_BYTES_MAX as u64
             && (1..=file_bytes.saturating_sub(INDEX_START as u64)).contains(&header.index_bytes);
         if is_valid { Ok(header) } else { Err(DamagedPart::Changed) }
     }
@@ -103,10 +108,16 @@ impl Header {
         if Digest::of(bytes).0 != self.index_digest {
             return Err(DamagedPart::Changed);
         }
-        // The magic number ends with the version of the index's layout, as a digit.
+        match decode_untrusted::<T, INDEX_BYTES_MAX>(self.version(), bytes) {
+            Ok((index, size)) if size == bytes.len() => Ok(index),
+            _ => Err(DamagedPart::Changed),
+        }
+    }
+
+    /// Returns the version of the index's layout, which is the last digit of the magic number.
+    fn version(&self) -> u8 {
         let [.., digit] = self.magic;
-        let version = digit - b'0';
-        decode_version(version, bytes).map_err(|_| DamagedPart::Changed)
+        digit - b'0'
     }
 
     /// Parses the index of a Parquet file of an output table. The files of a job without `--out
@@ -115,6 +126,8 @@ impl Header {
         if self.magic == STORED_MAGIC {
             return Err(DamagedPart::NoIndex);
         }
+        decode_untrusted::<IndexStart, INDEX_START_BYTES_MAX>(self.version(), bytes)
+            .or(Err(DamagedPart::Changed))?;
         let index: PartIndex = self.decode_index(bytes)?;
         if index.is_plausible() { Ok(index) } else { Err(DamagedPart::Changed) }
     }
@@ -184,6 +197,9 @@ fn encode_with_index(
     index: &[u8],
     rows: &[Row],
 ) -> Result<Vec<u8>, Cause> {
+    if index.len() > INDEX_BYTES_MAX {
+        return Err(format!("a part's index would exceed {} MiB", INDEX_BYTES_MAX >> 20).into());
+    }
     // Parquet has absolute offsets, so the header's space is reserved first and filled in last.
     let preamble = [&[0; INDEX_START - HEADER_START][..], index].concat();
     let mut file = encoder.encode(layout, &preamble, rows)?;
@@ -266,5 +282,50 @@ impl PartIndex {
     ) -> Result<Vec<u8>, Cause> {
         self.declared_length = layout.embedding_length;
         encode_with_index(encoder, layout, MAGIC, &encode(self), rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dlc_protocol::kept::{KeptColumn, KeptType};
+
+    use super::*;
+
+    const FILE_BYTES: u64 = PART_BYTES_MAX;
+
+    /// Returns a header that announces `index_bytes` and has the digest of `index`, and `index`.
+    fn forge_head(index: &PartIndex, index_bytes: Option<u64>) -> Vec<u8> {
+        let index = encode(index);
+        let header = Header {
+            magic: MAGIC,
+            file_bytes: FILE_BYTES,
+            rest_digest: [0; 32],
+            index_bytes: index_bytes.unwrap_or(index.len() as u64),
+            index_digest: Digest::of(&index).0,
+        };
+        [&b"PAR1"[..], &encode(&header), &index].concat()
+    }
+
+    #[test]
+    fn a_forged_index_cannot_take_much_memory() {
+        let accepts = |index| PartIndex::of_head(&forge_head(&index, None), FILE_BYTES).is_ok();
+        let with_truths = |count| PartIndex { truths: vec![None; count], ..PartIndex::default() };
+        assert!(accepts(with_truths(200_000)));
+        assert!(!accepts(with_truths((1 << 20) + 1)));
+
+        let with_columns = |count| {
+            let column = KeptColumn { name: "c".repeat(100), kind: KeptType::Text, extent: None };
+            let columns = SourceColumns { input: None, kept: vec![column; count] };
+            PartIndex { columns, ..PartIndex::default() }
+        };
+        assert!(accepts(with_columns(10_000)));
+        assert!(!accepts(with_columns(40_000)));
+
+        // The header decides how much is read.
+        let announces = |bytes| {
+            Header::parse(&forge_head(&PartIndex::default(), Some(bytes)), FILE_BYTES).is_ok()
+        };
+        assert!(announces(110 << 20));
+        assert!(!announces(200 << 20));
     }
 }

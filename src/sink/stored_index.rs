@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The index of a Parquet file in SDFS: the input index, the true label and the copied dataset
 /// values of each row.
 #[derive(Serialize, Deserialize)]
-pub struct StoredIndex(Vec<IndexEntry>);
+pub struct StoredIndex(#[serde(deserialize_with = "crate::index::per_row")] Vec<IndexEntry>);
 
 #[derive(Serialize, Deserialize)]
 struct IndexEntry {

@@ -1,16 +1,18 @@
-//! Finds the image of a row again, from the row's `file` alone.
+//! Finds the image of a row again, from the row's `file`.
 //!
 //! That column holds the input's *key*: a path, `ARCHIVE/MEMBER`, `SHARD#ROW`, or an entry of a
 //! list of addresses. The *root* is the directory or bucket prefix that holds the dataset. A
-//! `Locator` says where the image's bytes are. A key that leads to no image is reported as
-//! `FileError::Changed`.
+//! `Locator` says where the image's bytes are. A key that leads to no image, or to another version
+//! than the row has recorded, is reported as `FileError::Changed`.
 
 use std::collections::HashMap;
 use std::path::{Component, Path};
 use std::sync::Arc;
 
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
-use dlc_protocol::listing::{Cursor, FilePart, Locator, RelativePath};
+use dlc_protocol::address::is_url;
+use dlc_protocol::listing::{Cursor, FilePart, FileStamp, Locator, RelativePath};
+use dlc_protocol::results::RowImage;
 use dlc_protocol::selection::{Format, Selection};
 use dlc_util::small_lru::SmallLru;
 
@@ -39,40 +41,56 @@ struct ArchiveIndex {
 }
 
 impl Lookup {
-    /// Returns the encoded image that `file`, the value of a row's `file` column, now names in the
-    /// dataset at `root`. May block.
+    /// Returns the encoded `image` of a row of the dataset at `root`. May block.
     ///
     /// # Errors
-    /// The image is not below one of the `shares`, is gone, or cannot be read.
+    /// The image is not below one of the `shares`, is gone or has changed, or cannot be read.
     pub fn read(
         &self,
         shares: &Shares,
         root: &str,
         selection: Arc<Selection>,
-        file: &str,
+        image: &RowImage,
     ) -> Result<Vec<u8>, SourceError> {
         let open = || Source::open(shares, root, selection.clone());
-        match (selection.format(), split_row(file)) {
-            (Format::Images, _) => open()?.store().read_whole(&below(file)?, UNCONVERTED_BYTES_MAX),
+        match (selection.format(), split_row(&image.file)) {
+            (Format::Images, _) => {
+                let source = open()?;
+                let file = whole_file(&source, &image.file, image)?;
+                source.store().read_whole(&file.path, UNCONVERTED_BYTES_MAX)
+            }
             (Format::Tar, _) => {
-                self.read_member(&open()?.resuming(&self.decompressors), root, file)
+                self.read_member(&open()?.resuming(&self.decompressors), root, image)
             }
             (Format::Parquet, Some((shard, row, element))) if selection.uploaded.is_none() => {
                 let source = open()?;
-                let file = whole_file(&source, shard)?;
+                let file = whole_file(&source, shard, image)?;
                 // The image's size (`bytes`) is unknown, and is not needed to read the row.
                 source.read(&[Locator::Row { file, row, element, bytes: 0 }]).remove(0)
             }
-            _ => shares.read_address(&resolve_entry(root, &selection, file)?),
+            _ => {
+                let address = resolve_entry(root, &selection, &image.file)?;
+                // A table records no version of a URL.
+                if !is_url(&address) {
+                    check_version(image, shares.stamp_address(&address)?)?;
+                }
+                shares.read_address(&address)
+            }
         }
     }
 
-    fn read_member(&self, source: &Source, root: &str, key: &str) -> Result<Vec<u8>, SourceError> {
+    fn read_member(
+        &self,
+        source: &Source,
+        root: &str,
+        image: &RowImage,
+    ) -> Result<Vec<u8>, SourceError> {
+        let key = image.file.as_str();
         let mut slashes = key.match_indices('/').map(|(index, _)| index);
         let end = slashes
             .find(|end| Format::of(&key[..*end]) == Format::Tar)
             .ok_or(FileError::Changed)?;
-        let archive = (root.into(), whole_file(source, &key[..end])?);
+        let archive = (root.into(), whole_file(source, &key[..end], image)?);
         let index = self.indexes.get_or_insert_with(archive, |(_, file)| ArchiveIndex {
             members: HashMap::new(),
             rest: Some(shards::first_cursor(file)),
@@ -117,10 +135,16 @@ fn below(path: &str) -> Result<RelativePath, FileError> {
     if is_below { Ok(RelativePath(path.as_bytes().into())) } else { Err(FileError::NotShared) }
 }
 
-fn whole_file(source: &Source, path: &str) -> Result<FilePart, SourceError> {
+/// Returns the file at `path`, which is `image` or its shard.
+fn whole_file(source: &Source, path: &str, image: &RowImage) -> Result<FilePart, SourceError> {
     let path = below(path)?;
     let stamp = source.store().stamp(&path)?;
+    check_version(image, stamp)?;
     Ok(FilePart::whole(path, stamp))
+}
+
+fn check_version(image: &RowImage, stamp: FileStamp) -> Result<(), FileError> {
+    if image.has_version(&stamp) { Ok(()) } else { Err(FileError::Changed) }
 }
 
 /// Returns the address that an entry of a list names.

@@ -177,6 +177,77 @@ fn a_token_of_the_dashboard_shows_images_of_rows_but_submits_nothing() {
     }
 }
 
+/// The row of a stranger's table can name a private image, but not that image's version.
+#[test]
+fn the_rows_of_a_table_show_only_the_images_that_they_were_computed_from() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let at = |name: &str| dir.join(name).display().to_string();
+    fs::write(at("net.onnx"), columns(3, 4)).unwrap();
+    for directory in ["photos", "tables"] {
+        fs::create_dir(at(directory)).unwrap();
+    }
+    fs::write(at("photos/list.txt"), "0.png\n").unwrap();
+    let mut cluster = Cluster::without_models(dir);
+    let grants = ["--share", &at("photos"), "--writable", &at("tables")];
+    cluster
+        .start_with("n1", &[&["--join", "--http", "127.0.0.1:0"], &grants[..]].concat())
+        .unwrap();
+    cluster.wait_for_members(1);
+    let write_images = |shade| {
+        fs::write(at("photos/0.png"), png(shade)).unwrap();
+        fs::write(at("photos/0.tar"), tar_shard(0)).unwrap();
+        fs::write(at("photos/0.parquet"), parquet_shard(0)).unwrap();
+        cluster.ok("n1", &["put", "photos/0.png", "stored0.png"]);
+    };
+    let infer = |dataset: &str, table: &str, options: &[&str]| {
+        let out = at(&format!("tables/{table}/"));
+        let arguments = ["infer", "net.onnx", dataset, "--task", "raw", "--out", &out];
+        cluster.ok("n1", &[&arguments, options].concat());
+    };
+    let (addr, token) = split_url(&dashboard_url(&cluster, "n1"));
+    let image_status = |job: usize| {
+        let gallery = get(addr, &format!("/api/jobs/{job}/gallery?token={token}")).1;
+        let row = serde_json::from_str::<Value>(&gallery).unwrap()["rows"][0]["row"].take();
+        get(addr, &format!("/api/jobs/{job}/images/{}?token={token}", row.as_str().unwrap())).0
+    };
+    write_images(1);
+    let datasets =
+        ["./photos", "./photos/list.txt", "./photos/0.tar", "./photos/0.parquet", "stored.png"];
+    for (job, dataset) in datasets.into_iter().enumerate() {
+        infer(dataset, &job.to_string(), &["--append"]);
+        assert_eq!(image_status(job), 200, "{dataset}");
+    }
+
+    write_images(2);
+    for (job, dataset) in datasets.into_iter().enumerate() {
+        assert_eq!(image_status(job), 404, "{dataset}");
+    }
+    fs::write(at("photos/new.png"), png(3)).unwrap();
+    infer("./photos/n*.png", "0", &["--report", "report.html"]);
+    let report = fs::read_to_string(at("report.html")).unwrap();
+    assert_eq!(report.matches("<figure>").count(), 2);
+    assert!(report.contains("alt=\"new.png") && !report.contains("alt=\"0.png"));
+}
+
+#[test]
+fn the_sample_of_the_gallery_is_limited_in_bytes() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    fs::create_dir(dir.join("photos")).unwrap();
+    fs::write(dir.join("photos/0.png"), png(0)).unwrap();
+    // The gallery does not show these notes, but they count. 63 such rows fit in 32 MiB.
+    let record = format!("{}\n", json!({ "path": "0.png", "note": "n".repeat(512 << 10) }));
+    fs::write(dir.join("photos/list.jsonl"), record.repeat(70)).unwrap();
+    let cluster = start_cluster(dir, 2);
+    let infer = ["infer", "net.onnx", "./photos/list.jsonl", "--task", "classification"];
+    cluster.ok("n1", &[&infer[..], &["--keep", "note", "--out", "rows.parquet"]].concat());
+    let (addr, token) = split_url(&dashboard_url(&cluster, "n1"));
+    let gallery = get(addr, &format!("/api/jobs/0/gallery?token={token}")).1;
+    assert_eq!(serde_json::from_str::<Value>(&gallery).unwrap()["sampled"], 63);
+}
+
 #[test]
 fn true_labels_and_an_accuracy_are_shown_if_the_model_has_most_classes() {
     let dir = tempfile::tempdir().unwrap();

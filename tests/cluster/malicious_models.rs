@@ -151,6 +151,12 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         ));
         assert_rejected("last.onnx", &four_channels, "1 or 3 channels");
         assert_rejected("lost.onnx", &with_external_data("lost.data"), "lost.data");
+        // These files have 1 MiB, and the model would have 40 MiB.
+        std::fs::write(dir.join("once.data"), vec![0; 1 << 20]).unwrap();
+        let repeat = |index| external(&format!("w{index}"), &[1 << 18], "once.data", 0);
+        let repeated = Vec::from_iter((0..40).map(repeat));
+        let repeated = model(&[node("Neg", &["x"], &["y"], &[])], &repeated);
+        assert_rejected("repeated.onnx", &repeated, "its files have only 1 MB");
         // Each external tensor is within the size limit, but their sum is not.
         std::fs::File::create(dir.join("part.data")).unwrap().set_len(6 << 30).unwrap();
         let parts = ["a", "b", "c"].map(|name| external(name, &[1], "part.data", 0));

@@ -98,8 +98,8 @@ pub(crate) fn class_json(class: &Class) -> Value {
 }
 
 /// Returns the `--json` object of a mistake.
-pub(crate) fn mistake_json(Mistake { file, truth, label, confidence }: &Mistake) -> Value {
-    json!({ "file": file, "truth": truth, "label": label, "confidence": confidence })
+pub(crate) fn mistake_json(Mistake { image, truth, label, confidence }: &Mistake) -> Value {
+    json!({ "file": image.file, "truth": truth, "label": label, "confidence": confidence })
 }
 
 /// Prints the `--json` object. The confusion matrix is streamed, because with 10,000 classes it

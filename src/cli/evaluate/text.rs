@@ -82,9 +82,9 @@ pub(crate) fn mistakes<'a>(
     mistakes: impl IntoIterator<Item = &'a Mistake>,
 ) -> Option<String> {
     let mut lines = String::new();
-    for Mistake { file, truth, label, confidence } in mistakes.into_iter().take(MISTAKES_SHOWN_MAX)
+    for Mistake { image, truth, label, confidence } in mistakes.into_iter().take(MISTAKES_SHOWN_MAX)
     {
-        let file = dlc_protocol::address::redact(file);
+        let file = dlc_protocol::address::redact(&image.file);
         let line =
             format!("{file}: {truth}, predicted {label} ({})", percent(f64::from(*confidence)));
         lines += &format!("\n  {}", single_line(&line));
@@ -114,7 +114,7 @@ mod tests {
         let mut evaluator = Evaluator::new(100);
         for (truth, label) in pairs {
             let prediction = Prediction::Label { label: label.as_ref(), confidence: 0.5 };
-            evaluator.add("a.png", truth.as_ref(), prediction).unwrap();
+            evaluator.add(Default::default(), truth.as_ref(), prediction).unwrap();
         }
         evaluator.finish()
     }

@@ -5,27 +5,27 @@ use std::path::{Component, Path};
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_image::isolated;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply};
-use dlc_protocol::results::{FileLocation, SharedLocation};
+use dlc_protocol::results::{FileLocation, RowImage, SharedLocation};
 use dlc_protocol::selection::split_root;
 use dlc_protocol::types::{FileName, FileRole};
 
 use crate::{Client, ClientError, ask, transfer};
 
-/// Returns the image that now has the name `file` at `location`, as a new JPEG whose longer side
-/// has `side` pixels. It is decoded in a sandbox, so the calling program must start with
+/// Returns the `image` of a row at `location`, as a new JPEG whose longer side has `side` pixels.
+/// It is decoded in a sandbox, so the calling program must start with
 /// `dlc_inference::run_if_sandboxed`.
 ///
 /// # Errors
-/// The image is gone or cannot be decoded, or no node can read it.
+/// The image is gone, has changed or cannot be decoded, or no node can read it.
 pub fn thumbnail(
     client: &mut Client,
     location: &FileLocation,
-    file: &str,
+    image: &RowImage,
     side: u32,
 ) -> Result<Vec<u8>, ClientError> {
     match location {
-        FileLocation::Stored(prefix) => of_stored_file(client, &format!("{prefix}{file}"), side),
-        FileLocation::Shared(location) => of_shared_file(client, location, file, side),
+        FileLocation::Stored(prefix) => of_stored_file(client, prefix, image, side),
+        FileLocation::Shared(location) => of_shared_file(client, location, image, side),
     }
 }
 
@@ -55,15 +55,24 @@ pub fn has_expired(client: &mut Client, location: &FileLocation, file: &str) -> 
         )
 }
 
-fn of_stored_file(client: &mut Client, name: &str, side: u32) -> Result<Vec<u8>, ClientError> {
+fn of_stored_file(
+    client: &mut Client,
+    prefix: &str,
+    image: &RowImage,
+    side: u32,
+) -> Result<Vec<u8>, ClientError> {
     let failed = |reason: String| ClientError::from(Refusal::Failed(reason));
-    let name = FileName::new(name).map_err(|error| failed(error.to_string()))?;
+    let name = FileName::new(&format!("{prefix}{}", image.file));
+    let name = name.map_err(|error| failed(error.to_string()))?;
     let newest = transfer::locate(client, &name, 1)?.pop().ok_or_else(|| client.unexpected())?;
     if newest.file.blob.bytes > UNCONVERTED_BYTES_MAX {
         return Err(failed(format!("{name} is too large for an image")));
     }
-    let image = transfer::read(client, &newest.file)?;
-    isolated::thumbnail(&image, side).map_err(|error| failed(error.to_string()))
+    if !image.has_version(&newest.file.blob.digest) {
+        return Err(failed(format!("{name} has changed since its row was computed")));
+    }
+    let content = transfer::read(client, &newest.file)?;
+    isolated::thumbnail(&content, side).map_err(|error| failed(error.to_string()))
 }
 
 /// Requests the thumbnail of a file in a directory or bucket that nodes read directly (`--share`).
@@ -71,11 +80,11 @@ fn of_stored_file(client: &mut Client, name: &str, side: u32) -> Result<Vec<u8>,
 fn of_shared_file(
     client: &mut Client,
     location: &SharedLocation,
-    file: &str,
+    image: &RowImage,
     side: u32,
 ) -> Result<Vec<u8>, ClientError> {
     let request =
-        ConnectionRequest::Thumbnail { location: location.clone(), file: file.into(), side };
+        ConnectionRequest::Thumbnail { location: location.clone(), image: image.clone(), side };
     let ask = |node: &mut Client| ask!(node.request(request.clone()), Reply::Bytes);
     // `Failed` means that the node has tried to read or decode the file, so no other node is asked.
     let is_final = |result: &Result<Vec<u8>, ClientError>| {

@@ -1,6 +1,7 @@
 //! Selects the images and the boxes that a report draws.
 
 use dlc_model::postprocess::detection::{BoxDetail, Detection, Detections};
+use dlc_protocol::results::RowImage;
 
 use super::annotations::Annotations;
 use super::matching::{AREA_RANGES, Matcher, Rectangle, TrueBox, Verdict, iou_threshold};
@@ -59,8 +60,8 @@ impl DrawnBox {
 /// An image with its boxes.
 #[derive(Clone, Debug)]
 pub struct DrawnImage {
-    /// The image's name, from the column `file`.
-    pub file: String,
+    /// The image's name and version.
+    pub input: RowImage,
     /// The image's width in pixels.
     pub width: u32,
     /// The image's height in pixels.
@@ -72,7 +73,7 @@ pub struct DrawnImage {
 impl DrawnImage {
     /// Creates an image with the boxes whose confidence is at least `confidence_min`. `detections`
     /// must be sorted by descending confidence.
-    pub(super) fn new(file: &str, detections: &Detections, confidence_min: f32) -> DrawnImage {
+    pub(super) fn new(input: RowImage, detections: &Detections, confidence_min: f32) -> DrawnImage {
         let draw = |detection: &Detection| DrawnBox {
             kind: BoxKind::Detected,
             label: detection.label.clone(),
@@ -83,7 +84,7 @@ impl DrawnImage {
         };
         let confident = detections.boxes.iter().filter(|found| found.confidence >= confidence_min);
         let boxes = confident.take(BOXES_MAX).map(draw).collect();
-        DrawnImage { file: file.into(), width: detections.width, height: detections.height, boxes }
+        DrawnImage { input, width: detections.width, height: detections.height, boxes }
     }
 
     /// Marks the detections as correct or wrong, and adds the true boxes as found or missed.

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use dlc_model::postprocess::detection::{self, Detections};
 use dlc_protocol::address::redact;
-use dlc_protocol::results::{ResultSummary, Row};
+use dlc_protocol::results::{ResultSummary, Row, RowImage};
 
 pub use self::annotations::{Annotations, AnnotationsError, AnnotationsProblem};
 pub use self::gallery::{BoxKind, DrawnBox, DrawnImage, Gallery};
@@ -152,7 +152,7 @@ pub fn survey<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<Overv
             overview.errors.add(&row.file);
             return Ok(());
         };
-        overview.gallery.offer(DrawnImage::new(&row.file, &detections, confidence_min));
+        overview.gallery.offer(DrawnImage::new(row.image(), &detections, confidence_min));
         for found in detections.boxes.into_iter().filter(|found| found.confidence >= confidence_min)
         {
             *overview.boxes.entry(found.label).or_default() += 1;
@@ -177,7 +177,7 @@ pub fn compare<J: EndedJob>(
         Ok(())
     })?;
     job.for_each_row("evaluate", |row| {
-        evaluator.add(&row.file, sorted_detections(&row).as_ref());
+        evaluator.add(row.image(), sorted_detections(&row).as_ref());
         Ok(())
     })?;
     let comparison = evaluator.finish();
@@ -236,7 +236,8 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Adds a row. `detections` is sorted by descending confidence, or is `None` for an error row.
-    fn add(&mut self, file: &str, detections: Option<&Detections>) {
+    fn add(&mut self, input: RowImage, detections: Option<&Detections>) {
+        let file = input.file.as_str();
         let index = match self.pairing.find(file) {
             Pair::Image(index) if !self.has_row[index] => index,
             Pair::Image(_) | Pair::Ambiguous => return self.mismatches.ambiguous.add(file),
@@ -252,7 +253,7 @@ impl<'a> Evaluator<'a> {
         if image.size.is_some_and(|annotated| annotated != size) {
             self.mismatches.resized.add(file);
         }
-        let mut drawn = DrawnImage::new(file, detections, self.drawn_confidence_min);
+        let mut drawn = DrawnImage::new(input, detections, self.drawn_confidence_min);
         drawn.compare(&image.boxes, self.annotations);
         self.gallery.offer(drawn);
     }

@@ -32,7 +32,7 @@ fn evaluate(annotations: &Value, rows: Vec<TestRow>) -> Comparison {
             None => dlc_protocol::outcome::Outcome::Error("corrupt".into()),
         };
         let row = Row { index: 0, file, truth: None, kept: None, identity: None, outcome };
-        evaluator.add(&row.file, sorted_detections(&row).as_ref());
+        evaluator.add(row.image(), sorted_detections(&row).as_ref());
     }
     evaluator.finish()
 }
@@ -127,7 +127,7 @@ fn the_gallery_is_bounded_and_begins_with_the_worst_image() {
     let rows = (0..100).map(|id| (name(id), Some(vec![found("cat", 1.0, [0, 0, 9, 9]); id % 71])));
     let comparison = evaluate(&annotations, rows.collect());
     assert_eq!(comparison.gallery.images.len(), 48);
-    assert_eq!(comparison.gallery.images[0].file, "70.jpg");
+    assert_eq!(comparison.gallery.images[0].input.file, "70.jpg");
     assert_eq!(comparison.metrics.map, None);
 }
 

@@ -131,8 +131,8 @@ fn cards(
     let colors = assign_colors(gallery);
     let bar = progress::files(gallery.images.len() as u64, "report");
     let cards = bar.wrap_iter(gallery.images.iter()).map(|image| {
-        let DrawnImage { file, width, height, boxes } = image;
-        let thumbnail = html::thumbnail(job, file, THUMBNAIL_SIDE);
+        let DrawnImage { input, width, height, boxes } = image;
+        let thumbnail = html::thumbnail(job, input, THUMBNAIL_SIDE);
         // In reverse, so that the most confident detection is on top.
         let placed = boxes.iter().zip(place_captions(image)).rev();
         let shapes: String = placed
@@ -143,7 +143,7 @@ fn cards(
              <svg>{shapes}</svg></div><figcaption><b>{}</b><br><span class=\"dim\">{}</span>\
              </figcaption></figure>\n",
             caption(image),
-            escape(&redact(file))
+            escape(&redact(&input.file))
         )
     });
     format!("<div class=\"detections {coloring}\">\n{}</div>\n", cards.collect::<String>())

@@ -60,7 +60,7 @@ mod tests {
             rectangle: Rectangle { x, y, width, height },
         };
         let boxes = boxes.iter().map(draw).collect();
-        let image = DrawnImage { file: String::new(), width: 350, height: 300, boxes };
+        let image = DrawnImage { input: Default::default(), width: 350, height: 300, boxes };
         place_captions(&image).into_iter().map(|place| place.map(|area| area.y)).collect()
     }
 

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dlc_protocol::address::redact;
 use dlc_protocol::job::JobSpec;
-use dlc_protocol::results::ResultSummary;
+use dlc_protocol::results::{ResultSummary, RowImage};
 use dlc_util::progress;
 
 use crate::job::EndedJob;
@@ -57,8 +57,8 @@ pub(super) fn paragraphs(class: &str, texts: &[String]) -> String {
 
 /// Returns an element that shows the image of a row with a longer side of `side` pixels, or
 /// says that it cannot be read.
-pub(super) fn thumbnail(job: &mut impl EndedJob, file: &str, side: u32) -> String {
-    picture(file, job.thumbnail(file, side))
+pub(super) fn thumbnail(job: &mut impl EndedJob, image: &RowImage, side: u32) -> String {
+    picture(&image.file, job.thumbnail(image, side))
 }
 
 fn picture(file: &str, jpeg: Option<Vec<u8>>) -> String {
@@ -79,19 +79,19 @@ pub(super) fn table_row(label: &str, cells: &[String]) -> String {
     )
 }
 
-/// Returns a grid of images. Each entry has the `file` of a row, and its caption in HTML. `draw`
+/// Returns a grid of images. Each entry has the image of a row, and its caption in HTML. `draw`
 /// gets the index of an entry and its thumbnail, and returns the JPEG to show.
 pub(super) fn cards(
     job: &mut impl EndedJob,
-    entries: &[(&str, String)],
+    entries: &[(RowImage, String)],
     draw: impl Fn(usize, Vec<u8>) -> Vec<u8>,
 ) -> String {
     let bar = progress::files(entries.len() as u64, "report");
-    let cards = bar.wrap_iter(entries.iter().enumerate()).map(|(index, (file, caption))| {
+    let cards = bar.wrap_iter(entries.iter().enumerate()).map(|(index, (image, caption))| {
         format!(
             "<figure>{}<figcaption>{caption}<span class=\"dim\">{}</span></figcaption></figure>\n",
-            picture(file, job.thumbnail(file, CARD_SIDE).map(|jpeg| draw(index, jpeg))),
-            escape(&redact(file))
+            picture(&image.file, job.thumbnail(image, CARD_SIDE).map(|jpeg| draw(index, jpeg))),
+            escape(&redact(&image.file))
         )
     });
     format!("<div class=\"cards\">\n{}</div>\n", cards.collect::<String>())

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::results::ResultSummary;
+use dlc_protocol::results::{ResultSummary, RowImage};
 use indicatif::HumanCount;
 
 use super::html::{self, escape, paragraphs, table_row};
@@ -115,12 +115,13 @@ fn matrix_row(evaluation: &Evaluation, index: usize, shown: &[usize]) -> String 
     format!("<tr>{}{cells}{}</tr>\n", matrix_title(&class.label, "row"), cell("wrong", other))
 }
 
-/// Returns the file name of a misclassified image, and its caption in HTML.
-fn mistake_card(mistake: &Mistake) -> (&str, String) {
+/// Returns a misclassified image, and its caption in HTML.
+fn mistake_card(mistake: &Mistake) -> (RowImage, String) {
     let truth = escape(&mistake.truth);
     let label = escape(&mistake.label);
     let confidence = percent(f64::from(mistake.confidence));
-    (&mistake.file, format!("True: <b>{truth}</b><br>Predicted: <b>{label}</b> ({confidence})<br>"))
+    let caption = format!("True: <b>{truth}</b><br>Predicted: <b>{label}</b> ({confidence})<br>");
+    (mistake.image.clone(), caption)
 }
 
 #[cfg(test)]
@@ -135,7 +136,7 @@ mod tests {
         for class in 0..1000 {
             let label = &format!("c{}", if class == 777 { 999 } else { class });
             let prediction = Prediction::Label { label, confidence: 0.5 };
-            evaluator.add("a.png", &format!("c{class}"), prediction).unwrap();
+            evaluator.add(RowImage::default(), &format!("c{class}"), prediction).unwrap();
         }
         let html = matrix(&evaluator.finish());
         assert_eq!(html.matches("<tr>").count(), 1 + MATRIX_CLASSES_MAX);

@@ -43,7 +43,7 @@ pub(super) fn render<J: EndedJob>(
         Ok(())
     })?;
     let output = &summary.spec.output;
-    let entries = sample.iter().map(|row| (row.file.as_str(), caption(output, &row.outcome)));
+    let entries = sample.iter().map(|row| (row.image(), caption(output, &row.outcome)));
     let draw_map = |index: usize, jpeg| maps::draw(output.kind, &sample[index].outcome, jpeg);
     let mut body = format!(
         "<h2>Sample of the results</h2>\n<p class=\"dim\">{} of {}, evenly spaced.</p>\n{}",

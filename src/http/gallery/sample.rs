@@ -12,7 +12,7 @@ use dlc_model::postprocess::{classification, detection, maps};
 use dlc_protocol::job::{BoxField, OutputSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::{FileLocation, Row};
+use dlc_protocol::results::{FileLocation, Row, RowImage};
 use dlc_protocol::types::{Digest, JobId};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -59,6 +59,8 @@ struct Tile {
     /// The row's id: a digest of `file`, because the position of a row changes while the job runs.
     row: String,
     file: String,
+    #[serde(skip)]
+    image: RowImage,
     error: Option<String>,
     /// The image's true label, if the dataset has labels.
     truth: Option<String>,
@@ -100,10 +102,10 @@ impl Sample {
         results.next().is_some_and(|tile| jobs::has_expired(client, location, &tile.file))
     }
 
-    /// Returns the file name of the row with the id `row`, or `None` if that row is an error or is
+    /// Returns the image of the row with the id `row`, or `None` if that row is an error or is
     /// not in the sample.
-    pub(super) fn file_of(&self, row: &str) -> Option<&str> {
-        Some(&self.tile_of(row)?.file)
+    pub(super) fn image_of(&self, row: &str) -> Option<&RowImage> {
+        Some(&self.tile_of(row)?.image)
     }
 
     fn tile_of(&self, row: &str) -> Option<&Tile> {
@@ -173,9 +175,11 @@ impl Filter {
 }
 
 impl Tile {
-    fn new(Row { file, truth, outcome, .. }: Row, kind: OutputKind) -> Tile {
+    fn new(row: Row, kind: OutputKind) -> Tile {
+        let image = row.image();
+        let Row { file, truth, outcome, .. } = row;
         let row = Digest::of(file.as_bytes()).to_string()[..ROW_ID_DIGITS].into();
-        let tile = Tile { row, file, truth, ..Tile::default() };
+        let tile = Tile { row, file, image, truth, ..Tile::default() };
         let completed = match kind {
             _ if let Err(error) = outcome.row() => Err(error.to_string()),
             OutputKind::Classification | OutputKind::MultiLabel => {

@@ -164,4 +164,14 @@ mod tests {
         // Six pixels of background, three of foreground, and three of background.
         assert_eq!(BoxDetail::Mask("633".into()).svg_path(3, 4), "M1 2h1V4h-1zM2 0h1V1h-1z");
     }
+
+    #[test]
+    fn a_whole_body_is_drawn_but_not_a_flood_of_keypoints() {
+        let count_dots = |count| {
+            let points = (0..count).map(|_| Keypoint { x: 3000.5, y: 3000.5, confidence: 1.0 });
+            BoxDetail::Keypoints(points.collect()).svg_path(4000, 4000).matches('M').count()
+        };
+        assert_eq!(count_dots(133), 133);
+        assert!(count_dots(10_000) < 300);
+    }
 }

@@ -156,13 +156,11 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for PerRow<T> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
-        // Bincode always knows the length.
-        let length = elements.size_hint().unwrap_or(usize::MAX);
-        if length as u64 > ROWS_MAX {
-            return Err(A::Error::invalid_length(length, &self));
-        }
-        let mut list = Vec::with_capacity(length);
+        let mut list = Vec::new();
         while let Some(element) = elements.next_element()? {
+            if list.len() as u64 == ROWS_MAX {
+                return Err(A::Error::invalid_length(list.len() + 1, &self));
+            }
             list.push(element);
         }
         Ok(list)

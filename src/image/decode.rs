@@ -314,7 +314,7 @@ fn decode_generic(
     };
     let meter = Meter::new(bytes, pixels_max);
     let open = || ImageReader::with_format(meter.reader(bytes), format);
-    let mut decoder = open().into_decoder().map_err(convert_error)?;
+    let decoder = open().into_decoder().map_err(convert_error)?;
     let (width, height) = decoder.dimensions();
     if width == 0 || height == 0 {
         return Err(corrupt(name, "it has no pixels"));
@@ -323,9 +323,6 @@ fn decode_generic(
     // The decoder keeps its own copy of the pixels.
     let permit = meter.admit((width, height), length.saturating_mul(2))?;
     let orientation = match format {
-        ImageFormat::Tiff if raw::is_big_tiff(bytes) => {
-            decoder.orientation().map_err(convert_error)?
-        }
         ImageFormat::Tiff => orientation_from_tiff(bytes),
         _ => Orientation::NoTransforms,
     };

@@ -5,11 +5,12 @@ use image::{DynamicImage, RgbImage, imageops};
 
 use crate::error::{ImageError, corrupt};
 use crate::inner_sizes::is_tile_plausible;
+use crate::jpeg;
 use crate::jpeg_segments::pixel_count;
 use crate::limits::check_size;
-use crate::orientation::{orientation_from_tiff, tiff_integer, tiff_integers, tiff_value};
+use crate::orientation::orientation_from_tiff;
 use crate::pixels::DecodedImage;
-use crate::{jpeg, raw};
+use crate::tiff_directory::{Entry, is_big_tiff, tiff_entry, tiff_integer};
 
 const NAME: &str = "JPEG-compressed TIFF";
 /// Maximum number of strips or tiles, which bounds the decoding time. No valid file comes close.
@@ -18,25 +19,25 @@ const TILES_MAX: u64 = 1 << 18;
 const TABLES_BYTES_MAX: usize = 4 << 10;
 
 // The numbers of TIFF tags.
-pub(crate) const WIDTH: u32 = 0x100;
-pub(crate) const HEIGHT: u32 = 0x101;
-pub(crate) const COMPRESSION: u32 = 0x103;
-pub(crate) const PHOTOMETRIC: u32 = 0x106;
-const STRIP_OFFSETS: u32 = 0x111;
-const SAMPLES_PER_PIXEL: u32 = 0x115;
-const ROWS_PER_STRIP: u32 = 0x116;
-const STRIP_LENGTHS: u32 = 0x117;
-const PLANAR_CONFIGURATION: u32 = 0x11c;
-const TILE_WIDTH: u32 = 0x142;
-const TILE_HEIGHT: u32 = 0x143;
-const TILE_OFFSETS: u32 = 0x144;
-const TILE_LENGTHS: u32 = 0x145;
-const JPEG_TABLES: u32 = 0x15b;
+pub(crate) const WIDTH: u16 = 0x100;
+pub(crate) const HEIGHT: u16 = 0x101;
+pub(crate) const COMPRESSION: u16 = 0x103;
+pub(crate) const PHOTOMETRIC: u16 = 0x106;
+const STRIP_OFFSETS: u16 = 0x111;
+const SAMPLES_PER_PIXEL: u16 = 0x115;
+const ROWS_PER_STRIP: u16 = 0x116;
+const STRIP_LENGTHS: u16 = 0x117;
+const PLANAR_CONFIGURATION: u16 = 0x11c;
+const TILE_WIDTH: u16 = 0x142;
+const TILE_HEIGHT: u16 = 0x143;
+const TILE_OFFSETS: u16 = 0x144;
+const TILE_LENGTHS: u16 = 0x145;
+const JPEG_TABLES: u16 = 0x15b;
 
 /// Returns whether [`decode`] is the decoder for this TIFF file.
 pub(crate) fn is_jpeg_compressed(file: &[u8]) -> bool {
     // Compression scheme 7 is JPEG.
-    !raw::is_big_tiff(file) && tiff_integer(file, COMPRESSION) == Some(7)
+    !is_big_tiff(file) && tiff_integer(file, COMPRESSION) == Some(7)
 }
 
 /// Decodes a JPEG-compressed TIFF file to RGB, one strip or tile at a time.
@@ -73,7 +74,7 @@ pub(crate) fn decode(file: &[u8], pixels_max: u64) -> Result<DecodedImage, Image
     Ok(DecodedImage::full_size(DynamicImage::from(image), orientation_from_tiff(file), permit))
 }
 
-fn side(file: &[u8], tag: u32) -> Result<u32, ImageError> {
+fn side(file: &[u8], tag: u16) -> Result<u32, ImageError> {
     let side = tiff_integer(file, tag).filter(|side| *side > 0);
     side.ok_or_else(|| corrupt(NAME, "it has no size"))
 }
@@ -90,7 +91,7 @@ fn jpeg_head(file: &[u8]) -> Result<Vec<u8>, ImageError> {
         (2, 3, 1) => RGB_SEGMENT,
         _ => return Err(ImageError::UnsupportedVariant(NAME)),
     };
-    let tables = match tiff_value(file, JPEG_TABLES) {
+    let tables = match tiff_entry(file, JPEG_TABLES).and_then(Entry::bytes) {
         None => &[],
         Some([0xff, 0xd8, tables @ .., 0xff, 0xd9]) if tables.len() <= TABLES_BYTES_MAX => tables,
         Some(_) => return Err(corrupt(NAME, "its tables are invalid")),
@@ -113,7 +114,7 @@ impl Tiles<'_> {
         height: u32,
         pixels_max: u64,
     ) -> Result<Tiles<'_>, ImageError> {
-        let (size, offsets, lengths) = if tiff_value(file, TILE_WIDTH).is_some() {
+        let (size, offsets, lengths) = if tiff_entry(file, TILE_WIDTH).is_some() {
             ((side(file, TILE_WIDTH)?, side(file, TILE_HEIGHT)?), TILE_OFFSETS, TILE_LENGTHS)
         } else {
             let rows = side(file, ROWS_PER_STRIP).unwrap_or(height).min(height);
@@ -125,8 +126,10 @@ impl Tiles<'_> {
         {
             return Err(ImageError::UnsupportedVariant(NAME));
         }
-        let values =
-            |tag| tiff_integers(file, tag, count as usize).ok_or(ImageError::Truncated(NAME));
+        let values = |tag| {
+            let values = tiff_entry(file, tag).map(Entry::numbers);
+            values.filter(|values| values.len() as u64 == count).ok_or(ImageError::Truncated(NAME))
+        };
         let mut contents = Vec::new();
         for (offset, length) in values(offsets)?.zip(values(lengths)?) {
             let content = file.get(offset as usize..).and_then(|rest| rest.get(..length as usize));

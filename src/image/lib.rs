@@ -49,6 +49,7 @@ mod raw;
 mod resample;
 mod steps;
 mod taps;
+mod tiff_directory;
 mod view;
 
 use std::sync::Arc;

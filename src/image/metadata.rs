@@ -10,9 +10,10 @@ use crate::convert::ConvertError;
 use crate::decode::Format;
 use crate::exif::Capture;
 use crate::jpeg_segments::{EXIF, XMP, find_metadata, find_picture_index};
-use crate::limits::{PIXELS_MAX, check_memory};
+use crate::limits::PIXELS_MAX;
 use crate::meter::Meter;
-use crate::orientation::{exif_from_png_text, tiff_integer, without_signature};
+use crate::orientation::{exif_from_png_text, without_signature};
+use crate::tiff_directory::tiff_integer;
 use crate::{heif, raw};
 
 /// What `--metadata` reports about a file, apart from the size of its image.
@@ -39,8 +40,6 @@ impl FileMetadata {
     pub fn read(file: &[u8]) -> Result<FileMetadata, ConvertError> {
         let format = Format::detect(file)?;
         let block = find_exif(format, file)?;
-        // The EXIF parser needs a copy of the block, which for TIFF is the whole file.
-        check_memory(block.len() as u64)?;
         let hash = digest(&SHA256, file);
         Ok(FileMetadata {
             format: pillow_name(format, file),
@@ -73,7 +72,7 @@ fn pillow_name(format: Format, file: &[u8]) -> &'static str {
 /// Returns whether a JPEG file contains several pictures (the MPO format). As in Pillow, an Ultra
 /// HDR file does not count, although its gain map is stored as a second picture.
 fn is_multi_picture(jpeg: &[u8]) -> bool {
-    const NUMBER_OF_IMAGES: u32 = 0xb001;
+    const NUMBER_OF_IMAGES: u16 = 0xb001;
     let count = find_picture_index(jpeg).and_then(|index| tiff_integer(index, NUMBER_OF_IMAGES));
     count.is_some_and(|count| count > 1)
         && !String::from_utf8_lossy(find_metadata(jpeg, XMP)).contains(" hdrgm:Version=\"")

@@ -4,7 +4,8 @@ use image::metadata::Orientation;
 
 use crate::jpeg_segments::{jpeg_end, pixel_count};
 use crate::jpeg_tiff::{COMPRESSION, HEIGHT, PHOTOMETRIC, WIDTH};
-use crate::orientation::{orientation_from_tiff, tiff_integer};
+use crate::orientation::orientation_from_tiff;
+use crate::tiff_directory::{is_big_tiff, tiff_integer};
 
 /// Number of bytes at the start of a raw file that are searched for a TIFF header.
 const HEADER_SEARCH_BYTES: usize = 64 << 10;
@@ -54,8 +55,8 @@ fn is_tiff(bytes: &[u8]) -> bool {
 /// Returns whether this is a TIFF file whose first image is the picture itself. In a raw file, that
 /// image has no size, or is a thumbnail, an old-style JPEG or sensor data.
 fn is_ordinary_tiff(bytes: &[u8]) -> bool {
-    const SUBFILE_TYPE: u32 = 0xfe;
-    const DNG_VERSION: u32 = 0xc612;
+    const SUBFILE_TYPE: u16 = 0xfe;
+    const DNG_VERSION: u16 = 0xc612;
     const OLD_STYLE_JPEG: u32 = 6;
     /// The photometric interpretations of sensor data: a color filter array, and linear raw.
     const SENSOR_DATA: [u32; 2] = [32_803, 34_892];
@@ -73,9 +74,4 @@ fn is_ordinary_tiff(bytes: &[u8]) -> bool {
         || SENSOR_DATA.contains(&tag(PHOTOMETRIC))
         || tag(DNG_VERSION) > 0;
     !is_raw
-}
-
-/// Returns whether this is a TIFF file with 64-bit offsets, which no camera writes.
-pub(crate) fn is_big_tiff(bytes: &[u8]) -> bool {
-    matches!(bytes.get(..4), Some(b"II+\0" | b"MM\0+"))
 }

@@ -14,7 +14,7 @@ use dlc_client::{Client, ClientError, ask, registry};
 use dlc_model::postprocess::{OutputRequest, parse_threshold};
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::address::normalize_root;
-use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
+use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
 use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
@@ -253,9 +253,13 @@ pub(crate) fn submit(
         return Ok(json!({ "job": job }));
     }
     let names = registry::JobModels { first: model, each_box, also: Vec::from_iter(also) };
+    names.iter().try_for_each(|name| check_model_name(name))?;
     let model = {
+        // Looking up a built-in model first stores it in the cluster.
         let _guard = PUBLISHING.lock();
-        names.find(&output, |name, _, _| find_model(client, name))?.publish(client)?
+        let found = names
+            .find(&output, |name, _, _| registry::find_by_name(client, &ModelName::resolve(name)?));
+        found?.publish(client)?
     };
     let spec = JobSpec {
         batch_size,
@@ -269,13 +273,10 @@ pub(crate) fn submit(
     Ok(json!({ "job": job.submit(client)? }))
 }
 
-/// Looks up a model, and first stores it in the cluster if it is built in. A request must not make
-/// the node read a local file or download from Hugging Face.
-fn find_model(client: &mut Client, name: &str) -> Result<PublishedModel, HttpError> {
+/// A request must not make the node read a local file or download from Hugging Face.
+fn check_model_name(name: &str) -> Result<(), HttpError> {
     match ModelName::resolve(name) {
-        Ok(resolved) if !registry::is_onnx_path(name) => {
-            Ok(registry::find_by_name(client, &resolved)?)
-        }
+        Ok(_) if !registry::is_onnx_path(name) => Ok(()),
         Err(error @ NameError::RetiredModel) => Err(ClientError::from(error).into()),
         _ => Err(JobsError::NotAModelName(name.into()).into()),
     }

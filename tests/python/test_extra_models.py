@@ -290,6 +290,21 @@ def test_a_bundle_survives_its_coordinator_and_continues_its_table(node, monkeyp
     check_like_separate_jobs(pq.read_table("tables/t"), "colors.onnx", also, metadata=True)
 
 
+def test_the_refusal_of_an_extra_model_shows_how_to_choose_its_task():
+    signature = "(float[n, 3, 8, 8] x) => (float[n] quality)"
+    body = "quality = ReduceMean<axes = [1, 2, 3], keepdims = 0>(x)"
+    text = f'<ir_version: 8, opset_import: ["" : 17]> model {signature} {{ {body} }}'
+    onnx.save(onnx.parser.parse_model(text), "score.onnx")
+    also = {"extra": "score.onnx"}
+    advice = "not to --also extra.*dlc models show NAME.onnx > NAME.toml"
+    with pytest.raises(dlc.DlcError, match=advice):
+        dlc.infer("colors.onnx", "photos", also=also)
+    with pytest.raises(dlc.DlcError, match=advice):
+        dlc.Predictor("colors.onnx", also=also)
+    Path("score.toml").write_text(command("models", "show", "score.onnx"))
+    assert "quality" in dlc.infer("colors.onnx", "photos", also=also)["extra"][0].as_py()
+
+
 def test_the_examples_curate_a_table_and_add_a_column_to_it():
     random = np.random.default_rng(0)
     for name, channel in {"a": 1, "b": 2, "flagged": 0}.items():

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dlc_client::registry::{JobModels, ModelCopy};
-use dlc_client::{Client, ClientError, jobs};
+use dlc_client::{Client, jobs};
 use dlc_model::backend::Device;
 use dlc_model::postprocess::embedding;
 use dlc_predictor::{Predictor, RowSpec};
@@ -30,27 +30,16 @@ pub struct PackArguments {
     options: InferenceOptions,
 }
 
-/// Why a model was not imported.
-#[derive(Debug, thiserror::Error)]
-enum NotImported {
-    #[error("only a node can resolve the name")]
-    NeedsNode,
-    #[error(transparent)]
-    Failed(#[from] ClientError),
-}
-
 impl PackArguments {
     /// Writes the model file for a `dlc.Predictor` from local files or Hugging Face, without a
     /// node. Returns `None` if only a node can resolve the name of one of the models.
     pub fn pack_imported(&self) -> Option<Result<CommandOutput, CommandError>> {
         let names = self.options.models(&self.model);
-        let found = names.find(&self.options.request(), |name, _, request| {
-            ModelCopy::import(name, request)?.ok_or(NotImported::NeedsNode)
-        });
+        let found = names
+            .find(&self.options.request(), |name, _, request| ModelCopy::import(name, request));
         match found {
-            Ok(models) => Some(self.pack(models)),
-            Err(NotImported::NeedsNode) => None,
-            Err(NotImported::Failed(error)) => Some(Err(error.into())),
+            Ok(models) => Some(self.pack(models.transpose()?)),
+            Err(error) => Some(Err(error.into())),
         }
     }
 

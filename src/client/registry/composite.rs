@@ -8,7 +8,9 @@
 //! A *manifest* is the TOML file that describes a model. Its field `source` has the fingerprints by
 //! which a table detects a change of model. To *publish* a model is to store it in the cluster.
 
-use dlc_import::identity;
+use std::error::Error;
+
+use dlc_import::{ImportError, PrepareError, identity};
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest, SecondModel};
 use dlc_model::postprocess::{self, OutputRequest, RequestError, extras};
 use dlc_protocol::client::PublishedModel;
@@ -39,7 +41,7 @@ struct Member {
 
 impl<M> JobModels<M> {
     /// Iterates over the models in the order in which their weights are concatenated.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &M> {
+    pub fn iter(&self) -> impl Iterator<Item = &M> {
         let extras = self.also.iter().map(|(_, model)| model);
         std::iter::once(&self.first).chain(&self.each_box).chain(extras)
     }
@@ -66,22 +68,38 @@ impl JobModels<String> {
     ///
     /// # Errors
     /// The name of a column is unusable, or `find` fails.
-    pub fn find<T, E: From<ClientError>>(
+    pub fn find<T>(
         &self,
         request: &OutputRequest,
-        mut find: impl FnMut(&str, &ModelSlot, &OutputRequest) -> Result<T, E>,
-    ) -> Result<JobModels<T>, E> {
+        mut find: impl FnMut(&str, &ModelSlot, &OutputRequest) -> Result<T, ClientError>,
+    ) -> Result<JobModels<T>, ClientError> {
         // Finding a model can take minutes, so check the column names first.
         let columns = Vec::from_iter(self.also.iter().map(|(column, _)| column.as_str()));
-        extras::check_names(&columns, &[])
-            .map_err(|error| ClientError::from(RegistryError::Column(error)))?;
+        extras::check_names(&columns, &[]).map_err(RegistryError::Column)?;
         let [for_detector, for_boxes] = request.split();
-        self.try_map(|name, slot| match slot {
+        self.try_map(|name, slot| match &slot {
             ModelSlot::First if self.each_box.is_none() => find(name, &slot, request),
             ModelSlot::First => find(name, &slot, &for_detector),
             ModelSlot::EachBox => find(name, &slot, &for_boxes),
-            ModelSlot::Also(_) => find(name, &slot, &OutputRequest::default()),
+            ModelSlot::Also(column) => match find(name, &slot, &OutputRequest::default()) {
+                Err(ClientError::Import(
+                    cause @ ImportError::Onnx { cause: PrepareError::Task(_), .. },
+                )) => Err(needs_options(column, cause).into()),
+                result => result,
+            },
         })
+    }
+}
+
+impl<M> JobModels<Option<M>> {
+    /// Returns the models, or `None` if any of them is missing.
+    pub fn transpose(self) -> Option<JobModels<M>> {
+        let also = self.also.into_iter().map(|(column, model)| Some((column, model?)));
+        let each_box = match self.each_box {
+            Some(model) => Some(model?),
+            None => None,
+        };
+        Some(JobModels { first: self.first?, each_box, also: also.collect::<Option<_>>()? })
     }
 }
 
@@ -175,7 +193,10 @@ impl JobModels<Member> {
         }
         let mut extras = Vec::new();
         for (column, Member { manifest: mut extra, weights_bytes, .. }) in self.also {
-            postprocess::resolve_for_extra(&extra).map_err(|cause| refusal(&extra, cause))?;
+            postprocess::resolve_for_extra(&extra).map_err(|cause| match cause {
+                RequestError::Composite => refusal(&extra, cause),
+                _ => needs_options(&column, refusal(&extra, cause)),
+            })?;
             command += &format!(" --also {column}={}", extra.name);
             identity::add_extra(&mut manifest.source, &column, std::mem::take(&mut extra.source));
             extras.push(ExtraModel { column, offset, manifest: extra });
@@ -207,6 +228,11 @@ fn chain(detector: Manifest, mut second: SecondModel) -> Result<Manifest, Regist
     }
     let source = identity::of_chain(detector.source, std::mem::take(&mut second.manifest.source));
     Ok(Manifest { task: OutputKind::Detection, source, each_box: Some(second.into()), ..detector })
+}
+
+/// Adds to a refusal of the extra model of `column` that the options which it advises do not apply.
+fn needs_options(column: &str, cause: impl Error + Send + Sync + 'static) -> RegistryError {
+    RegistryError::ExtraModel { column: column.into(), cause: Box::new(cause) }
 }
 
 fn refusal(model: &Manifest, cause: RequestError) -> RegistryError {

@@ -427,6 +427,18 @@ pub enum RegistryError {
         /// Why the model cannot satisfy the request.
         cause: RequestError,
     },
+    /// A model of `--also` would need options, which belong to the first model.
+    #[error(
+        "{cause}. But options apply only to the first model, and not to --also {column}=…, so make \
+         this model the first, or set its task and its outputs in a manifest: `dlc models show \
+         NAME.onnx > NAME.toml` writes one"
+    )]
+    ExtraModel {
+        /// The name of the model's column.
+        column: String,
+        /// The refusal, which advises an option.
+        cause: Box<dyn std::error::Error + Send + Sync>,
+    },
     /// The table cannot have the columns of `--also` or `--metadata`.
     #[error(transparent)]
     Column(ColumnError),
@@ -449,6 +461,7 @@ impl OperationError for RegistryError {
         match self {
             Self::AmbiguousName { .. }
             | Self::Request { .. }
+            | Self::ExtraModel { .. }
             | Self::Column(..)
             | Self::NoZeroShot(..) => ErrorKind::InvalidInput,
             Self::NothingToRemove(..) => ErrorKind::NotFound,

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import open_clip
@@ -13,6 +14,7 @@ from safetensors.torch import load_file, save_file
 import comparison
 from architectures import DETR, LABELS, VIT, classifier, detector, randomize
 from comparison import Refused, compare_embeddings, infer, require
+from shipped import edit
 from torch_modules import apply, compare_scores
 
 OPEN_CLIP = {
@@ -144,6 +146,30 @@ def padded_detector(photographs):
     return comparison.check_detector(str(directory), photographs)
 
 
+def detector_of_transformers_4(photographs):
+    """That release has saved a backbone from timm by its name, and had feature extractors."""
+    stages = {"out_indices": [1, 2, 3, 4]}
+    backbone = {"model_type": "timm_backbone", "backbone": "test_resnet", **stages}
+    directory = save(detector("Detr", "Detr", **{**DETR, "backbone_config": backbone}), "current")
+    earlier = shutil.copytree(directory, directory.with_name("earlier"))
+    spelling = {"backbone": "test_resnet", "backbone_kwargs": {"in_chans": 3, **stages}}
+    edit(earlier / "config.json", use_timm_backbone=True, backbone_config=None, **spelling)
+    edit(earlier / "preprocessor_config.json", image_processor_type="DetrFeatureExtractor")
+    rows = [infer(model, photographs, "--threshold", 0)[0] for model in [directory, earlier]]
+    require(rows[0] == rows[1] and rows[0][0]["boxes"], "the spellings give different rows")
+    return "both spellings give the same rows"
+
+
+def unknown_task(photographs):
+    directory = Path("checkpoints", "masked").absolute()
+    config = transformers.ViTConfig(**VIT, encoder_stride=VIT["patch_size"])
+    transformers.ViTForMaskedImageModeling(config).save_pretrained(directory)
+    transformers.ViTImageProcessor().save_pretrained(directory)
+    reason = refusal(directory, photographs)
+    require("the task of ViTForMaskedImageModeling" in reason, reason)
+    return "it is refused by its name"
+
+
 CASES = {
     case.__name__.replace("_", "-"): case
     for case in [
@@ -154,5 +180,7 @@ CASES = {
         open_clip_with_labels,
         open_clip_with_a_cached_text_tower,
         padded_detector,
+        detector_of_transformers_4,
+        unknown_task,
     ]
 }

@@ -3,7 +3,11 @@
 import inspect
 import json
 import re
+import tempfile
+from pathlib import Path
+from unittest import mock
 
+import huggingface_hub
 import torch
 import transformers
 from PIL import Image
@@ -56,6 +60,8 @@ def load(directory):
     elif hasattr(model, "get_image_features"):
         function = embed_with_image_tower
         settings = {"task": "embedding", "text_activation": text_activation(model)}
+    elif re.search("For[A-Z]", name):
+        raise Refusal(f"dlc does not know the task of {name}: {SUPPORTED}")
     else:
         function = embed if has_pooler else embed_without_pooler
         settings = {"task": "embedding"}
@@ -88,7 +94,7 @@ def load_model(directory):
             f"transformers {transformers.__version__} does not know the model type {model_type}: "
             "set DLC_PYTHON to a Python with a version that does"
         )
-    config = transformers.AutoConfig.from_pretrained(directory, trust_remote_code=False)
+    config = load_config(directory)
     adapted = adapters.read_weights(directory)
     follow_adapter(config, adapters.read_config(directory), adapted)
     model, loading = model_class(config).from_pretrained(
@@ -111,6 +117,26 @@ def load_model(directory):
             f"{type(model).__name__} would give random results: save the whole model again"
         )
     return *adapters.apply(model.eval(), directory), not missing
+
+
+def load_config(directory):
+    """Returns the configuration, without asking the hub about its backbone.
+
+    transformers 4 has saved only the name of a backbone. Its successor asks whether that name is a
+    repository, although the file says whether it belongs to timm.
+    """
+    settings = json.loads((directory / "config.json").read_text("utf-8"))
+
+    def is_repository(name):
+        if "/" in name and not settings.get("use_timm_backbone"):
+            raise Refusal(
+                f"its config.json lacks the settings of its backbone {name}: load the model with "
+                "transformers 5, and save it again"
+            )
+        return False
+
+    with mock.patch.object(huggingface_hub.HfApi, "repo_exists", side_effect=is_repository):
+        return transformers.AutoConfig.from_pretrained(directory, trust_remote_code=False)
 
 
 def follow_adapter(config, adapter_config, adapted):
@@ -141,7 +167,19 @@ def model_class(config):
 
 
 def load_processor(directory):
-    return transformers.AutoImageProcessor.from_pretrained(directory, trust_remote_code=False)
+    settings, _ = transformers.ImageProcessingMixin.get_image_processor_dict(directory)
+    name = settings.get("image_processor_type")
+    load = transformers.AutoImageProcessor.from_pretrained
+    # Without a name, the model's configuration chooses the class.
+    if not isinstance(name, str):
+        return load(directory, config=load_config(directory), trust_remote_code=False)
+    if not name.endswith("FeatureExtractor"):
+        return load(directory, trust_remote_code=False)
+    # In transformers 4, this was a second name of the processor, which its successor does not know.
+    settings["image_processor_type"] = name.replace("FeatureExtractor", "ImageProcessor")
+    with tempfile.TemporaryDirectory() as renamed:
+        Path(renamed, "preprocessor_config.json").write_text(json.dumps(settings))
+        return load(renamed, trust_remote_code=False)
 
 
 def labels_of(model):

@@ -112,6 +112,29 @@ fn settings_are_compared_by_their_meaning() {
 }
 
 #[test]
+fn the_spellings_of_transformers_4_are_accepted() {
+    let mut graphs = unpack().unwrap().into_iter();
+    let detr = graphs.find(|graph| graph.repository == "facebook/detr-resnet-50").unwrap();
+    let mut config = json!({
+        "model_type": "detr", "architectures": ["DetrForObjectDetection"], "_commit_hash": null,
+        "backbone": "resnet50", "backbone_config": null, "use_timm_backbone": true,
+        "backbone_kwargs": {"in_chans": 3, "out_indices": [1, 2, 3, 4]},
+    });
+    assert_eq!(settings::compare(&detr.configuration, &config), Ok(()));
+    config["backbone_kwargs"]["output_stride"] = json!(16);
+    assert_eq!(settings::compare(&detr.configuration, &config), Err("backbone_kwargs".into()));
+
+    let rules = detr.processor.unwrap();
+    let mut processor = json!({
+        "image_processor_type": "DetrFeatureExtractor", "size": 800, "max_size": 1333,
+        "return_segmentation_masks": null,
+    });
+    assert_eq!(settings::compare(&rules, &processor), Ok(()));
+    processor["max_size"] = json!(1000);
+    assert_eq!(settings::compare(&rules, &processor), Err("max_size".into()));
+}
+
+#[test]
 fn the_tensors_must_be_those_of_the_original() {
     let mut candidate = Candidate::new();
     candidate.tensors.retain(|name, _| !name.ends_with("num_batches_tracked"));

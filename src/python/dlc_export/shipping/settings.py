@@ -19,15 +19,13 @@ import re
 import shutil
 import tempfile
 from pathlib import Path
-from unittest import mock
 
-import huggingface_hub
 import timm
 import timm.data
 import torch
 import transformers
 
-from ..from_transformers import load_processor, model_class
+from ..from_transformers import load_config, load_processor, model_class
 
 # A setting that a file leaves out.
 ABSENT = object()
@@ -37,7 +35,7 @@ FREE_SETTINGS = {
     *["num_classes", "label_names", "label_descriptions"],
     # Where and by what the files were saved.
     *["_name_or_path", "transformers_version", "processor_class", "_valid_processor_keys"],
-    *["tag", "license", "origin_url", "paper_ids", "_attn_implementation_autoset"],
+    *["_commit_hash", "tag", "license", "origin_url", "paper_ids", "_attn_implementation_autoset"],
     # dlc checks the data type of each tensor in the weights file instead.
     *["dtype", "torch_dtype"],
     # The pipelines of transformers convert each image to RGB before the processor gets it.
@@ -51,45 +49,61 @@ TRAINING_SETTING = re.compile(
 )
 # The value of such a setting is a configuration, whose own settings have defaults.
 NESTED_SETTING = re.compile(r"_config$|^pretrained_cfg$|^model_args$")
-# What transformers 4 has written into the files of fine-tuned models.
-EARLIER_BACKBONES = [
-    {"use_timm_backbone": True, "use_pretrained_backbone": True, "backbone_config": None},
-    {"backbone_kwargs": None},
-    {"backbone_kwargs": {"in_chans": 3, "out_indices": [1, 2, 3, 4]}},
-]
+# What releases of transformers 4 have written, by `model_type`. Each must be accepted.
+EARLIER_CONFIGURATIONS = {
+    "detr": [
+        {"use_timm_backbone": True, "use_pretrained_backbone": True, "backbone_config": None},
+        {"backbone_kwargs": None},
+        {"backbone_kwargs": {"in_chans": 3, "out_indices": [1, 2, 3, 4]}},
+    ],
+    "resnet": [{"out_features": None}, {"out_indices": None}],
+}
+EARLIER_PROCESSORS = {
+    "detr": [{"size": 800, "max_size": 1333}, {"return_segmentation_masks": None}],
+    "dinov2": [{"use_square_size": False}],
+}
 
 
 def of_transformers(checkpoint, model):
     """Returns the accepted values of each setting of the `configuration` and the `processor`."""
+    model_type = model.config.model_type
     saved = json.loads(model.config.to_json_string())
     saved["architectures"] = [type(model).__name__]
-    others = [json.loads(model.config.to_json_string(use_diff=False))]
-    if "backbone_config" in saved:
-        others += EARLIER_BACKBONES
-    configuration = Search(checkpoint, "config.json", saved, load_configuration).find_rules(others)
+    search = Search(checkpoint, "config.json", saved, load_configuration)
+    complete = json.loads(model.config.to_json_string(use_diff=False))
+    configuration = search.find_rules([complete], EARLIER_CONFIGURATIONS.get(model_type, []))
 
     processor = load_processor(checkpoint)
     name = type(processor).__name__
     extractor = name.replace("ImageProcessor", "FeatureExtractor")
-    others = [
-        list_processor_settings(processor),
+    defaults = dict.fromkeys(["data_format", "do_center_crop", "do_pad"])
+    earlier = [
         {"image_processor_type": f"{name}Fast", "feature_extractor_type": extractor},
-        dict.fromkeys(["data_format", "do_center_crop", "do_pad"]),
+        {"image_processor_type": extractor},
+        *EARLIER_PROCESSORS.get(model_type, []),
     ]
     saved = json.loads(processor.to_json_string())
     search = Search(checkpoint, "preprocessor_config.json", saved, load_processor_settings)
-    return {"configuration": configuration, "processor": search.find_rules(others)}
+    rules = search.find_rules([list_processor_settings(processor), defaults], earlier)
+    return {"configuration": configuration, "processor": rules}
 
 
 def load_configuration(directory):
-    # transformers would ask the hub whether the name of a timm backbone is a repository.
-    with mock.patch.object(huggingface_hub.HfApi, "repo_exists", return_value=False):
-        config = transformers.AutoConfig.from_pretrained(directory)
+    config = load_config(directory)
     # A backbone completes its configuration only when it is built.
     if hasattr(config, "backbone_config"):
         with torch.device("meta"):
             config = model_class(config)(config).config
-    return {**config.to_dict(), "architectures": model_class(config).__name__}
+    return {**list_known_settings(config), "architectures": model_class(config).__name__}
+
+
+def list_known_settings(config):
+    """Leaves out the obsolete settings, which transformers keeps as attributes but never reads."""
+    known = type(config)().to_dict()
+    settings = {name: value for name, value in config.to_dict().items() if name in known}
+    for name in config.sub_configs:
+        settings[name] = list_known_settings(getattr(config, name))
+    return settings
 
 
 def load_processor_settings(directory):
@@ -114,7 +128,7 @@ def of_timm(checkpoint, model):
         timm.models.save_for_hf(model, directory, safe_serialization=True)
         saved = json.loads(Path(directory, "config.json").read_text())
     search = Search(checkpoint, "config.json", saved, load_timm_settings)
-    return {"configuration": search.find_rules([]), "processor": None}
+    return {"configuration": search.find_rules([], []), "processor": None}
 
 
 def load_timm_settings(directory):
@@ -145,7 +159,7 @@ class Search:
             # A processor without a class has the default class of its model.
             shutil.copy(self.checkpoint / "config.json", directory)
             Path(directory, self.name).write_text(json.dumps(document))
-            settings = json.loads(json.dumps(self.load(directory)))
+            settings = json.loads(json.dumps(self.load(Path(directory))))
         return without_free_settings(settings)
 
     def is_equivalent(self, document):
@@ -156,8 +170,7 @@ class Search:
         # The libraries refuse a spelling with errors of any type.
         except Exception:
             return False
-        # Extra settings are ignored, because transformers keeps obsolete ones as attributes.
-        return all(settings.get(name, ABSENT) == value for name, value in self.expected.items())
+        return settings == self.expected
 
     def allows(self, path, value):
         """Returns whether the setting at `path` may have `value` wherever its parent exists."""
@@ -174,9 +187,15 @@ class Search:
                 return False
         return True
 
-    def find_rules(self, other_spellings):
-        """Returns the accepted values of each setting in the file or in `other_spellings`."""
-        return self.find_rules_below([], [*self.documents, *other_spellings])
+    def find_rules(self, candidates, required):
+        """Returns the accepted values of each setting in the file, in the spellings `candidates`, or
+        in the spellings `required`, none of which may be dropped."""
+        rules = self.find_rules_below([], [*self.documents, *candidates, *required])
+        for spelling in required:
+            for name, value in spelling.items():
+                is_accepted = rules[name] == "free" or value in rules[name]["fixed"]["values"]
+                assert is_accepted, f"{name} = {value} changes the meaning of {self.name}"
+        return rules
 
     def find_rules_below(self, parents, spellings):
         rules = {name: "free" for name in FREE_SETTINGS}

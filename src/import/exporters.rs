@@ -14,7 +14,7 @@
 //! - **WD taggers**: the tags in `selected_tags.csv`. Their own pipeline pads an image to a white
 //!   square, and takes BGR from 0 to 255.
 //! - **Ultralytics**: `imgsz`, `names` and `task` in `metadata_props`. Its own pipeline takes a
-//!   square crop or a letterbox, with values from 0 to 1.
+//!   square crop, a stretch (`depth`) or a letterbox, with values from 0 to 1.
 //! - **RF-DETR**: labels, normalization and filter in the entry `rfdetr_inference` of
 //!   `metadata_props`.
 //! - **Custom Vision**: pixel range and channel order in the `Image.…` entries of `metadata_props`;
@@ -38,6 +38,7 @@ use crate::conflict::GRAPH;
 use crate::directory::{ModelDirectory, ReadError};
 use crate::labels::{self, TAGS_FILE, are_placeholders};
 use crate::preprocessor::{InputError, Preprocessing, Sourced, Sources, read_processor_file};
+use crate::ultralytics::UltralyticsTask;
 
 /// The settings of KerasHub's preprocessing.
 pub(crate) const KERAS_HUB_CONFIG: &str = "image_converter.json";
@@ -88,6 +89,7 @@ impl ExportMetadata {
         ];
         let assumptions = [
             Sourced::new(custom_vision_defaults(model), "as in Custom Vision"),
+            Sourced::new(unknown_ultralytics_settings(model), "a guess, as usual in Ultralytics"),
             Sourced::new(keras_settings(model), KERAS_GUESS),
         ];
         let mut lists = Vec::from_iter(Sourced::new(configured_labels(&config)?, "config.json"));
@@ -287,14 +289,22 @@ fn image_size(model: &GraphInfo) -> Option<Value> {
 
 fn ultralytics_settings(model: &GraphInfo) -> Option<Value> {
     let size = image_size(model)?;
-    match model.metadata.get("task")?.as_str() {
-        "classify" => {
+    match UltralyticsTask::of(model)? {
+        UltralyticsTask::Classify => {
             let crop_fraction = (size[0] == size[1]).then_some(1.0);
             Some(json!({ "size": size, "crop_pct": crop_fraction, "do_normalize": false }))
         }
+        UltralyticsTask::Depth => Some(stretch_settings(size)),
+        UltralyticsTask::Unknown => None,
         _ if is_ultralytics_detr(model) => Some(stretch_settings(size)),
         _ => Some(letterbox_settings(size)),
     }
+}
+
+/// Returns what most tasks of Ultralytics do, if dlc does not know the model's task.
+fn unknown_ultralytics_settings(model: &GraphInfo) -> Option<Value> {
+    let is_unknown = UltralyticsTask::of(model)? == UltralyticsTask::Unknown;
+    is_unknown.then_some(letterbox_settings(image_size(model)?))
 }
 
 /// Returns whether Ultralytics has exported an RT-DETR instead of a YOLO.

@@ -22,6 +22,7 @@
 //! | `tasks`, `detectors`, `roles` | decide what the outputs mean |
 //! | `exporters` | collects the metadata that each exporter writes |
 //! | `labels` | reads label files, and compares lists of labels |
+//! | `ultralytics` | knows the tasks of that library |
 //! | `preprocessor` | derives the image preprocessing from that metadata |
 //! | `conflict` | words the refusal of sources that contradict each other |
 //! | `directory`, `file_names` | find and read the files of an untrusted model |
@@ -45,6 +46,7 @@ mod preprocessor;
 mod resolve;
 mod roles;
 mod tasks;
+mod ultralytics;
 
 pub use self::commits::{RefreshError, Snapshot};
 pub use self::directory::{ReadError, read_onnx_file};

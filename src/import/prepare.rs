@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use dlc_image::{Extent, Step};
 use dlc_model::manifest::{
-    Activation, Detector, Fit, InputSpec, Layout, Manifest, ManifestError, Role, count_classes,
+    Activation, Detector, Fit, InputSpec, Layout, Manifest, ManifestError, Output, Role,
+    count_classes,
 };
 use dlc_model::onnx::{self, GraphInfo, OnnxError};
 use dlc_model::postprocess::OutputRequest;
@@ -22,6 +23,7 @@ use crate::exporters::{self, ExportMetadata, MetadataError};
 use crate::labels;
 use crate::preprocessor::{InputError, Preprocessing, Sourced};
 use crate::tasks::{self, Meaning, UnclearTask};
+use crate::ultralytics::{self, UnknownTask};
 
 const IMAGENET_CLASSES: u64 = 1_000;
 
@@ -145,6 +147,11 @@ fn derive_manifest(
     }
     let Preprocessing { mut input, mean, std, mut description, is_guess } =
         metadata.resolve(graph)?;
+    // `--task` says what the outputs of an unknown task mean, but not how its images are resized.
+    // The task `raw` remains, because `models show` needs it to print a manifest for editing.
+    if is_guess && meaning.task != OutputKind::Raw {
+        ultralytics::check_task(graph)?;
+    }
     if let Some(detector) = &mut meaning.detector {
         fit_detector(detector, &input, graph)?;
     }
@@ -235,9 +242,8 @@ fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced
     match found {
         Some(Sourced { value, source }) => {
             let mut value = value.clone();
-            // A binary classifier may name only its positive class.
-            if is_classifier
-                && classes == Some(2)
+            // A binary classifier or segmentation may name only its positive class.
+            if (is_classifier && classes == Some(2) || meaning.task == OutputKind::Segmentation)
                 && let [only] = &value[..]
             {
                 value.insert(0, format!("not {only}"));
@@ -297,6 +303,9 @@ fn describe(meaning: &Meaning, labels: Option<&Sourced<Vec<String>>>) -> String 
             let name = &scores.name;
             format!("its output {name:?} {activation}, {embedding} as its embedding, {labels}")
         }
+        (OutputKind::Segmentation, ..) if meaning.outputs.iter().any(Output::is_class_map) => {
+            format!("its output {map} as a class per pixel, {labels}")
+        }
         (OutputKind::Segmentation, ..) => format!("its output {map} as scores per pixel, {labels}"),
         (OutputKind::Matting, ..) => format!("its output {map} as opacities or their logits"),
         (OutputKind::Depth, ..) => format!("its output {map} as depths"),
@@ -333,6 +342,9 @@ pub enum PrepareError {
     /// The files do not show what the outputs mean.
     #[error(transparent)]
     Task(#[from] UnclearTask),
+    /// The files do not show how the images of an unknown task are prepared.
+    #[error(transparent)]
+    UnknownTask(#[from] UnknownTask),
     /// The labels or the preprocessing settings are invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),

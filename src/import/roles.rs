@@ -7,9 +7,11 @@
 //! model computes, such as classification.
 
 use dlc_model::manifest::{Output, Role};
+use dlc_model::onnx::GraphInfo;
 use dlc_protocol::model::OutputKind;
 
 use crate::exporters::ExportMetadata;
+use crate::ultralytics::UltralyticsTask;
 
 /// The names of embedding outputs in transformers, in order of preference: CLIP has both
 /// `image_embeds`, which is comparable with its text embeddings, and `pooler_output`.
@@ -73,6 +75,7 @@ pub(crate) fn assign_for_task(
     outputs: &mut [Output],
     task: OutputKind,
     named: Option<&str>,
+    graph: &GraphInfo,
     metadata: &ExportMetadata,
 ) -> Result<(), RoleError> {
     let mut candidates = Vec::from_iter(outputs.iter());
@@ -94,7 +97,10 @@ pub(crate) fn assign_for_task(
             (Role::Embedding, "one vector per image, or tokens that begin with a class token")
         }
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
-            candidates.retain(|output| output.may_be_map());
+            // The integers of other exporters may be quantized scores or opacities.
+            let has_classes = task == OutputKind::Segmentation
+                && UltralyticsTask::of(graph) == Some(UltralyticsTask::Semantic);
+            candidates.retain(|output| output.may_be_map() || has_classes && output.is_integer);
             prefer_names(&mut candidates, &KNOWN_MAPS);
             (Role::Map, "floats per pixel")
         }

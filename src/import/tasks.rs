@@ -2,11 +2,13 @@
 //!
 //! | evidence | task |
 //! |---|---|
+//! | a task of Ultralytics with one value per pixel | segmentation or depth |
 //! | the outputs of a known detector: see [`detectors`] | detection |
 //! | `problem_type` is `regression` in `config.json` | raw |
 //! | exactly one vector that is not named like an embedding | classification, or multi-label if `problem_type` says so |
 //! | no such vector, but an embedding or tokens | embedding |
 //!
+//! A task that the model's library has recorded, and that dlc does not know, is refused by its name.
 //! If the evidence gives no task, or a task that could fail the model's warm-up, the options of the
 //! command that imports the file decide.
 //!
@@ -23,6 +25,7 @@ use dlc_protocol::model::OutputKind;
 use crate::detectors::{self, DetectorError, Evidence};
 use crate::exporters::ExportMetadata;
 use crate::roles::{self, RoleError, is_embedding};
+use crate::ultralytics::{self, UltralyticsTask, UnknownTask};
 
 /// The task of a model, and which of its outputs hold the scores, the embedding and so on.
 pub(crate) struct Meaning {
@@ -107,6 +110,11 @@ impl Meaning {
 
     fn follow_evidence(&mut self, evidence: &Evidence) -> Result<(), TaskError> {
         let Evidence { graph, metadata, .. } = evidence;
+        ultralytics::check_task(graph)?;
+        if let Some(task) = UltralyticsTask::of(graph).and_then(UltralyticsTask::map_kind) {
+            self.task = task;
+            return Ok(roles::assign_for_task(&mut self.outputs, task, None, graph, metadata)?);
+        }
         if let Some(found) = detectors::recognize(evidence)? {
             self.set_detector(found);
             return Ok(());
@@ -129,12 +137,15 @@ impl Meaning {
         }
         match &candidates[..] {
             [scores] => {
+                check_head(metadata)?;
                 check_scores(scores, metadata)?;
                 roles::assign(&mut self.outputs, &scores.name, Role::Scores);
                 self.task = classifier_task(metadata);
             }
             [] if self.output(Role::Embedding).is_some() => self.task = OutputKind::Embedding,
-            [] if !self.outputs.iter().any(is_embedding) => return Err(TaskError::NoVector),
+            [] if !self.outputs.iter().any(is_embedding) => {
+                return Err(explain_no_vector(evidence));
+            }
             _ => return Err(RoleError::Several.into()),
         }
         Ok(())
@@ -167,10 +178,36 @@ impl Meaning {
             return Ok(());
         }
         let name = chosen.as_ref().map(|output| output.name.as_str());
-        roles::assign_for_task(&mut self.outputs, task, name, metadata)?;
+        roles::assign_for_task(&mut self.outputs, task, name, graph, metadata)?;
         self.task = task;
         if task.is_classifier() { check_unsorted(graph, &self.outputs) } else { Ok(()) }
     }
+}
+
+/// Returns the most specific reason why a model without a vector or tokens has no task.
+fn explain_no_vector(evidence: &Evidence) -> TaskError {
+    if let Err(error) = check_head(evidence.metadata) {
+        return error;
+    }
+    match detectors::assume(evidence) {
+        Err(error @ DetectorError::Yolox) => error.into(),
+        _ => TaskError::NoVector,
+    }
+}
+
+/// Fails if `config.json` names a class of transformers with another head than a classifier's, such
+/// as `VitPoseForPoseEstimation`, and has no `problem_type` either.
+fn check_head(metadata: &ExportMetadata) -> Result<(), TaskError> {
+    let class = metadata.config["architectures"][0].as_str().unwrap_or_default();
+    // `PoolFormerModel` has no head.
+    let has_head = class.split("For").skip(1).any(|rest| rest.starts_with(char::is_uppercase));
+    // A classifier may have kept the configuration of the backbone from which it was trained.
+    let may_classify =
+        ["Classif", "PreTraining", "MaskedImageModeling"].iter().any(|head| class.contains(head));
+    if has_head && !may_classify && !metadata.config["problem_type"].is_string() {
+        return Err(TaskError::UnknownHead(class.chars().take(100).collect()));
+    }
+    Ok(())
 }
 
 fn may_be_labeled_scores(output: &Output, metadata: &ExportMetadata) -> bool {
@@ -269,6 +306,16 @@ pub(crate) enum TaskError {
          for tokens that begin with a class token, or --task raw"
     )]
     NoVector,
+    /// `config.json` names this class of transformers, whose outputs dlc does not interpret.
+    #[error(
+        "Its config.json names the class {0:?}, whose task dlc does not recognize in an ONNX file: \
+         use --task segmentation, matting or depth for values per pixel, --task classification for \
+         class scores, or --task raw"
+    )]
+    UnknownHead(String),
+    /// Ultralytics has recorded a task that dlc does not know.
+    #[error(transparent)]
+    UnknownTask(#[from] UnknownTask),
     /// The model is a detector of an unknown kind.
     #[error(transparent)]
     Detector(#[from] DetectorError),

@@ -12,7 +12,7 @@
 | `workloads` | published workloads, each with its own library and its own transform |
 | `exporters` | ONNX files without Python, as timm, Keras, Ultralytics and others write them |
 | `yolo-outputs` | CASES generated outputs of each YOLO task against Ultralytics, from SEED |
-| `yolo` | real exports of tiny trained models against `YOLO.predict`, and training on their rows |
+| `yolo` | real exports of all seven tasks against `YOLO.predict`, and training on their boxes |
 | `maps` | segmentation and depth, with random weights, and their memory at 12 megapixels |
 | `regions` | tiles against SAHI, and DETR with ResNet-18 on each box against a loop, also in time |
 | `full-decode` | ResNet-18 and DINOv2 on 12-megapixel JPEGs and panoramas |
@@ -245,7 +245,10 @@ def test_yolo_outputs():
 
 def test_yolo():
     import yolo
+    import yolo_without_boxes
 
+    for name in filter(is_selected, yolo_without_boxes.CASES):
+        yolo_without_boxes.check(name)
     for architecture in filter(is_selected, yolo.ARCHITECTURES):
         yolo.check_trained_model(architecture)
 

@@ -28,7 +28,7 @@ PREDICTORS = {
     "obb": yolo.obb.OBBPredictor,
 }
 OPTIONS = {"conf": THRESHOLD, "retina_masks": True, "verbose": False}
-ARCHITECTURES = ["yolo11n-seg", "yolo26n-seg", "yolo26n-pose", "yolo26n-obb"]
+ARCHITECTURES = ["yolo11n", "yolo11n-seg", "yolo26n-seg", "yolo26n-pose", "yolo26n-obb"]
 # With `nms=False`, YOLO26 exports its second head, which needs no NMS.
 EXPORTS = [{}, {"nms": True}, {"nms": False}, {"dynamic": True}, {"dynamic": True, "nms": True}]
 # Images of one size can share a batch.

@@ -191,6 +191,77 @@ def test_a_model_whose_map_would_be_wrong_is_refused(weights, preprocess, option
         dlc.infer(dlc.Model.from_onnx(write_mixer(weights), preprocess, **options), "photos")
 
 
+def write_ultralytics_export(task, output, body, labels=COLORS):
+    """Writes a model of 64 x 64 pixels with the metadata that Ultralytics 8.4 records."""
+    signature = f"(float[1, 3, {SIDE}, {SIDE}] x) => ({output} y)"
+    text = f'<ir_version: 8, opset_import: ["" : 17]> model {signature} {{ {body} }}'
+    model = onnx.parser.parse_model(text)
+    metadata = {"author": "Ultralytics", "task": task, "stride": "32", "imgsz": str([SIDE, SIDE])}
+    onnx.helper.set_model_props(model, {**metadata, "names": str(dict(enumerate(labels)))})
+    onnx.save(model, f"{task}.onnx")
+    Path("labels.txt").unlink(missing_ok=True)
+    return f"{task}.onnx"
+
+
+def resize_like_ultralytics(image, size):
+    return cv2.resize(np.asarray(image.convert("RGB")), size)
+
+
+BRIGHTEST = "best = ArgMax<axis = 1, keepdims = 0>(x) y = Cast<to = 2>(best)"
+CLASS_MAP = f"uint8[1, {SIDE}, {SIDE}]"
+BRIGHTNESS = "y = ReduceMean<axes = [1]>(x)"
+PLANE = f"float[1, 1, {SIDE}, {SIDE}]"
+
+
+def test_the_classes_of_ultralytics_lose_their_padding_and_are_not_interpolated(scenes):
+    file = write_ultralytics_export("semantic", CLASS_MAP, BRIGHTEST)
+    for row in dlc.infer(file, scenes).to_pylist():
+        image = upright(row)
+        classes = resize_like_ultralytics(image, fit(image).size).argmax(2)
+        expected = cv2.resize(np.uint8(classes), image.size, interpolation=cv2.INTER_NEAREST)
+        # These scores have the image's size already.
+        check_classes(row, np.eye(3)[expected].transpose(2, 0, 1), COLORS)
+    model = dlc.Model.from_onnx(file, stretch, task="segmentation", labels=COLORS)
+    assert all(len(areas) > 1 for areas in dlc.infer(model, scenes)["areas"].to_pylist())
+
+
+def test_only_declared_integers_are_classes_and_each_needs_a_label(scenes):
+    file = write_ultralytics_export("semantic", CLASS_MAP, BRIGHTEST, COLORS[:2])
+    with pytest.warns(dlc.ErrorRowsWarning):
+        errors = dlc.infer(file, scenes)["error"].drop_null().to_pylist()
+    assert "class 2, which has no label" in errors[0]
+    with pytest.raises(dlc.DlcError, match="needs floats per pixel"):
+        dlc.infer(file, scenes, task="depth")
+    model = onnx.load(file)
+    del model.metadata_props[:]
+    onnx.save(model, "unknown.onnx")
+    with pytest.raises(dlc.DlcError, match="needs floats per pixel"):
+        dlc.infer("unknown.onnx", scenes, task="segmentation")
+
+
+def check_stretched_brightness(rows):
+    for row in rows.to_pylist():
+        expected = resize_like_ultralytics(upright(row), (SIDE, SIDE)).mean(2) / 255
+        depth = decode(row["depth"]) / 65535 * (row["depth_max"] - row["depth_min"])
+        np.testing.assert_allclose(depth + row["depth_min"], expected, atol=0.01)
+
+
+def test_ultralytics_stretches_the_image_for_a_depth(scenes):
+    file = write_ultralytics_export("depth", PLANE, BRIGHTNESS)
+    check_stretched_brightness(dlc.infer(file, scenes))
+
+
+def test_an_unknown_task_of_ultralytics_needs_a_task_and_its_preprocessing(scenes):
+    file = write_ultralytics_export("relief", PLANE, BRIGHTNESS)
+    for options in [{}, {"task": "depth"}]:
+        with pytest.raises(dlc.DlcError, match='the task "relief"') as refusal:
+            dlc.infer(file, scenes, **options)
+    settings = json.loads(re.search("{.*}", str(refusal.value))[0])
+    settings.update(size=SIDE, letterbox=False)
+    Path("preprocessor_config.json").write_text(json.dumps(settings))
+    check_stretched_brightness(dlc.infer(file, scenes, task="depth"))
+
+
 def test_masks_survive_a_rerun_and_are_the_same_in_each_format(scenes):
     infer = [
         "infer",

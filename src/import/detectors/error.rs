@@ -14,6 +14,36 @@ pub enum DetectorError {
         how_to_declare(&[("layout", "end-to-end")])
     )]
     UnknownLayout,
+    /// The matrix has one row per grid cell. In YOLOX, each box is an offset from its cell.
+    #[error(
+        "That is one row per grid cell, as in YOLOX, whose offsets from the cells dlc cannot \
+         decode: export it with --decode_in_inference, and give its preprocessing to \
+         `dlc.Model.from_onnx`. If the boxes are in pixels, as they are then and in YOLOv6, {}. \
+         Otherwise, --task raw returns the outputs unchanged",
+        how_to_declare(&[("layout", "yolov5")])
+    )]
+    Yolox,
+    /// Six columns fit both final boxes and the anchors of YOLOv5 with one class.
+    #[error(
+        "They are not clearly final boxes, because YOLOv5 with one class has six columns too. If \
+         each row has corners, a confidence and a class, {}. Otherwise, set `layout` to \"yolov5\"",
+        how_to_declare(&[("layout", "end-to-end")])
+    )]
+    FinalOrAnchors,
+    /// The matrix has as many rows as final boxes usually have, but further columns, and no task.
+    #[error(
+        "They are not clearly those of a known detector, and the file does not record its task. \
+         They may be final boxes with an angle or keypoints. For an angle, {}. The `head` of 17 \
+         keypoints is `{{ pose = [17, 3] }}`. Otherwise, --task raw returns the outputs unchanged",
+        how_to_declare(&[("layout", "end-to-end"), ("head", "obb")])
+    )]
+    LostHead,
+    /// An RT-DETR from Ultralytics has one probability per class in each box.
+    #[error(
+        "That is RT-DETR as earlier releases of Ultralytics export it, with a probability per \
+         class, which dlc cannot decode: export it with a current release, or use --task raw"
+    )]
+    EarlyUltralyticsDetr,
     /// Several outputs could have the same role, such as holding the boxes. Holds one possible
     /// assignment, as pairs of a role and an output name.
     #[error("Several of them could have the same role in a detector, so name each role: {}", how_to_declare(.0))]

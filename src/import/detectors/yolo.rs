@@ -12,6 +12,7 @@ use dlc_protocol::json::{self, JsonKind};
 use super::error::DetectorError;
 use super::evidence::{Evidence, Found, ObservedOutput};
 use crate::exporters::is_ultralytics_detr;
+use crate::ultralytics::UltralyticsTask;
 
 /// The number of boxes that end-to-end exports return by default.
 const END_TO_END_BOXES: i64 = 300;
@@ -24,8 +25,8 @@ const PROTOTYPE_STRIDE: u64 = 4;
 /// shapes.
 pub(super) fn is_likely(evidence: &Evidence) -> bool {
     let graph = evidence.graph;
-    if is_ultralytics(graph) {
-        return true;
+    if let Some(task) = UltralyticsTask::of(graph) {
+        return task == UltralyticsTask::Boxes;
     }
     let Some((_, [rows, columns])) = find_matrix(evidence) else { return false };
     // YOLOv5 writes `stride` and `names`, but no task.
@@ -40,7 +41,7 @@ pub(super) fn is_likely(evidence: &Evidence) -> bool {
     found.detector.layout != Layout::EndToEnd && (has_labels || has_anchors)
 }
 
-/// Returns how to decode the detector, or `None` if the outputs fit no known version of YOLO.
+/// Returns how to decode the detector, or `None` if it lacks the outputs of a YOLO model.
 pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> {
     let Some((boxes, shape)) = find_matrix(evidence) else { return Ok(None) };
     let head = find_head(evidence, shape)?;
@@ -53,8 +54,11 @@ pub(super) fn find(evidence: &Evidence) -> Result<Option<Found>, DetectorError> 
         roles.push((prototypes, Role::Prototypes));
         appended = if prototypes.shape[0] == -1 { USUAL_PROTOTYPES } else { prototypes.shape[0] };
     }
-    let layout = evidence.settings.layout.or_else(|| infer_layout(evidence, shape, appended));
-    Ok(layout.map(|layout| Found::new(Detector { head, ..layout.into() }, &roles)))
+    let layout = match evidence.settings.layout {
+        Some(layout) => layout,
+        None => infer_layout(evidence, shape, appended)?,
+    };
+    Ok(Some(Found::new(Detector { head, ..layout.into() }, &roles)))
 }
 
 /// Returns whether the last class of `detector` may really be the angle of a rotated box. Both have
@@ -70,7 +74,7 @@ pub(super) fn may_take_angle_for_class(evidence: &Evidence, detector: &Detector)
 
 /// Returns whether Ultralytics has exported the model for a task with boxes.
 pub(super) fn is_ultralytics(graph: &GraphInfo) -> bool {
-    matches!(graph.property("task"), "detect" | "segment" | "pose" | "obb")
+    UltralyticsTask::of(graph) == Some(UltralyticsTask::Boxes)
 }
 
 /// Returns the only output that is a matrix, and its shape. Some exports also have feature maps.
@@ -121,7 +125,7 @@ fn has_masks(evidence: &Evidence, shape: [i64; 2]) -> bool {
     let has_stride =
         input_height.is_none_or(|height| prototypes.shape[1] == (height / PROTOTYPE_STRIDE) as i64);
     let count = prototypes.shape[0];
-    has_stride && count > 0 && infer_layout(evidence, shape, count).is_some()
+    has_stride && count > 0 && infer_layout(evidence, shape, count).is_ok()
 }
 
 /// Returns the number of grid cells of a YOLO model with three scales, and with four scales. The
@@ -134,7 +138,11 @@ fn cell_counts(graph: &GraphInfo) -> Vec<i64> {
 
 /// Returns the only YOLO output format that fits a matrix whose boxes end with this many `appended`
 /// values, such as mask coefficients. A size of -1 is unknown.
-fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -> Option<Layout> {
+fn infer_layout(
+    evidence: &Evidence,
+    [rows, columns]: [i64; 2],
+    appended: i64,
+) -> Result<Layout, DetectorError> {
     let Evidence { graph, metadata, .. } = evidence;
     // A final box has four coordinates, a confidence and a class.
     let has_final_boxes = columns == 6 + appended;
@@ -143,12 +151,11 @@ fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -
     }
     let is_end_to_end = graph.property("end2end") == "True" || graph.has_ultralytics_nms();
     if is_end_to_end && (has_final_boxes || columns == -1) {
-        return Some(Layout::EndToEnd);
+        return Ok(Layout::EndToEnd);
     }
-    // YOLOX has one row per cell, whose box is an offset from that cell. dlc cannot decode that.
     let cells = cell_counts(graph);
     if !is_ultralytics(graph) && cells.contains(&rows) && rows > columns {
-        return None;
+        return Err(DetectorError::Yolox);
     }
 
     // Whether an axis of `size` can hold one anchor: `box_values` (four coordinates, plus the
@@ -170,28 +177,37 @@ fn infer_layout(evidence: &Evidence, [rows, columns]: [i64; 2], appended: i64) -
     // Final boxes have as many columns as the anchors of YOLOv5 with one class.
     if has_final_boxes && !has_yolov5_anchors {
         let is_clear = rows == END_TO_END_BOXES || !may_be_yolov5 && !may_be_yolov8;
-        return is_clear.then_some(Layout::EndToEnd);
+        return if is_clear { Ok(Layout::EndToEnd) } else { Err(DetectorError::FinalOrAnchors) };
     }
-    // These are probably final boxes with an angle or keypoints, whose metadata has been lost.
     if rows == END_TO_END_BOXES && rows > columns && columns > 0 && !has_yolov5_anchors {
-        return None;
+        let may_have_head = columns > 6 && !is_ultralytics(graph);
+        return Err(if may_have_head {
+            DetectorError::LostHead
+        } else {
+            DetectorError::UnknownLayout
+        });
     }
     match (may_be_yolov8, may_be_yolov5) {
-        (true, false) => Some(Layout::Yolov8),
-        (false, true) => Some(Layout::Yolov5),
-        _ if [rows, columns] == [-1, -1] && is_ultralytics(graph) => Some(Layout::Yolov8),
-        _ if [rows, columns] == [-1, -1] && is_yolov5 => Some(Layout::Yolov5),
-        _ => None,
+        (true, false) => Ok(Layout::Yolov8),
+        (false, true) => Ok(Layout::Yolov5),
+        _ if [rows, columns] == [-1, -1] && is_ultralytics(graph) => Ok(Layout::Yolov8),
+        _ if [rows, columns] == [-1, -1] && is_yolov5 => Ok(Layout::Yolov5),
+        _ => Err(DetectorError::UnknownLayout),
     }
 }
 
 /// Returns the layout of an RT-DETR from Ultralytics, if each box has a confidence and a class.
 /// Older releases export a probability per class instead. With two classes both forms have six
 /// columns, so the values of the test run decide.
-fn infer_ultralytics_detr(evidence: &Evidence, columns: i64) -> Option<Layout> {
-    let (matrix, _) = find_matrix(evidence)?;
+fn infer_ultralytics_detr(evidence: &Evidence, columns: i64) -> Result<Layout, DetectorError> {
+    let (matrix, _) = find_matrix(evidence).ok_or(DetectorError::UnknownLayout)?;
     let boxes = matrix.values.as_chunks::<6>().0;
-    let has_classes = !boxes.is_empty() && boxes.iter().all(|values| values[5].fract() == 0.0);
+    if !matches!(columns, 6 | -1) || boxes.iter().any(|values| values[5].fract() != 0.0) {
+        return Err(DetectorError::EarlyUltralyticsDetr);
+    }
     let has_fractions = boxes.iter().all(|values| values[..4].iter().all(|value| *value <= 1.0));
-    (columns == 6 && has_classes && has_fractions).then_some(Layout::UltralyticsDetr)
+    if boxes.is_empty() || !has_fractions {
+        return Err(DetectorError::UnknownLayout);
+    }
+    Ok(Layout::UltralyticsDetr)
 }

@@ -266,7 +266,7 @@ impl Description {
             if task.is_classifier() || regression_output.is_some() {
                 roles::assign_named_embedding(outputs, evidence.metadata);
             }
-            roles::assign_for_task(outputs, *task, named, evidence.metadata)?;
+            roles::assign_for_task(outputs, *task, named, evidence.graph, evidence.metadata)?;
             if let Some(name) = regression_output {
                 roles::assign(outputs, name, Role::Scores);
             }

@@ -122,6 +122,32 @@ fn a_map_needs_its_task_and_a_single_output() {
 }
 
 #[test]
+fn a_task_of_a_known_library_is_followed_or_refused_by_its_name() {
+    let export = |task, shape: &[i64]| {
+        let case = model(&[("output0", shape)]).labels(4).metadata("stride", "32");
+        case.metadata("author", "Ultralytics").metadata("task", task)
+    };
+    export("depth", &[1, 640, 640]).gives("=depth");
+    export("depth", &[1, -1, -1]).gives("=depth");
+    export("semantic", &[4, 640, 640]).gives("=segmentation");
+    // These outputs would otherwise pass for boxes, and for class scores.
+    export("track", &[8400, 9]).gives("the task \"track\"");
+    export("reid", &[4]).gives("the task \"reid\"");
+    export("reid", &[4]).task(OutputKind::Embedding).gives("=embedding");
+    model(&[("y", &[4])]).metadata("task", "pets").gives("=classification");
+
+    let saved = |class: &str, shape: &[i64]| {
+        model(&[("y", shape)]).config(json!({ "architectures": [class] }))
+    };
+    saved("VitPoseForPoseEstimation", &[17, 64, 48]).gives("\"VitPoseForPoseEstimation\"");
+    saved("ViTForImageRegression", &[4]).gives("\"ViTForImageRegression\"");
+    saved("ViTForImageRegression", &[4]).task(OutputKind::Raw).gives("=raw");
+    for class in ["ViTForImageClassification", "PoolFormerModel", "ViTMAEForPreTraining"] {
+        saved(class, &[4]).gives("=classification");
+    }
+}
+
+#[test]
 fn several_heads_need_a_choice() {
     let heads = || model(&[("age", &[1]), ("species", &[2])]).labels(2);
     heads().gives("\"age\" [1], \"species\" [2]. Choose one");
@@ -167,12 +193,15 @@ fn a_detector_has_the_only_layout_that_fits() {
     yolo(6, 6).labels(2).metadata("task", "detect").metadata("end2end", "True").gives("=EndToEnd");
     yolo(300, 6).labels(80).gives("--task detection");
     yolo(300, 6).labels(80).task(OutputKind::Detection).gives("=EndToEnd");
-    yolo(100, 6).labels(1).task(OutputKind::Detection).gives("not clearly");
+    yolo(100, 6).labels(1).task(OutputKind::Detection).gives("YOLOv5 with one class");
     // Final rotated boxes and poses, without their metadata.
-    yolo(300, 7).labels(2).task(OutputKind::Detection).gives("not clearly");
-    yolo(300, 57).task(OutputKind::Detection).gives("not clearly");
+    yolo(300, 7).labels(2).task(OutputKind::Detection).gives("head = \"obb\"");
+    yolo(300, 57).task(OutputKind::Detection).gives("an angle or keypoints");
     // YOLOX, the RT-DETR of Ultralytics, and a pose model.
-    yolo(8400, 85).labels(80).task(OutputKind::Detection).gives("not clearly");
+    yolo(8400, 85).labels(80).task(OutputKind::Detection).gives("YOLOX");
+    yolo(8400, 85).gives("YOLOX");
+    let early_detr = yolo(300, 84).metadata("task", "detect").metadata("head", "RTDETRDecoder");
+    early_detr.gives("earlier releases of Ultralytics");
     yolo(300, 84).labels(80).metadata("task", "detect").gives("not clearly");
     yolo(56, 8400).labels(1).metadata("task", "pose").gives("pose = [17, 3]");
     yolo(56, 8400).metadata("task", "pose").task(OutputKind::Raw).gives("=raw");

@@ -38,6 +38,7 @@ pub enum Role {
     /// The class of each box, in the layouts of torchvision and D-FINE.
     Classes,
     /// Values per pixel, at any resolution: the scores of each class, an opacity or a depth.
+    /// Integers are the classes themselves.
     Map,
     /// The planes `[prototypes, height, width]` from which a detector's instance masks are mixed.
     Prototypes,
@@ -102,6 +103,11 @@ impl Output {
         }
         let Some(shape) = &self.shape else { return true };
         shape.iter().filter(|size| **size != 1).count() >= 2
+    }
+
+    /// Returns whether the manifest declares that the output holds the class of each pixel.
+    pub fn is_class_map(&self) -> bool {
+        self.is_integer && self.role == Some(Role::Map)
     }
 
     /// Returns whether the output's shape can be `[tokens, dimensions]`.

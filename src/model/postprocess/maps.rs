@@ -142,15 +142,19 @@ impl<'a> Mapper<'a> {
         let tensor = tensors.remove(&output.name).ok_or(OutputError::Missing)?;
         let plan = Plan::new(&self.manifest.input, image.size());
         let extent = plan.image_extent().ok_or(OutputError::Cropped)?;
-        let mut planes = self.planes(&output.name, tensor, plan.tensor_size())?;
-        if self.kind != OutputKind::Depth && planes.len_of(Axis(0)) == 1 {
+        let mut planes = self.planes(output, tensor, plan.tensor_size())?;
+        if self.kind != OutputKind::Depth && !output.is_class_map() && planes.len_of(Axis(0)) == 1 {
             // A segmentation expands the single plane to two planes.
             budget.reserve(planes.len(), 2 * size_of::<f32>())?;
             planes = self.interpret_single_plane(output, planes)?;
         }
         let grid = Grid::new(planes, extent, image.size());
+        let labels = &self.manifest.labels;
         let values = match self.kind {
-            OutputKind::Segmentation => segment(&grid, &self.manifest.labels, budget)?,
+            OutputKind::Segmentation if output.is_class_map() => {
+                resize_classes(&grid, labels, budget)?
+            }
+            OutputKind::Segmentation => segment(&grid, labels, budget)?,
             OutputKind::Matting => matte(&grid, budget)?,
             _ => quantize_depth(&grid, budget)?,
         };
@@ -162,19 +166,21 @@ impl<'a> Mapper<'a> {
     /// the model's input.
     fn planes(
         &self,
-        name: &str,
+        output: &Output,
         tensor: Tensor,
         input: (u32, u32),
     ) -> Result<Array3<f32>, OutputError> {
+        let name = &output.name;
         let (planes_max, expected) = match self.kind {
+            _ if output.is_class_map() => (1, "integers in [height, width]"),
             OutputKind::Segmentation => (CLASSES_MAX, "floats in [classes, height, width]"),
             _ => (1, "floats in [height, width]"),
         };
         let wrong_shape = OutputError::shape(name, &tensor, expected);
-        let is_floats = matches!(tensor.elements, Elements::Floats(_));
+        let has_type = matches!(tensor.elements, Elements::Integers(_)) == output.is_class_map();
         let shape = tensor.shape.clone();
         let planes = grid::arrange(&shape, finite_values(name, tensor)?, input);
-        planes.filter(|planes| is_floats && planes.len_of(Axis(0)) <= planes_max).ok_or(wrong_shape)
+        planes.filter(|planes| has_type && planes.len_of(Axis(0)) <= planes_max).ok_or(wrong_shape)
     }
 
     /// Converts a single-plane output for the task. Matting gets opacities. Segmentation gets the
@@ -230,16 +236,51 @@ fn segment(grid: &Grid, labels: &[String], budget: &mut Budget) -> Result<Vec<Va
     if !labels.is_empty() && labels.len() != classes {
         return Err(OutputError::LabelCount { expected: labels.len(), actual: classes });
     }
-    let mut counts = vec![0; classes];
     let mut contenders = grid.contenders(budget)?;
+    encode_classes(grid, classes, labels, |y, line| {
+        budget.grant(STEPS_PER_PIXEL * line.len());
+        contenders.fill_line(y, line, budget)
+    })
+}
+
+/// Returns the values of the columns `mask` and `areas` for a model that has chosen the classes.
+fn resize_classes(
+    grid: &Grid,
+    labels: &[String],
+    budget: &mut Budget,
+) -> Result<Vec<Value>, OutputError> {
+    let classes = if labels.is_empty() { CLASSES_MAX } else { labels.len().min(CLASSES_MAX) };
+    let (min, max) = range_of(grid.without_padding().iter());
+    if min < 0.0 || max >= classes as f32 {
+        return Err(OutputError::Unlabeled(if min < 0.0 { min } else { max }.to_string()));
+    }
+    // Without labels, only the values show whether 8 bits suffice.
+    let classes = if labels.is_empty() { max as usize + 1 } else { classes };
+    encode_classes(grid, classes, labels, |y, line| {
+        budget.spend(line.len())?;
+        for (class, value) in line.iter_mut().zip(grid.nearest_line(y)) {
+            *class = value as u16;
+        }
+        Ok(())
+    })
+}
+
+/// Returns the values of the columns `mask` and `areas`. `fill_line` writes the classes of one line
+/// of the image, which must be below `classes`.
+fn encode_classes(
+    grid: &Grid,
+    classes: usize,
+    labels: &[String],
+    mut fill_line: impl FnMut(usize, &mut [u16]) -> Result<(), OutputError>,
+) -> Result<Vec<Value>, OutputError> {
+    let mut counts = vec![0; classes];
     let bits = if classes <= 256 { Bits::Eight } else { Bits::Sixteen };
     let mask = maps::encode(grid.image_size(), bits, |y, line| {
-        budget.grant(STEPS_PER_PIXEL * line.len());
-        contenders.fill_line(y, line, budget)?;
+        fill_line(y, line)?;
         for run in line.chunk_by(u16::eq) {
             counts[usize::from(run[0])] += run.len() as u64;
         }
-        Ok(())
+        Ok::<_, OutputError>(())
     })?;
     let pixels = counts.iter().sum::<u64>() as f64;
     let mut areas = Vec::new();

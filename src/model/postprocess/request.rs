@@ -399,7 +399,9 @@ fn is_suitable(spec: &OutputSpec, selected: &[&Output], manifest: &Manifest) -> 
         }
         OutputKind::Detection => manifest.detector.is_some(),
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
-            selected.or(manifest.output(Role::Map)).is_some_and(Output::may_be_map)
+            selected.or(manifest.output(Role::Map)).is_some_and(|map| {
+                map.may_be_map() || spec.kind == OutputKind::Segmentation && map.is_class_map()
+            })
         }
         OutputKind::Raw => true,
     }

@@ -1,7 +1,7 @@
 //! Resamples a model's output planes (2-D maps, such as one per class) to the pixels of the image.
 //!
 //! This is PyTorch's `interpolate(mode="bilinear", align_corners=False)`, on the planes without
-//! their padding.
+//! their padding. Classes cannot be interpolated, so they get its mode `nearest`.
 //!
 //! The model is untrusted, so the work on each image is charged to a budget of bytes and of steps,
 //! where a step is about one comparison.
@@ -93,6 +93,13 @@ impl Sampling {
         };
         Sampling { content: first..last + 1, taps: (0..pixels).map(tap).collect() }
     }
+
+    /// Returns the position that PyTorch's mode `nearest` takes for `pixel`. It starts from the
+    /// pixel's edge instead of its center, and computes in float32.
+    fn nearest(&self, pixel: usize) -> usize {
+        let scale = self.content.len() as f32 / self.taps.len() as f32;
+        self.content.start + ((pixel as f32 * scale) as usize).min(self.content.len() - 1)
+    }
 }
 
 /// A model's output planes for one image, with the positions at which the image's pixels sample
@@ -142,6 +149,12 @@ impl Grid {
             let mix = |line: &[f32]| across.mix(line[across.before], line[across.after]);
             down.mix(mix(upper), mix(lower))
         })
+    }
+
+    /// Picks a value of the first channel for each pixel of the image's row `y`.
+    pub(super) fn nearest_line(&self, y: usize) -> impl Iterator<Item = f32> {
+        let line = self.down.nearest(y);
+        (0..self.across.taps.len()).map(move |x| self.planes[[0, line, self.across.nearest(x)]])
     }
 
     fn lines_around(&self, plane: usize, down: Tap) -> [&[f32]; 2] {

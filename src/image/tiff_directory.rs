@@ -1,8 +1,8 @@
 //! Looks up entries in the image file directories (IFDs) of a TIFF file or an EXIF block.
 //!
 //! Cameras and editors often write an entry in another type than the standard prescribes, so a
-//! number may have any type that Pillow reads. The bytes are untrusted. A lookup copies nothing, and
-//! reads one directory, so directories that overlap or form a cycle do no harm.
+//! number may have any type that Pillow reads. The bytes are untrusted. A lookup copies nothing,
+//! and reads one directory, so directories that overlap or form a cycle do no harm.
 
 /// An image file directory (TIFF 6.0, section 2), or its equivalent in BigTIFF.
 #[derive(Clone, Copy)]
@@ -42,7 +42,7 @@ impl<'a> Directory<'a> {
         matches.find_map(|entry| self.parse(entry))
     }
 
-    /// Parses a tag, a type, a count, and a word with the values or, if they exceed it, their offset.
+    /// Parses a tag, a type, a count, and a word with the values or their offset.
     fn parse(self, entry: &'a [u8]) -> Option<Entry<'a>> {
         let Directory { file, order, .. } = self;
         let (kind, value_bytes) = kind_and_size(order.read(&entry[2..4]))?;
@@ -56,7 +56,7 @@ impl<'a> Directory<'a> {
     }
 }
 
-/// Returns the first value of the entry `tag` in the first directory of `file`, if it is an integer.
+/// Returns the first value of `tag` in the first directory of `file`, if it is an integer.
 pub(crate) fn tiff_integer(file: &[u8], tag: u16) -> Option<u32> {
     tiff_entry(file, tag)?.integer()
 }
@@ -106,8 +106,8 @@ impl<'a> Entry<'a> {
         })
     }
 
-    /// Returns the first value, if it is a whole number that fits. Pillow also ignores further values
-    /// of a tag that should have one.
+    /// Returns the first value, if it is a whole number that fits. Pillow also ignores further
+    /// values of a tag that should have one.
     pub(crate) fn integer(self) -> Option<u32> {
         let number = self.numbers().next()?;
         (f64::from(number as u32) == number).then_some(number as u32)

@@ -8,7 +8,7 @@
 //! | exactly one vector that is not named like an embedding | classification, or multi-label if `problem_type` says so |
 //! | no such vector, but an embedding or tokens | embedding |
 //!
-//! A task that the model's library has recorded, and that dlc does not know, is refused by its name.
+//! An unknown task that the model's library has recorded is refused by its name.
 //! If the evidence gives no task, or a task that could fail the model's warm-up, the options of the
 //! command that imports the file decide.
 //!

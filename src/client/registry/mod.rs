@@ -429,9 +429,9 @@ pub enum RegistryError {
     },
     /// A model of `--also` would need options, which belong to the first model.
     #[error(
-        "{cause}. But options apply only to the first model, and not to --also {column}=…, so make \
-         this model the first, or set its task and its outputs in a manifest: `dlc models show \
-         NAME.onnx > NAME.toml` writes one"
+        "{cause}. But options apply only to the first model, and not to --also {column}=…, so \
+         make this model the first, or set its task and its outputs in a manifest: `dlc models \
+         show NAME.onnx > NAME.toml` writes one"
     )]
     ExtraModel {
         /// The name of the model's column.

@@ -23,7 +23,6 @@ from pathlib import Path
 import timm
 import timm.data
 import torch
-import transformers
 
 from ..from_transformers import load_config, load_processor, model_class
 
@@ -188,8 +187,8 @@ class Search:
         return True
 
     def find_rules(self, candidates, required):
-        """Returns the accepted values of each setting in the file, in the spellings `candidates`, or
-        in the spellings `required`, none of which may be dropped."""
+        """Returns the accepted values of each setting in the file, in the spellings `candidates`,
+        or in the spellings `required`, none of which may be dropped."""
         rules = self.find_rules_below([], [*self.documents, *candidates, *required])
         for spelling in required:
             for name, value in spelling.items():

@@ -5,7 +5,8 @@ pub(crate) const GRAPH: &str = "the graph";
 /// Tells the user how to settle a [`Conflict`] about an ONNX file.
 pub(crate) const SETTLE: &str = "Correct or remove the file that is wrong, or put a manifest \
     NAME.toml beside NAME.onnx, which overrides all other sources. Without that file, `models show \
-    NAME.onnx` prints a manifest to start from. For a model on the hub, download its files first";
+    NAME.onnx` prints a manifest to start from. For a model on the hub, download its files first. If \
+    no file is wrong, give the model's preprocessing to `dlc.Model.from_onnx` in Python";
 
 /// Two sources contradict each other about a model's pixels or labels.
 #[derive(Debug, thiserror::Error)]

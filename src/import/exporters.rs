@@ -42,6 +42,8 @@ use crate::ultralytics::UltralyticsTask;
 
 /// The settings of KerasHub's preprocessing.
 pub(crate) const KERAS_HUB_CONFIG: &str = "image_converter.json";
+/// The source of the labels that an exporter has written into the ONNX file.
+const ONNX_METADATA: &str = "the ONNX metadata";
 const KERAS_GUESS: &str = "a guess, as usual in Keras";
 /// The side of the input of YOLO, in pixels, if neither the graph nor its metadata says anything.
 const YOLO_SIDE: u32 = 640;
@@ -136,6 +138,9 @@ impl ExportMetadata {
     /// Returns the labels of a model with `count` classes. The directory may also hold another
     /// model's labels, so a list of that length is preferred.
     pub(crate) fn labels(&self, count: Option<u64>) -> Option<&Sourced<Vec<String>>> {
+        // Final boxes and class maps do not show the number of classes, but their exporter knew it.
+        let embedded = self.label_lists.iter().find(|list| list.source == ONNX_METADATA);
+        let count = count.or(embedded.map(|list| list.value.len() as u64));
         self.label_lists.iter().min_by_key(|list| Some(list.value.len() as u64) != count)
     }
 
@@ -223,8 +228,8 @@ fn with_embedded_labels(
     model: &GraphInfo,
 ) -> Vec<Sourced<Vec<String>>> {
     let names = model.metadata.get("names").map(|names| parse_quoted_strings(names));
-    lists.extend(Sourced::new(names, "the ONNX metadata"));
-    lists.extend(Sourced::new(rf_detr_labels(&rf_detr_record(model)), "the ONNX metadata"));
+    lists.extend(Sourced::new(names, ONNX_METADATA));
+    lists.extend(Sourced::new(rf_detr_labels(&rf_detr_record(model)), ONNX_METADATA));
     lists.push(Sourced { value: model.class_names.clone(), source: GRAPH });
     lists.retain(|list| !list.value.is_empty());
     lists
@@ -247,7 +252,11 @@ fn name_class(settings: &mut Value, class: &str) {
 
 /// Returns timm's settings in `config.json`, which its early releases wrote at the top level.
 pub(crate) fn timm_settings(config: &Value) -> Option<Sourced<Value>> {
-    let is_early = config["architecture"].is_string() && config["pretrained_cfg"].is_null();
+    // A handwritten file may have an `architecture` too.
+    let is_early = config["architecture"].is_string()
+        && config["input_size"].is_array()
+        && config["mean"].is_array()
+        && config["pretrained_cfg"].is_null();
     let settings = if is_early { config } else { &config["pretrained_cfg"] };
     Sourced::new(settings.is_object().then(|| settings.clone()), "config.json")
 }

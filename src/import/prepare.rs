@@ -149,7 +149,7 @@ fn derive_manifest(
         metadata.resolve(graph)?;
     // `--task` says what the outputs of an unknown task mean, but not how its images are resized.
     // The task `raw` remains, because `models show` needs it to print a manifest for editing.
-    if is_guess && meaning.task != OutputKind::Raw {
+    if (is_guess || metadata.preprocessing.is_empty()) && meaning.task != OutputKind::Raw {
         ultralytics::check_task(graph)?;
     }
     if let Some(detector) = &mut meaning.detector {

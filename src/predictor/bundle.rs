@@ -81,7 +81,7 @@ impl LoadedExtra {
             for outcome in self.model.run(batch, &self.spec, row_size, stop)? {
                 values.push(match Record::decode(&outcome) {
                     Ok(row) => Ok(schema.to_struct(&row)),
-                    Err(reason) => Err(self.model.attribute(&reason)),
+                    Err(reason) => Err(self.model.attribute(reason)),
                 });
             }
         }

@@ -211,3 +211,27 @@ fn a_wd_tagger_gets_bgr_on_a_white_square() {
     let other = import_for(&OutputRequest::default(), &model(FIXED, &[]), &[TAGS]);
     assert!(other.unwrap_err().to_string().contains(TAGS.0));
 }
+
+#[test]
+fn a_list_of_another_length_does_not_name_the_classes_of_a_class_map() {
+    let output = value("y", 7, &[1, 64, 64]);
+    let classes = node("ArgMax", &["x"], &["y"], &[integer("axis", 1), integer("keepdims", 0)]);
+    let semantic = file(graph(&[classes], &[], &[value("x", 1, &[1, 3, 64, 64])], &[output]));
+    let semantic = with_metadata(semantic, &[("task", "semantic"), ULTRALYTICS[1], ULTRALYTICS[2]]);
+    let shifted = ("labels.txt", "background\nant\nbee\ncat");
+    assert_eq!(import(&semantic, &[shifted]).labels, ["ant", "bee", "cat"]);
+}
+
+#[test]
+fn a_config_json_that_is_not_timms_states_nothing_and_a_hostile_one_causes_no_panic() {
+    let handwritten = ("config.json", r#"{"architecture": "unet", "input_size": 512}"#);
+    let manifest = import(&model(DYNAMIC, &[]), &[handwritten, (PROCESSOR, r#"{"size": 96}"#)]);
+    assert_eq!(manifest.input.width, 96);
+    let hostile = r#"{"pretrained_cfg": {"input_size": [3, 64, 96], "crop_pct": 1000}}"#;
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("config.json"), hostile).unwrap();
+    let path = directory.path().join("model.onnx");
+    fs::write(&path, model(DYNAMIC, &[])).unwrap();
+    let prepared = prepare(&path, &OutputRequest::default());
+    assert!(!prepared.is_ok_and(|prepared| prepared.manifest.validate("model").is_ok()));
+}

@@ -14,6 +14,8 @@ const SIZE_KEYS: [&str; 5] = ["size", "crop_size", "input_size", "crop_pct", "le
 const FILTER_KEYS: [&str; 2] = ["resample", "interpolation"];
 /// The source of a layout that leaves the work to the graph.
 const OWN_GEOMETRY: &str = "because the graph resizes or crops them itself";
+/// The source of a layout that limits the size of the images, for a graph that then resizes them.
+const SHRUNK_IN_ADVANCE: &str = "a guess at the size to which the graph resizes them itself";
 
 /// Returns the layout on which the stated sources and the graph agree, or else an assumed one.
 pub(super) fn choose(evidence: &Evidence) -> Result<Sourced<Layout>, InputError> {
@@ -78,7 +80,11 @@ fn assume(evidence: &Evidence, filter: Filter) -> Result<Sourced<Layout>, Prepro
     if has_own_geometry && evidence.sides == [None; 2] {
         let value = leave_to_graph(prologue.resize, &usual)
             .with_filter(prologue.resize.and_then(|resize| resize.filter).unwrap_or(filter));
-        return Ok(Sourced { value, source: OWN_GEOMETRY });
+        let shrinks = value.scaling().is_some_and(|scaling| scaling.only_shrinks);
+        return Ok(Sourced {
+            value,
+            source: if shrinks { SHRUNK_IN_ADVANCE } else { OWN_GEOMETRY },
+        });
     }
     // An image must be brought to a fixed input somehow, but the graph gets all of it.
     if has_own_geometry && usual.cuts_margin() {

@@ -332,7 +332,8 @@ fn largest_sides(scaling: Scaling) -> [u32; 2] {
     let multiple = scaling.multiple_of.unwrap_or(1);
     let shorter = height.max(width).checked_next_multiple_of(multiple).unwrap_or(u32::MAX);
     let pixels_max = UNRESIZED_SIDES[0] * UNRESIZED_SIDES[1];
-    let longer = shorter.saturating_mul(ASPECT_RATIO_MAX).min(SIDE_MAX).min(pixels_max / shorter);
+    let longer =
+        shorter.saturating_mul(ASPECT_RATIO_MAX).min(SIDE_MAX).min(pixels_max / shorter.max(1));
     [shorter, (longer / multiple * multiple).max(shorter)]
 }
 

@@ -45,6 +45,8 @@ impl Numbers {
                 decode(raw, |word| half(u16::from_le_bytes(word))),
                 words().into_iter().map(|word| half(word as u16)).collect(),
             ],
+            data_type::UINT8 => [decode(raw, |[byte]| byte.into()), words()],
+            data_type::INT8 => [decode(raw, |word| i8::from_le_bytes(word).into()), words()],
             data_type::INT32 => [decode(raw, |word| i32::from_le_bytes(word).into()), words()],
             data_type::INT64 => [
                 decode(raw, |word| i64::from_le_bytes(word) as f64),
@@ -103,7 +105,7 @@ impl<'a> Constants<'a> {
         self.input(node, index).or_else(|| Numbers::of_attribute(node, name))
     }
 
-    /// Records the output of a node that only creates, reshapes or joins constants.
+    /// Records the output of a node that only creates, reshapes, quantizes or joins constants.
     pub(super) fn fold(&mut self, node: &Node<'a>) {
         let folded = match node.operator {
             "Constant" => ["value", "value_float", "value_floats", "value_int", "value_ints"]
@@ -113,6 +115,8 @@ impl<'a> Constants<'a> {
             "Reshape" | "Unsqueeze" => {
                 self.input(node, 0).and_then(|numbers| Numbers::new(numbers.values, false))
             }
+            "QuantizeLinear" => self.convert(node, |value, scale, zero| value / scale + zero),
+            "DequantizeLinear" => self.convert(node, |value, scale, zero| (value - zero) * scale),
             "Concat" => {
                 let part = |name| self.0.get(name).map_or(&[f64::NAN][..], |numbers| numbers);
                 Numbers::new(node.inputs.iter().flat_map(part).copied().collect(), false)
@@ -123,6 +127,21 @@ impl<'a> Constants<'a> {
         if let Some(numbers) = folded {
             self.0.insert(node.first_output(), numbers);
         }
+    }
+
+    /// Applies `formula` to each value of a constant, with the scale and the zero point of `node`.
+    fn convert(&self, node: &Node, formula: fn(f64, f64, f64) -> f64) -> Option<Numbers> {
+        let mut numbers = self.input(node, 0)?;
+        let count = numbers.len();
+        let scales = self.input(node, 1)?.per_channel(count)?;
+        let zero_points = match self.input(node, 2) {
+            Some(zero_points) => zero_points.per_channel(count)?,
+            None => vec![0.0; count],
+        };
+        for (index, value) in numbers.values.iter_mut().enumerate() {
+            *value = formula(*value, scales[index], zero_points[index]);
+        }
+        Some(numbers)
     }
 }
 

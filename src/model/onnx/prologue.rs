@@ -17,6 +17,10 @@ const NEUTRAL_OPERATORS: [&str; 7] =
 const IMAGENET_MEAN: [f64; 3] = [0.485, 0.456, 0.406];
 /// The limit on the axes of an image, which bounds the memory for a hostile graph.
 const AXES_MAX: usize = 8;
+/// A node with more inputs or outputs counts as a layer, which bounds the memory too.
+const EDGES_MAX: usize = 64;
+/// How many of the images that one node reads are remembered.
+const IMAGES_PER_NODE_MAX: usize = 4;
 
 /// What a graph does to an image before its first layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -339,11 +343,15 @@ struct Tracer<'a> {
 
 impl<'a> Tracer<'a> {
     fn visit(&mut self, node: &Node<'a>, constants: &Constants) {
-        let mut images = node.inputs.iter().filter_map(|name| self.images.get(name));
-        let Some(image) = images.next().cloned() else { return };
+        let images = node.inputs.iter().filter_map(|name| self.images.get(name));
+        let images = Vec::from_iter(images.take(IMAGES_PER_NODE_MAX).cloned());
+        let Some(image) = images.first() else { return };
         let reads_statistics = node.inputs.iter().any(|name| self.statistics.contains(name));
         let result = match node.operator {
             "Shape" | "Size" => return,
+            _ if has_too_many_edges(node) => None,
+            // After a reshape, statistics may be those of a patch, as in a layer normalization.
+            operator if operator.starts_with("Reduce") && image.axes.is_empty() => None,
             operator if operator.starts_with("Reduce") || operator == "GlobalAveragePool" => {
                 self.statistics.insert(node.first_output());
                 None
@@ -356,13 +364,13 @@ impl<'a> Tracer<'a> {
                 self.is_normalized_per_image = true;
                 None
             }
-            "Split" if self.split(node, &image).is_some() => return,
+            "Split" if self.split(node, image).is_some() => return,
             "Concat" => self.concatenate(node, image.clone()),
             _ => image.clone().after(node, constants),
         };
         match result {
             Some(result) => drop(self.images.insert(node.first_output(), result)),
-            None => self.layer_inputs.push(image),
+            None => self.layer_inputs.extend(images),
         }
     }
 
@@ -392,7 +400,7 @@ impl<'a> Tracer<'a> {
             return None;
         }
         let channels = Vec::from_iter(parts.iter().flat_map(|part| part.channels.clone()));
-        if channels.len() <= 3 && first.axes[position] != Axis::Height {
+        if channels.len() <= 3 && matches!(first.axes[position], Axis::Channel | Axis::Other) {
             first.axes[position] = Axis::Channel;
             first.channels = channels;
             return Some(first);
@@ -421,6 +429,10 @@ impl<'a> Tracer<'a> {
     }
 }
 
+fn has_too_many_edges(node: &Node) -> bool {
+    node.inputs.len() > EDGES_MAX || node.outputs.len() > EDGES_MAX
+}
+
 /// The image input of a graph.
 pub(super) struct Input<'a> {
     pub(super) name: &'a [u8],
@@ -447,7 +459,9 @@ pub(super) fn trace<'a>(
     let image = Image { axes, channels: channels.collect(), ..Image::default() };
     tracer.images.insert(input.name, image);
     for node in nodes {
-        constants.fold(node);
+        if !has_too_many_edges(node) {
+            constants.fold(node);
+        }
         tracer.visit(node, &constants);
     }
     let returned = outputs.iter().filter_map(|name| tracer.images.get(name)).cloned();

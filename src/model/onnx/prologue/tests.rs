@@ -68,6 +68,8 @@ fn the_arithmetic_before_the_first_layer_implies_a_range() {
         (&["y = BatchNormalization x s b 0.45 0.05"], Some(Centers(Unit))),
         (&["a = Add x 1.0", "y = Div a 2.0"], Some(Centers(Symmetric))),
         (&["m = ReduceMean x", "y = Sub x m"], Some(PerImage)),
+        (&["p = Reshape x s", "m = ReduceMean p", "y = Sub p m"], None),
+        (&["c = DequantizeLinear 250 0.5 10", "y = Sub x c"], Some(Centers(Bytes))),
         (&["y = Div x 0.229,0.224,0.225"], Some(Unclear)),
         (&["y = Add x 3.0"], Some(Unclear)),
         (&["y = Mul x 5.0"], None),
@@ -110,5 +112,7 @@ fn a_resize_or_a_crop_counts_only_if_it_precedes_every_layer() {
     assert_eq!(geometry(&after_crop), (nearest, true));
     assert_eq!(geometry(&["y = Resize x _ 1.0,1.0,0.5,0.5"]), (Some((None, None)), false));
     assert_eq!(geometry(&["y = Slice x 0,0 99,99 2,3 2,2"]), (None, false));
+    let circular_padding = ["a = Slice x -1 99 3", "b = Slice x 0 1 3", "y = Concat a x b axis=3"];
+    assert_eq!(geometry(&circular_padding), (None, false));
     assert_eq!(geometry(&["a = Conv x", "y = Resize a _ _ 1,3,40,50"]), (None, false));
 }

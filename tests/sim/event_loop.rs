@@ -28,7 +28,7 @@ use crate::network::{HostId, Network};
 use crate::node_io::Devices;
 use crate::parts::Parts;
 use crate::poison::Poison;
-use crate::runners::{self, DeviceScript};
+use crate::runners::DeviceScript;
 use crate::shares::Shares;
 use crate::trace::Trace;
 use crate::workload::{EVENTS_MAX, Plan};
@@ -186,7 +186,7 @@ impl Sim {
             poison: Poison::for_seed(seed),
             long_inputs: LongInputs::for_seed(seed),
             model_loads: ModelLoads::for_seed(seed),
-            faulty_devices: runners::devices_for_seed(seed),
+            faulty_devices: |_, _| false,
             clients: Clients::default(),
             checker: InvariantChecker::new(plan.node_count),
             plan,

@@ -95,6 +95,7 @@ fn run(seed: u64, step: Option<u64>, verbose: bool, failpoint: Option<Failpoint>
     if step.is_none() {
         workers::add_to_plan(&mut sim.plan, seed);
         parts::add_to_plan(&mut sim.plan, seed);
+        sim.faulty_devices = runners::devices_for_seed(seed);
     }
     sim.schedule_plan();
     let outcome = catch_unwind(AssertUnwindSafe(|| sim.run()));

@@ -34,7 +34,7 @@ use dlc_model::onnx::GraphInfo;
 use dlc_protocol::json::{self, JsonKind};
 use serde_json::{Value, json};
 
-use crate::conflict::GRAPH;
+use crate::conflict::{EMBEDDED, GRAPH};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::labels::{self, TAGS_FILE, are_placeholders};
 use crate::preprocessor::{InputError, Preprocessing, Sourced, Sources, read_processor_file};
@@ -128,6 +128,17 @@ impl ExportMetadata {
             shape: &model.input_shape,
             prologue: model.prologue,
         })
+    }
+
+    /// Returns whether two sources contradict each other about the `model`'s pixels.
+    pub(crate) fn has_conflict(&self, model: &GraphInfo) -> bool {
+        matches!(self.resolve(model), Err(InputError::Conflict(_)))
+    }
+
+    /// Makes the metadata in the ONNX file count only where the graph and the files are silent.
+    pub(crate) fn prefer_graph(&mut self) {
+        let is_embedded = |settings: &mut Sourced<Value>| settings.source.starts_with(EMBEDDED);
+        self.assumptions.splice(..0, self.preprocessing.extract_if(.., is_embedded));
     }
 
     /// Returns the `model_type` in `config.json`, or an empty text.

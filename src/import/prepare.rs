@@ -6,7 +6,7 @@ use std::ffi::OsStr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use dlc_image::{Extent, Step};
+use dlc_image::Extent;
 use dlc_model::manifest::{
     Activation, Detector, Fit, InputSpec, Layout, Manifest, ManifestError, Output, Role,
     count_classes,
@@ -55,7 +55,15 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
     let text = directory.read_text(name)?.unwrap_or_default();
     let Interpretation { manifest, mut note, is_guess, is_chosen } =
         match parse_partial_manifest(&text, name)? {
-            Some(settings) => derive_manifest(&file, &graph, &directory, &settings, request)?,
+            Some(settings) => {
+                let mut metadata = ExportMetadata::collect(&graph, &directory)?;
+                // A user cannot remove the metadata from the file, so even an empty manifest
+                // settles its conflict with the graph. `models show` then prints a whole manifest.
+                if directory.has(name) && metadata.has_conflict(&graph) {
+                    metadata.prefer_graph();
+                }
+                derive_manifest(&file, &graph, metadata, &settings, request)?
+            }
             None => {
                 let note = format!("its manifest is {}", manifest_path.display());
                 let manifest = Manifest::parse(text.as_bytes(), name)?;
@@ -130,11 +138,10 @@ struct Interpretation {
 fn derive_manifest(
     file: &[u8],
     graph: &GraphInfo,
-    directory: &ModelDirectory,
+    mut metadata: ExportMetadata,
     settings: &DetectorSettings,
     request: &OutputRequest,
 ) -> Result<Interpretation, PrepareError> {
-    let mut metadata = ExportMetadata::collect(graph, directory)?;
     let mut evidence = Evidence::new(graph, &metadata, settings);
     test_run::observe(&mut evidence, file);
     let mut meaning = tasks::interpret(&evidence, request)?;
@@ -155,7 +162,9 @@ fn derive_manifest(
     if let Some(detector) = &mut meaning.detector {
         fit_detector(detector, &input, graph)?;
     }
+    // A graph that resizes images itself would stretch a smaller letterbox.
     if input.fit == Fit::Letterbox
+        && graph.prologue.resize.is_none()
         && let Some(stride) = exporters::dynamic_stride(graph)
     {
         input = padded_to_stride(&input, stride);
@@ -192,8 +201,10 @@ fn fit_detector(
     let mut windows = steps.iter().filter_map(|step| step.window);
     detector.ignores_padding |= windows.any(|window| window.position == [0.0; 2]);
     let is_yolo = matches!(detector.layout, Layout::Yolov5 | Layout::Yolov8 | Layout::EndToEnd);
-    let has_own_geometry = graph.prologue.resize.is_some() || graph.prologue.crops;
-    if is_yolo && has_own_geometry && steps[..] == [Step::default()] {
+    let sides = (!input.has_variable_size()).then_some([input.height, input.width]);
+    let resizes =
+        graph.prologue.resize.is_some_and(|resize| sides.is_none() || resize.size != sides);
+    if is_yolo && (resizes || graph.prologue.crops) {
         return Err(PrepareError::BoxCoordinates);
     }
     Ok(())

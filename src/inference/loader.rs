@@ -12,6 +12,7 @@ use dlc_model::backend::{
 };
 use dlc_model::manifest::Manifest;
 use dlc_protocol::types::Digest;
+use dlc_sandbox::SandboxError;
 use dlc_util::compute_threads;
 use dlc_util::memory::{available_memory, oom_kill_count};
 
@@ -136,6 +137,10 @@ impl BackendLoader for ModelLoader {
                         "the runner of model `{}` was killed while it loaded",
                         manifest.name
                     );
+                }
+                // A runner that uses no CPU time is not stuck in a loop of the model.
+                Err(error @ BackendError::Sandbox(SandboxError::Unresponsive)) => {
+                    return Err(error);
                 }
                 Err(BackendError::Sandbox(error)) if error.is_death() => {
                     return Err(BackendError::DiedInWarmUp(error));

@@ -59,8 +59,8 @@ impl RestartBackoff {
             Fault::Input if has_error => 0,
             // The input is still being tested, which takes only a few restarts.
             Fault::Input => return Duration::ZERO,
-            // A runner that works between two kills is healthy.
-            Fault::Transient if has_row => 1,
+            // A runner that works between its failures is worth restarting at once.
+            Fault::Device | Fault::Transient if has_row => 1,
             Fault::Model | Fault::Device | Fault::Transient => self.failures.saturating_add(1),
         };
         let Some(doublings) = self.failures.checked_sub(IMMEDIATE_RESTARTS + 1) else {
@@ -75,13 +75,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restarts_wait_longer_until_an_input_is_at_fault_or_a_killed_runner_has_worked() {
+    fn restarts_wait_longer_until_an_input_is_at_fault_or_a_runner_has_worked() {
         let row = [(0, Outcome::Row(crate::outcome::RowBytes([1].into())))];
         let error = [(0, Outcome::Error("it crashes".into()))];
         let mut backoff = RestartBackoff::default();
         let mut delays = Vec::new();
         for _ in 0..100 {
-            delays.push(backoff.record_failure(Fault::Device, &row).as_secs());
+            delays.push(backoff.record_failure(Fault::Device, &[]).as_secs());
         }
         assert_eq!(delays[..11], [0, 0, 0, 0, 0, 2, 4, 8, 16, 32, 32]);
         assert_eq!(delays[99], 32);
@@ -90,6 +90,8 @@ mod tests {
             (Fault::Input, &error[..], [0, 0]),
             (Fault::Input, &[], [0, 32]),
             (Fault::Model, &error, [32, 32]),
+            (Fault::Model, &row, [32, 32]),
+            (Fault::Device, &row, [0, 0]),
             (Fault::Transient, &row, [0, 0]),
             (Fault::Transient, &error, [32, 32]),
         ] {

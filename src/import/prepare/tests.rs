@@ -29,6 +29,7 @@ fn model(shape: [i64; 4], steps: &[&str]) -> Vec<u8> {
         let (operator, inputs, attributes) = match *step {
             "scale" => ("Div", vec![image, "white"], vec![]),
             "center" => ("Sub", vec![image, "half"], vec![]),
+            "spread" => ("Div", vec![image, "std"], vec![]),
             "shift" => ("Add", vec![image, "white"], vec![]),
             "caffe" => ("Sub", vec![image, "bgr_mean"], vec![]),
             "flip" => ("Gather", vec![image, "reversed"], vec![integer("axis", 1)]),
@@ -48,6 +49,7 @@ fn model(shape: [i64; 4], steps: &[&str]) -> Vec<u8> {
     let constants = [
         floats("white", &[], &[255.0]),
         floats("half", &[], &[0.5]),
+        floats("std", &[3, 1, 1], &[0.229, 0.224, 0.225]),
         floats("bgr_mean", &[3, 1, 1], &[103.9, 116.8, 123.7]),
         list("reversed", &[2, 1, 0]),
         list("sizes", &[1, 3, 48, 48]),
@@ -100,6 +102,7 @@ fn settings_may_not_repeat_what_the_graph_does() {
         (FIXED, &["scale"], (PROCESSOR, r#"{"do_normalize": false}"#)),
         (FIXED, &["center"], (PROCESSOR, r#"{"image_mean": 0.5, "image_std": 1}"#)),
         (FIXED, &["center"], (PROCESSOR, r#"{"do_rescale": false}"#)),
+        (FIXED, &["spread"], ("config.json", TIMM)),
         (FIXED, &["flip"], (PROCESSOR, r#"{"do_flip_channel_order": true}"#)),
         (
             FIXED,
@@ -114,6 +117,8 @@ fn settings_may_not_repeat_what_the_graph_does() {
     }
     let yolo = with_metadata(model(FIXED, &["scale"]), &ULTRALYTICS);
     assert_conflict(&yolo, &[], ["Ultralytics", "the graph"]);
+    // The shell creates this file for `models show model.onnx > model.toml`.
+    assert_eq!(import(&yolo, &[("model.toml", "")]).std, [1.0 / 255.0; 3]);
 }
 
 #[test]
@@ -234,4 +239,24 @@ fn a_config_json_that_is_not_timms_states_nothing_and_a_hostile_one_causes_no_pa
     fs::write(&path, model(DYNAMIC, &[])).unwrap();
     let prepared = prepare(&path, &OutputRequest::default());
     assert!(!prepared.is_ok_and(|prepared| prepared.manifest.validate("model").is_ok()));
+}
+
+#[test]
+fn a_yolo_that_resizes_itself_gets_exactly_that_size_or_is_refused() {
+    let yolo = |shape: [i64; 4], side: &str| {
+        let sizes = [1_i64, 3, 64, 64].iter().flat_map(|size| size.to_le_bytes()).collect();
+        let nodes = [
+            node("Resize", &["x", "", "", "sizes"], &["resized"], &[]),
+            node("Conv", &["resized", "w"], &["y"], &[]),
+        ];
+        let input = value("x", 1, &shape);
+        let output = value("y", 1, &[-1, 7, 84]);
+        let model = file(graph(&nodes, &[weights("sizes", 7, &[4], sizes)], &[input], &[output]));
+        let size = format!("[{side}, {side}]");
+        let metadata = [("task", "detect"), ("stride", "32"), ("imgsz", &size), ULTRALYTICS[2]];
+        import_for(&OutputRequest::default(), &with_metadata(model, &metadata), &[])
+    };
+    let input = yolo(DYNAMIC, "64").unwrap().input;
+    assert_eq!(Plan::new(&input, (128, 40)).tensor_size(), (64, 64));
+    assert!(matches!(yolo([-1, 3, 128, 128], "128"), Err(PrepareError::BoxCoordinates)));
 }

@@ -50,12 +50,9 @@ fn check_against_graph(
             range
         }
         // The settings may subtract the mean that the graph does not subtract.
-        Some(OwnNormalization::Scales(range)) => {
-            let span = |[black, white]: [f32; 2]| white - black;
-            if bounds.all(|bounds| (0.25..1.5).contains(&(span(bounds) / span(range.bounds())))) {
-                return Ok(());
-            }
-            range
+        Some(OwnNormalization::Scales(range)) if !has_span_of(&colors.value, range) => range,
+        Some(OwnNormalization::Spreads) if !has_span_of(&colors.value, PixelRange::Unit) => {
+            PixelRange::Unit
         }
         _ => return Ok(()),
     };
@@ -66,12 +63,20 @@ fn check_against_graph(
     ))
 }
 
+/// Returns whether black and white are about as far apart in `colors` as in `range`.
+fn has_span_of(colors: &Colors, range: PixelRange) -> bool {
+    let span = |[black, white]: [f32; 2]| white - black;
+    colors.bounds().all(|bounds| (0.25..1.5).contains(&(span(bounds) / span(range.bounds()))))
+}
+
 /// Returns the colors of a model whose files give no pixel values.
 fn assume(evidence: &Evidence) -> Result<Sourced<Colors>, InputError> {
     let range = match evidence.prologue.normalization {
         Some(OwnNormalization::Scales(range) | OwnNormalization::Centers(range)) => range,
         Some(OwnNormalization::PerImage) => PixelRange::Unit,
-        Some(OwnNormalization::Unclear) => return Err(InputError::UnclearRange),
+        Some(OwnNormalization::Spreads | OwnNormalization::Unclear) => {
+            return Err(InputError::UnclearRange);
+        }
         None => {
             // A file that gives only the channel order asks for no normalization.
             let stated = evidence.stated.iter().find(|settings| settings.has(ORDER_KEY));

@@ -105,14 +105,18 @@ impl<'a> Constants<'a> {
         self.input(node, index).or_else(|| Numbers::of_attribute(node, name))
     }
 
-    /// Records the output of a node that only creates, reshapes, quantizes or joins constants.
+    /// Records the output of a node that only creates, reshapes, converts or joins constants.
     pub(super) fn fold(&mut self, node: &Node<'a>) {
         let folded = match node.operator {
             "Constant" => ["value", "value_float", "value_floats", "value_int", "value_ints"]
                 .into_iter()
                 .find_map(|name| Numbers::of_attribute(node, name)),
             "Identity" | "Cast" | "CastLike" => self.input(node, 0),
-            "Reshape" | "Unsqueeze" => {
+            "Reciprocal" => self.input(node, 0).map(|mut numbers| {
+                numbers.values.iter_mut().for_each(|value| *value = value.recip());
+                numbers
+            }),
+            "Reshape" | "Unsqueeze" | "Expand" => {
                 self.input(node, 0).and_then(|numbers| Numbers::new(numbers.values, false))
             }
             "QuantizeLinear" => self.convert(node, |value, scale, zero| value / scale + zero),

@@ -44,6 +44,8 @@ pub enum OwnNormalization {
     Scales(PixelRange),
     /// The graph takes exactly this range, and subtracts a mean.
     Centers(PixelRange),
+    /// The graph divides by a standard deviation, such as ImageNet's, and subtracts no mean.
+    Spreads,
     /// The graph normalizes each image by its own statistics, so any range will do.
     PerImage,
     /// The graph shifts or scales the channels by constants that imply no range.
@@ -318,6 +320,13 @@ impl Image {
             return None;
         }
         let is_uneven = channels.iter().any(|channel| channel.scale != channels[0].scale);
+        // These are the reciprocals of the standard deviations of ImageNet and of CLIP.
+        if !is_shifted
+            && is_uneven
+            && channels.iter().all(|channel| (3.5..4.6).contains(&channel.scale))
+        {
+            return Some(OwnNormalization::Spreads);
+        }
         (is_shifted || is_uneven).then_some(OwnNormalization::Unclear)
     }
 

@@ -1,6 +1,6 @@
 use test_support::onnx::{file, floats, graph, integer, integers, message, node, value, weights};
 
-use super::OwnNormalization::{Centers, PerImage, Scales, Unclear};
+use super::OwnNormalization::{Centers, PerImage, Scales, Spreads, Unclear};
 use super::PixelRange::{Bytes, Symmetric, Unit};
 use super::*;
 use crate::onnx::describe;
@@ -70,7 +70,8 @@ fn the_arithmetic_before_the_first_layer_implies_a_range() {
         (&["m = ReduceMean x", "y = Sub x m"], Some(PerImage)),
         (&["p = Reshape x s", "m = ReduceMean p", "y = Sub p m"], None),
         (&["c = DequantizeLinear 250 0.5 10", "y = Sub x c"], Some(Centers(Bytes))),
-        (&["y = Div x 0.229,0.224,0.225"], Some(Unclear)),
+        (&["y = Div x 0.229,0.224,0.225"], Some(Spreads)),
+        (&["c = Reciprocal 255.0", "d = Expand c s", "y = Mul x d"], Some(Scales(Bytes))),
         (&["y = Add x 3.0"], Some(Unclear)),
         (&["y = Mul x 5.0"], None),
         (&["y = BatchNormalization x s b 0.2 1.3"], None),

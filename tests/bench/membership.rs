@@ -35,8 +35,8 @@ fn main() -> ExitCode {
     }
     run_parts(&[
         ("stopped", |dir| measure(&mut start_cluster(dir, NODES), "stopped", Failure::Stopped)),
-        ("cut", |_| run_in_hub("A cut link", "cut", NODES)),
-        ("loss", |_| run_in_hub("Packet loss", "loss", FEW_NODES)),
+        ("cut", |_| run_in_hub("A cut link", &["cut"], NODES)),
+        ("loss", |_| run_in_hub("Packet loss", &["loss"], FEW_NODES)),
         ("traffic", measure_idle_traffic),
     ])
 }

@@ -35,7 +35,7 @@ fn extended_guarantees_hold_under_random_faults() {
     }
     if !namespaces::is_in_hub() {
         let name = "extended_guarantees_hold_under_random_faults";
-        return namespaces::run_in_hub("the chaos test", name, NODES);
+        return namespaces::run_in_hub("the chaos test", &[name, "--include-ignored"], NODES);
     }
     let seed = env_number("SEED", 0);
     let duration = Duration::from_secs(60) * env_number("MINUTES", 1);

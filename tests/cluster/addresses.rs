@@ -12,7 +12,7 @@ const NODES: usize = 4;
 fn machines_that_move_wake_late_or_are_copied() {
     if !namespaces::is_in_hub() {
         let test_name = "machines_that_move_wake_late_or_are_copied";
-        return run_in_hub("machines that move", test_name, NODES + 1);
+        return run_in_hub("machines that move", &[test_name], NODES + 1);
     }
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = namespaces::cluster(dir.path(), NODES);

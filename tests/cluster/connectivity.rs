@@ -8,7 +8,7 @@ const NODES: usize = 4;
 #[test]
 fn extended_a_put_passes_around_a_cut_link() {
     if !namespaces::is_in_hub() {
-        return run_in_hub("a cut link", "extended_a_put_passes_around_a_cut_link", NODES);
+        return run_in_hub("a cut link", &["extended_a_put_passes_around_a_cut_link"], NODES);
     }
     let dir = tempfile::tempdir().unwrap();
     let cluster = namespaces::cluster(dir.path(), NODES);
@@ -66,7 +66,7 @@ fn extended_a_put_passes_around_a_cut_link() {
 #[test]
 fn a_bad_link_holds_up_no_put() {
     if !namespaces::is_in_hub() {
-        return run_in_hub("a bad link", "a_bad_link_holds_up_no_put", 3);
+        return run_in_hub("a bad link", &["a_bad_link_holds_up_no_put"], 3);
     }
     for node in 1..=3 {
         // Disable segmentation offload, which would merge many segments into one packet.
@@ -100,7 +100,7 @@ fn a_bad_link_holds_up_no_put() {
 fn a_client_that_reaches_one_node_uses_all_of_them() {
     if !namespaces::is_in_hub() {
         let name = "a_client_that_reaches_one_node_uses_all_of_them";
-        return run_in_hub("a client behind a tunnel", name, NODES);
+        return run_in_hub("a client behind a tunnel", &[name], NODES);
     }
     let dir = tempfile::tempdir().unwrap();
     let cluster = namespaces::cluster(dir.path(), NODES - 1);

@@ -105,7 +105,7 @@ const ADVERTISED_HOSTS: [(&str, &str); 4] = [
 fn other_machines_open_the_printed_addresses() {
     if !namespaces::is_in_hub() {
         let test_name = "other_machines_open_the_printed_addresses";
-        return run_in_hub("addresses for other machines", test_name, 2);
+        return run_in_hub("addresses for other machines", &[test_name], 2);
     }
     if Command::new("curl").arg("-V").output().is_err() {
         return test_support::skipped("curl is not installed");

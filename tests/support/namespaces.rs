@@ -26,9 +26,9 @@ pub fn is_in_hub() -> bool {
     std::env::var_os(IN_HUB).is_some()
 }
 
-/// Creates the namespaces and re-executes this program with `argument` in the hub. If that is not
+/// Creates the namespaces and re-executes this program with `arguments` in the hub. If that is not
 /// possible, reports `test_name` as skipped.
-pub fn run_in_hub(test_name: &str, argument: &str, nodes: usize) {
+pub fn run_in_hub(test_name: &str, arguments: &[&str], nodes: usize) {
     let is_root = rustix::process::geteuid().is_root();
     let has_tools = ["ip", "nft"].iter().all(|tool| {
         let version = Command::new(tool).arg("-V").stdout(Stdio::null()).status();
@@ -41,7 +41,7 @@ pub fn run_in_hub(test_name: &str, argument: &str, nodes: usize) {
     let status = unshared(libc::CLONE_NEWNS, || {
         create_namespaces(nodes)?;
         let mut hub = Command::new("ip");
-        hub.args(["netns", "exec", HUB]).arg(program).arg(argument).env(IN_HUB, "1");
+        hub.args(["netns", "exec", HUB]).arg(program).args(arguments).env(IN_HUB, "1");
         Ok(hub.status().expect("ip runs"))
     });
     match status {

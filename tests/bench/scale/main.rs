@@ -20,7 +20,7 @@ use self::cores::{CORES, DECODING_SECONDS_PER_BYTE, INFERENCE_SECONDS, SHARE_GIG
 
 fn main() -> ExitCode {
     if !is_in_hub() {
-        run_in_hub("simulated machines", "", parts::MACHINES_MAX);
+        run_in_hub("simulated machines", &[""], parts::MACHINES_MAX);
         return ExitCode::SUCCESS;
     }
     print_what_is_simulated();

@@ -8,7 +8,7 @@ use crate::runner::Runner;
 
 /// The test image of a model, which is the blank image of its warm-up.
 ///
-/// The values are not compared with those of the warm-up, because a model may draw random numbers.
+/// The values are not compared with the warm-up's values, because a model may draw random numbers.
 pub(crate) struct HealthCheck {
     image: InputImage<'static>,
     /// The outputs that the warm-up has computed for the image.

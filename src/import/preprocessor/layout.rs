@@ -174,7 +174,7 @@ impl Layout {
         Layout { input, configured, fill: Fill::Mean, ..self }
     }
 
-    /// Returns the tensor's `[height, width]`, or those of the largest tensor if the size varies.
+    /// Returns the tensor's `[height, width]`, or the largest tensor's sides if the size varies.
     pub(super) fn sides(&self) -> [u32; 2] {
         [self.input.height, self.input.width]
     }

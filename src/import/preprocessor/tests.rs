@@ -117,7 +117,7 @@ fn a_detector_keeps_the_aspect_ratio_unless_its_graph_has_fixed_sides() {
     assert!(description.contains("stretched to the model's fixed size"), "{description}");
 }
 
-/// `reference_tests` compares the tensors of these settings with those of Python.
+/// `reference_tests` compares the tensors of these settings with Python's tensors.
 #[test]
 fn settings_beyond_a_resize_and_a_crop_become_steps() {
     let within = json!({"max_height": 60, "max_width": 90});

@@ -130,8 +130,8 @@ fn read_crop_mode(settings: &Settings) -> Result<CropMode, PreprocessingError> {
     }
 }
 
-/// Derives the normalization and the channel order. Settings without statistics get those of
-/// ImageNet, unless the graph has a normalization of its own.
+/// Derives the normalization and the channel order. Settings without statistics get
+/// ImageNet's statistics, unless the graph has a normalization of its own.
 pub(super) fn colors(
     settings: &Settings,
     channels: usize,

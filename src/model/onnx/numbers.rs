@@ -89,7 +89,7 @@ impl Numbers {
 pub(super) struct Constants<'a>(HashMap<&'a [u8], Numbers>);
 
 impl<'a> Constants<'a> {
-    /// Reads those of the `tensors` that are small.
+    /// Reads the small `tensors`, and skips the others.
     pub(super) fn new(tensors: &HashMap<&'a [u8], &'a [u8]>) -> Constants<'a> {
         let read = tensors.iter().map(|(name, tensor)| Some((*name, Numbers::of_tensor(tensor)?)));
         Constants(read.flatten().collect())

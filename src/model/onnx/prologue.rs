@@ -290,7 +290,7 @@ impl Image {
         Some(())
     }
 
-    /// Applies the statistics of a batch normalization, unless they are those of an image that is
+    /// Applies the statistics of a batch normalization, unless they describe an image that is
     /// normalized already, whose variance is about 1.
     fn standardize(&mut self, node: &Node, constants: &Constants) -> Option<()> {
         let means = constants.input(node, 3)?.per_channel(self.channels.len())?;
@@ -359,7 +359,7 @@ impl<'a> Tracer<'a> {
         let result = match node.operator {
             "Shape" | "Size" => return,
             _ if has_too_many_edges(node) => None,
-            // After a reshape, statistics may be those of a patch, as in a layer normalization.
+            // After a reshape, statistics may describe a patch, as in a layer normalization.
             operator if operator.starts_with("Reduce") && image.axes.is_empty() => None,
             operator if operator.starts_with("Reduce") || operator == "GlobalAveragePool" => {
                 self.statistics.insert(node.first_output());

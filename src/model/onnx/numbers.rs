@@ -1,4 +1,7 @@
 //! Reads the small constants of an ONNX graph, such as a mean per channel or a list of axes.
+//!
+//! A constant with a value for each pixel, such as the mean image of a Caffe model, counts as the
+//! average of each of its channels.
 
 use std::collections::HashMap;
 use std::ops::Deref;
@@ -9,12 +12,18 @@ use super::schema::{attribute_proto, data_type, tensor_proto};
 
 /// The most values in a small constant.
 const VALUES_MAX: usize = 8;
+/// How many pixels of a large constant are read, which bounds the time for a hostile graph.
+const SAMPLED_PIXELS: usize = 251;
+/// The values of an even constant, such as a standard deviation, differ by at most this factor.
+const EVEN_RATIO_MAX: f64 = 4.0;
 
 /// The values of a small constant. NaN stands for a part that is computed when the graph runs.
 #[derive(Clone)]
 pub(super) struct Numbers {
     values: Vec<f64>,
     is_scalar: bool,
+    /// Whether the values are averages of pixels that differ widely, as in a mask.
+    is_uneven: bool,
 }
 
 impl Deref for Numbers {
@@ -27,7 +36,8 @@ impl Deref for Numbers {
 
 impl Numbers {
     fn new(values: Vec<f64>, is_scalar: bool) -> Option<Numbers> {
-        (1..=VALUES_MAX).contains(&values.len()).then_some(Numbers { values, is_scalar })
+        let is_small = (1..=VALUES_MAX).contains(&values.len());
+        is_small.then_some(Numbers { values, is_scalar, is_uneven: false })
     }
 
     fn of_tensor(tensor: &[u8]) -> Option<Numbers> {
@@ -54,7 +64,39 @@ impl Numbers {
             ],
             _ => return None,
         };
-        Numbers::new(values.concat(), integers(tensor, tensor_proto::DIMS).is_empty())
+        let shape = integers(tensor, tensor_proto::DIMS);
+        Numbers::new(values.concat(), shape.is_empty()).or_else(|| Numbers::of_image(tensor, shape))
+    }
+
+    /// Returns the average of each channel of a large constant, if it can be a statistic of pixels:
+    /// it has the shape of one image, and the values of each channel have one sign.
+    fn of_image(tensor: &[u8], mut shape: Vec<f64>) -> Option<Numbers> {
+        shape.retain(|size| *size != 1.0);
+        let length = shape.iter().product::<f64>() as usize;
+        let (channels, channel_stride, pixel_stride) = match shape[..] {
+            _ if length <= VALUES_MAX || length > tensor.len() => return None,
+            [3.0, _, _] => (3, length / 3, 1),
+            [_, _, 3.0] => (3, 1, 3),
+            [_] | [_, _] => (1, 0, 1),
+            _ => return None,
+        };
+        let read = float_reader(tensor)?;
+        let pixels = length / channels;
+        let count = pixels.min(SAMPLED_PIXELS);
+        let mut numbers = Numbers { values: Vec::new(), is_scalar: false, is_uneven: false };
+        for channel in 0..channels {
+            let index = |sample| channel * channel_stride + sample * pixels / count * pixel_stride;
+            let mut samples: Vec<f64> = (0..count).map(index).map(&read).collect::<Option<_>>()?;
+            samples.sort_by(f64::total_cmp);
+            let ratio = samples[count - 1] / samples[0];
+            // Learned weights have both signs.
+            if samples[0] < 0.0 && samples[count - 1] > 0.0 {
+                return None;
+            }
+            numbers.is_uneven |= !(EVEN_RATIO_MAX.recip()..=EVEN_RATIO_MAX).contains(&ratio);
+            numbers.values.push(samples.iter().sum::<f64>() / count as f64);
+        }
+        Some(numbers)
     }
 
     /// Reads the attribute `name` of a node: a number, a list or a tensor.
@@ -76,6 +118,11 @@ impl Numbers {
     /// Returns whether the constant has no axes.
     pub(super) fn is_scalar(&self) -> bool {
         self.is_scalar
+    }
+
+    /// Returns whether the values are averages of pixels that differ widely, as in a mask.
+    pub(super) fn is_uneven(&self) -> bool {
+        self.is_uneven
     }
 
     /// Returns one value for each of the `channels`, if the constant has that many, or only one.
@@ -116,8 +163,8 @@ impl<'a> Constants<'a> {
                 numbers.values.iter_mut().for_each(|value| *value = value.recip());
                 numbers
             }),
-            "Reshape" | "Unsqueeze" | "Expand" => {
-                self.input(node, 0).and_then(|numbers| Numbers::new(numbers.values, false))
+            "Reshape" | "Unsqueeze" | "Expand" | "Transpose" | "Tile" => {
+                self.input(node, 0).map(|numbers| Numbers { is_scalar: false, ..numbers })
             }
             "QuantizeLinear" => self.convert(node, |value, scale, zero| value / scale + zero),
             "DequantizeLinear" => self.convert(node, |value, scale, zero| (value - zero) * scale),
@@ -147,6 +194,20 @@ impl<'a> Constants<'a> {
         }
         Some(numbers)
     }
+}
+
+/// Returns a function that reads the element at an index of a `tensor` of floats.
+fn float_reader(tensor: &[u8]) -> Option<impl Fn(usize) -> Option<f64>> {
+    let data_type = get_integer(tensor, tensor_proto::DATA_TYPE)?;
+    let places = [tensor_proto::RAW_DATA, tensor_proto::FLOAT_DATA, tensor_proto::DOUBLE_DATA];
+    let mut contents = places.into_iter().filter_map(|place| get_bytes(tensor, place).ok());
+    let bytes = contents.find(|bytes| !bytes.is_empty())?;
+    Some(move |index: usize| match data_type {
+        data_type::FLOAT16 => Some(half(u16::from_le_bytes(*bytes.as_chunks().0.get(index)?))),
+        data_type::FLOAT => Some(single(*bytes.as_chunks().0.get(index)?)),
+        data_type::DOUBLE => Some(f64::from_le_bytes(*bytes.as_chunks().0.get(index)?)),
+        _ => None,
+    })
 }
 
 fn single(word: [u8; 4]) -> f64 {

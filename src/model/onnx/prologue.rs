@@ -1,7 +1,7 @@
 //! Finds the preprocessing that a graph performs itself, before its first layer.
 //!
-//! The analysis follows the image through the operators that only move, resize or scale its pixels.
-//! Any other operator that reads the image is a layer, and ends that path.
+//! The analysis follows the image through the operators that only move, resize, pool or scale its
+//! pixels. Any other operator that reads the image is a layer, and ends that path.
 
 use std::collections::{HashMap, HashSet};
 
@@ -136,6 +136,7 @@ struct Image {
     resize: Option<OwnResize>,
     is_cropped: bool,
     is_padded: bool,
+    is_pooled: bool,
 }
 
 impl Image {
@@ -150,6 +151,14 @@ impl Image {
     fn after(mut self, node: &Node, constants: &Constants) -> Option<Image> {
         match node.operator {
             operator if NEUTRAL_OPERATORS.contains(&operator) => {}
+            // Pooling keeps the range of the values, so a normalization may still follow.
+            "AveragePool" | "MaxPool" => self.is_pooled = true,
+            // What reshapes a pooled image belongs to the network.
+            "Reshape" | "Flatten" | "Resize" | "Upsample" | "Slice" | "CenterCropPad"
+                if self.is_pooled =>
+            {
+                return None;
+            }
             "Reshape" | "Flatten" => self.axes.clear(),
             "Pad" => self.is_padded = true,
             "CenterCropPad" => self.is_cropped = true,
@@ -276,7 +285,12 @@ impl Image {
     fn calculate(&mut self, node: &Node, constants: &Constants) -> Option<()> {
         let first = constants.input(node, 0);
         let is_constant_first = first.is_some();
-        let operands = first.or(constants.input(node, 1))?.per_channel(self.channels.len())?;
+        let constant = first.or(constants.input(node, 1))?;
+        // A factor that differs widely between pixels is a mask, and not a scale.
+        if constant.is_uneven() && matches!(node.operator, "Mul" | "Div") {
+            return None;
+        }
+        let operands = constant.per_channel(self.channels.len())?;
         for (channel, operand) in self.channels.iter_mut().zip(operands) {
             match (node.operator, is_constant_first) {
                 ("Add", _) => channel.transform(1.0, operand),

@@ -8,8 +8,12 @@ use crate::onnx::describe;
 /// Traces a graph whose `lines` have the form `OUTPUTS = OPERATOR INPUTS ATTRIBUTE=VALUE`. An input
 /// such as `1,2` or `0.5` is a constant. The image is `x`, and a layer reads `y`.
 fn trace(lines: &[&str]) -> Prologue {
+    trace_with(lines, Vec::new())
+}
+
+/// Like [`trace`], for a graph that has further `constants`.
+fn trace_with(lines: &[&str], mut constants: Vec<Vec<u8>>) -> Prologue {
     let mut nodes = Vec::new();
-    let mut constants = Vec::new();
     for line in lines {
         let (outputs, call) = line.split_once(" = ").unwrap();
         let mut words = call.split(' ');
@@ -77,10 +81,32 @@ fn the_arithmetic_before_the_first_layer_implies_a_range() {
         (&["y = BatchNormalization x s b 0.2 1.3"], None),
         (&["a = Mul x 0.458,0.448,0.45", "y = Add a -0.03,-0.088,-0.188"], None),
         (&["a = Gather x 0 axis=1", "y = Sub a 0.5"], None),
+        (&["a = AveragePool x", "y = Sub a 0.485,0.456,0.406"], Some(Centers(Unit))),
+        (&["a = Div x 255.0", "b = MaxPool a", "y = Sub b 0.5"], Some(Centers(Bytes))),
+        (&["a = AveragePool x", "b = Flatten a", "y = Sub b 0.5"], None),
         (&["a = Relu x", "y = Div a 255.0"], None),
     ] {
         assert_eq!(trace(lines).normalization, expected, "{lines:?}");
     }
+}
+
+#[test]
+fn a_constant_with_a_value_per_pixel_counts_as_its_averages() {
+    let image = |line: &str, shape: &[i64], value: &dyn Fn(usize) -> f32| {
+        let values = Vec::from_iter((0..shape.iter().product::<i64>() as usize).map(value));
+        let prologue = trace_with(&[line], vec![floats("c", shape, &values)]);
+        (prologue.normalization, prologue.has_bgr_mean)
+    };
+    let planes = [1, 3, 20, 20];
+    let ripple = |index: usize| (index % 7) as f32 - 3.0;
+    let blue_first = |index: usize| [104.0, 117.0, 123.0][index / 400] + ripple(index);
+    assert_eq!(image("y = Sub x c", &planes, &blue_first), (Some(Centers(Bytes)), true));
+    let interleaved = |index: usize| [-0.406, -0.456, -0.485][index % 3];
+    assert_eq!(image("y = Add x c", &[20, 20, 3], &interleaved), (Some(Centers(Unit)), true));
+    assert_eq!(image("y = Div x c", &[20, 20], &|_| 255.0), (Some(Scales(Bytes)), false));
+    assert_eq!(image("y = Add x c", &planes, &ripple), (None, false), "learned weights");
+    let mask = |index: usize| f32::from(index % 400 < 8);
+    assert_eq!(image("y = Mul x c", &planes, &mask), (None, false));
 }
 
 #[test]

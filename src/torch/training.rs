@@ -4,12 +4,13 @@
 //! weights on the same machine.
 
 use std::f64::consts::PI;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use dlc_inference::one_line;
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::types::Digest;
+use dlc_util::{atomic_file, dirs};
 use tch::nn::{AdamW, OptimizerConfig as _, VarStore};
 use tch::vision::dataset::Dataset;
 use tch::vision::mnist;
@@ -186,10 +187,15 @@ fn augment(images: &Tensor) -> Tensor {
 /// textually, to preserve comments.
 fn save(store: &VarStore, manifest: &Manifest, path: &Path) -> Result<(), TchError> {
     let weights = path.with_file_name(&manifest.weights);
-    store.save(&weights)?;
+    // libtorch would follow any link, so it writes into a private directory.
+    let scratch = dirs::temporary()?;
+    let draft = scratch.path().join("weights.safetensors");
+    store.save(&draft)?;
+    let bytes = fs::read(draft)?;
+    atomic_file::write(weights, &bytes).map_err(io::Error::other)?;
     if let Some(old) = &manifest.digest {
-        let new = Digest::of(&fs::read(weights)?).to_string();
-        fs::write(path, fs::read_to_string(path)?.replace(old, &new))?;
+        let text = fs::read_to_string(path)?.replace(old, &Digest::of(&bytes).to_string());
+        atomic_file::write(path, text.as_bytes()).map_err(io::Error::other)?;
     }
     Ok(())
 }

@@ -51,6 +51,15 @@ def test_save_follows_no_link_of_another_user_below_a_public_directory():
     assert len(list(Path("private").glob("*/dlc-export/model.onnx"))) == 3
 
 
+def test_tmpdir_leads_through_no_link_of_another_user(monkeypatch):
+    plant("public/link")
+    monkeypatch.setattr(tempfile, "tempdir", str(Path("public/link").absolute()))
+    for call in [lambda: dlc.infer("lenet", [b"image"]), lambda: dlc.Predictor("lenet")]:
+        with pytest.raises(dlc.InvalidInputError, match="TMPDIR.*is a link of another user"):
+            call()
+    assert os.listdir("private") == []
+
+
 @pytest.mark.parametrize("module, step", [(_links, "resolve"), (_replacement, "_restore")])
 def test_save_follows_no_link_that_appears_later(module, step, monkeypatch):
     original = getattr(module, step)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import tempfile
 import uuid
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterator, Mapping, NamedTuple
 
-from . import _command, _inputs
+from . import _command, _inputs, _temporary
 from ._errors import InvalidInputError, NotFoundError, UnavailableError
 from ._options import Options, model_argument, to_arguments
 from ._summary import Summary, summarize
@@ -64,7 +63,7 @@ class Cluster:
         """
         model_name = model_argument(model)
         extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
-        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch, ExitStack() as stack:
+        with _temporary.directory() as scratch, ExitStack() as stack:
             dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
             # Upload explicitly: nodes that may read $TMPDIR would otherwise read `scratch` in
             # place, and the job outlives that directory.
@@ -175,7 +174,7 @@ class Job:
 
     def to_arrow(self) -> pa.Table:
         """Waits for the job, and returns all of its rows."""
-        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
+        with _temporary.directory() as scratch:
             self.write_parquet(Path(scratch, "rows.parquet"))
             return read_table(Path(scratch, "rows.parquet"))
 
@@ -185,7 +184,7 @@ class Job:
         Memory does not grow with the table, which passes through a file in `$TMPDIR`.
         """
         check_rows(rows)
-        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
+        with _temporary.directory() as scratch:
             self.write_parquet(Path(scratch, "rows.parquet"))
             yield from read_batches(Path(scratch, "rows.parquet"), rows)
 

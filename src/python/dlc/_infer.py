@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterator, overload
 
-from . import _inputs
+from . import _inputs, _temporary
 from ._cluster import BATCH_ROWS, Cluster, as_destination, check_rows, read_batches, read_table
 from ._errors import DlcError, InvalidInputError
 from ._options import Options, model_argument
@@ -78,7 +78,7 @@ def infer(
     """
     model_name = model_argument(model)
     extra = [] if out is None else [f"--out={as_destination(out)}"]
-    with tempfile.TemporaryDirectory(prefix="dlc-") as directory:
+    with _temporary.directory() as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=out is None)
         if out is None:
@@ -107,7 +107,7 @@ def infer_batches(
     """
     model_name = model_argument(model)
     check_rows(rows)
-    with tempfile.TemporaryDirectory(prefix="dlc-") as directory:
+    with _temporary.directory() as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=True)
         with _rows_file(model_name, dataset, scratch, progress) as file:
@@ -133,6 +133,7 @@ def _rows_file(
     except (Exception, KeyboardInterrupt):
         # The command line creates the file only when the table is complete.
         if file.exists():
-            saved = shutil.move(str(file), tempfile.mkdtemp(prefix="dlc-rows-"))
+            directory = tempfile.mkdtemp(prefix="dlc-rows-", dir=_temporary.root())
+            saved = shutil.move(str(file), directory)
             print(f"dlc: the rows of the job are saved in {saved}", file=sys.stderr)
         raise

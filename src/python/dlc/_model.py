@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Callable, Iterator, Mapping, Sequence, TypedDict, get_args
 
-from . import _programs
+from . import _programs, _temporary
 from ._errors import InvalidInputError, UnsupportedModelError
 from ._links import UntrustedPathError, pin_directory
 from ._options import Task
@@ -54,7 +54,7 @@ class Model:
     """
 
     def __init__(self, name: str) -> None:
-        parent = tempfile.mkdtemp(prefix="dlc-model-")
+        parent = tempfile.mkdtemp(prefix="dlc-model-", dir=_temporary.root())
         weakref.finalize(self, _remove, parent, os.getpid())
         self._directory = Path(parent, name)
         (self._directory / _EXPORT).mkdir(parents=True)

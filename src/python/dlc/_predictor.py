@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import base64
 import os
-import tempfile
 import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterable, Iterator, Sequence
 
-from . import _command, _subprocess
+from . import _command, _subprocess, _temporary
 from ._batches import has_named_columns, to_batch
 from ._cells import Cell, Unusable, from_daft, locate
 from ._companions import append_index, free_names, index_of
@@ -73,7 +72,7 @@ class Predictor:
         check_names(options, RowOptions)
         self._column = column
         self._keep = None if keep is None else as_list(keep)
-        with tempfile.TemporaryDirectory(prefix="dlc-") as scratch:
+        with _temporary.directory() as scratch:
             file = Path(scratch, "package")
             arguments = [model_argument(model), str(file), *to_arguments(options, Path(scratch))]
             packed = _command.run(["models", "pack", *arguments], progress=progress)

@@ -1,5 +1,7 @@
 //! Tests of LeNet training, its learning rate schedule and data augmentation.
 
+use std::os::unix::fs::{PermissionsExt as _, lchown, symlink};
+
 use super::*;
 use crate::model::tests::{count_correct, labeled_digits};
 
@@ -43,6 +45,23 @@ fn diverged_training_writes_no_weights() {
     let error = train(&options).expect_err("no finite loss").to_string();
     assert!(error.contains("not finite"), "{error}");
     assert!(!dir.path().join("lenet.safetensors").exists());
+}
+
+#[test]
+fn the_weights_follow_no_link_of_another_user() {
+    let public = tempfile::tempdir().unwrap();
+    fs::set_permissions(&public, fs::Permissions::from_mode(0o1777)).unwrap();
+    let [victim, link, path] =
+        ["victim", "lenet.safetensors", "lenet.toml"].map(|name| public.path().join(name));
+    fs::write(&victim, "mine").unwrap();
+    fs::write(&path, include_str!("../../../models/lenet.toml")).unwrap();
+    symlink(&victim, &link).unwrap();
+    if lchown(&link, Some(54_321), None).is_err() {
+        return test_support::skipped("only root can create the links of another user");
+    }
+    let saved = save(&VarStore::new(Device::Cpu), &Manifest::read(&path).unwrap(), &path);
+    assert!(saved.unwrap_err().to_string().contains("another user"));
+    assert_eq!(fs::read(victim).unwrap(), b"mine");
 }
 
 #[test]

@@ -71,9 +71,10 @@ def test_save_follows_no_link_that_appears_later(module, step, monkeypatch):
         plant("public/theirs")
         return result
 
+    model = model_of("new")
     monkeypatch.setattr(module, step, swap_after)
     try:
-        model_of("new").save("public/theirs")
+        model.save("public/theirs")
     except NotADirectoryError as error:
         assert error.filename == "public/theirs"
     assert Path("public/theirs").is_symlink() and os.listdir("private") == []

@@ -14,8 +14,8 @@ use super::schema::{attribute_proto, data_type, tensor_proto};
 const VALUES_MAX: usize = 8;
 /// How many pixels of a large constant are read, which bounds the time for a hostile graph.
 const SAMPLED_PIXELS: usize = 251;
-/// The values of an even constant, such as a standard deviation, differ by at most this factor.
-const EVEN_RATIO_MAX: f64 = 4.0;
+/// The values of a scale, such as a standard deviation, differ by at most this factor.
+const SCALE_RATIO_MAX: f64 = 4.0;
 
 /// The values of a small constant. NaN stands for a part that is computed when the graph runs.
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub(super) struct Numbers {
     values: Vec<f64>,
     is_scalar: bool,
     /// Whether the values are averages of pixels that differ widely, as in a mask.
-    is_uneven: bool,
+    varies_widely: bool,
 }
 
 impl Deref for Numbers {
@@ -37,7 +37,7 @@ impl Deref for Numbers {
 impl Numbers {
     fn new(values: Vec<f64>, is_scalar: bool) -> Option<Numbers> {
         let is_small = (1..=VALUES_MAX).contains(&values.len());
-        is_small.then_some(Numbers { values, is_scalar, is_uneven: false })
+        is_small.then_some(Numbers { values, is_scalar, varies_widely: false })
     }
 
     fn of_tensor(tensor: &[u8]) -> Option<Numbers> {
@@ -83,7 +83,7 @@ impl Numbers {
         let read = float_reader(tensor)?;
         let pixels = length / channels;
         let count = pixels.min(SAMPLED_PIXELS);
-        let mut numbers = Numbers { values: Vec::new(), is_scalar: false, is_uneven: false };
+        let mut numbers = Numbers { values: Vec::new(), is_scalar: false, varies_widely: false };
         for channel in 0..channels {
             let index = |sample| channel * channel_stride + sample * pixels / count * pixel_stride;
             let mut samples: Vec<f64> = (0..count).map(index).map(&read).collect::<Option<_>>()?;
@@ -93,7 +93,7 @@ impl Numbers {
             if samples[0] < 0.0 && samples[count - 1] > 0.0 {
                 return None;
             }
-            numbers.is_uneven |= !(EVEN_RATIO_MAX.recip()..=EVEN_RATIO_MAX).contains(&ratio);
+            numbers.varies_widely |= !(SCALE_RATIO_MAX.recip()..=SCALE_RATIO_MAX).contains(&ratio);
             numbers.values.push(samples.iter().sum::<f64>() / count as f64);
         }
         Some(numbers)
@@ -121,8 +121,8 @@ impl Numbers {
     }
 
     /// Returns whether the values are averages of pixels that differ widely, as in a mask.
-    pub(super) fn is_uneven(&self) -> bool {
-        self.is_uneven
+    pub(super) fn varies_widely(&self) -> bool {
+        self.varies_widely
     }
 
     /// Returns one value for each of the `channels`, if the constant has that many, or only one.

@@ -153,12 +153,10 @@ impl Image {
             operator if NEUTRAL_OPERATORS.contains(&operator) => {}
             // Pooling keeps the range of the values, so a normalization may still follow.
             "AveragePool" | "MaxPool" => self.is_pooled = true,
-            // What reshapes a pooled image belongs to the network.
-            "Reshape" | "Flatten" | "Resize" | "Upsample" | "Slice" | "CenterCropPad"
-                if self.is_pooled =>
-            {
-                return None;
-            }
+            // A flattened pool is a vector of features.
+            "Reshape" | "Flatten" if self.is_pooled => return None,
+            // A resize or a crop after pooling belongs to the network.
+            "Resize" | "Upsample" | "CenterCropPad" if self.is_pooled => {}
             "Reshape" | "Flatten" => self.axes.clear(),
             "Pad" => self.is_padded = true,
             "CenterCropPad" => self.is_cropped = true,
@@ -240,7 +238,7 @@ impl Image {
                     self.channels.truncate(end as usize);
                     self.channels = self.channels.get(start as usize..)?.to_vec();
                 }
-                Axis::Height | Axis::Width if step == 1.0 => self.is_cropped = true,
+                Axis::Height | Axis::Width if step == 1.0 => self.is_cropped |= !self.is_pooled,
                 // A strided slice is a layer, such as `Focus` in YOLOv5.
                 _ => return None,
             }
@@ -287,7 +285,7 @@ impl Image {
         let is_constant_first = first.is_some();
         let constant = first.or(constants.input(node, 1))?;
         // A factor that differs widely between pixels is a mask, and not a scale.
-        if constant.is_uneven() && matches!(node.operator, "Mul" | "Div") {
+        if constant.varies_widely() && matches!(node.operator, "Mul" | "Div") {
             return None;
         }
         let operands = constant.per_channel(self.channels.len())?;

@@ -83,6 +83,7 @@ fn the_arithmetic_before_the_first_layer_implies_a_range() {
         (&["a = Gather x 0 axis=1", "y = Sub a 0.5"], None),
         (&["a = AveragePool x", "y = Sub a 0.485,0.456,0.406"], Some(Centers(Unit))),
         (&["a = Div x 255.0", "b = MaxPool a", "y = Sub b 0.5"], Some(Centers(Bytes))),
+        (&["a = MaxPool x", "b = Resize a", "y = Sub b 0.5"], Some(Centers(Unit))),
         (&["a = AveragePool x", "b = Flatten a", "y = Sub b 0.5"], None),
         (&["a = Relu x", "y = Div a 255.0"], None),
     ] {

@@ -1,5 +1,5 @@
 //! Gives the executables their version, and the rpath by which they and the tests find libtorch,
-//! ONNX Runtime and libjpeg at run time without environment variables.
+//! ONNX Runtime, OpenVINO and libjpeg at run time without environment variables.
 
 use std::env;
 use std::path::Path;
@@ -35,13 +35,13 @@ fn git(arguments: &[&str]) -> Option<String> {
 /// `$ORIGIN/../lib` is where the `make dist` archive keeps them.
 fn rpath() -> String {
     let mut path = String::from("$ORIGIN/../lib");
-    for names in
-        [["LIBTORCH_LIB", "LIBTORCH"], ["ONNXRUNTIME", "ONNXRUNTIME"], ["LIBJPEG", "LIBJPEG"]]
-    {
+    let variables: [&[&str]; 4] =
+        [&["LIBTORCH_LIB", "LIBTORCH"], &["ONNXRUNTIME"], &["LIBJPEG"], &["OPENVINO"]];
+    for names in variables {
         for name in names {
             println!("cargo:rerun-if-env-changed={name}");
         }
-        if let Some(prefix) = names.into_iter().find_map(env::var_os) {
+        if let Some(prefix) = names.iter().find_map(env::var_os) {
             path += &format!(":{}", Path::new(&prefix).join("lib").display());
         }
     }

@@ -2,7 +2,7 @@
 # Usage: bundle.sh BIN ROOT
 #
 # Writes the files of the wheel that are not Python into ROOT. Run by wheel_hook.py, through make.
-# libtorch and the pretrained weights are left out: nodes fetch them on first use.
+# libtorch, OpenVINO and the pretrained weights are left out: nodes fetch them on first use.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh

@@ -66,6 +66,11 @@ fetch() {
     run_module dlc.fetch "$@"
 }
 
+# has_openvino: succeeds if OpenVINO's plugin exists for the processor that the build is for.
+has_openvino() {
+    [ "${DLC_ARCH:-$(uname -m)}" = x86_64 ]
+}
+
 # fetch_into DIRECTORY COMPONENT: copies its files there. Returns 1 if it cannot be downloaded.
 fetch_into() {
     local fetched file

@@ -38,6 +38,12 @@ cp bin/deploy/{Containerfile,*.yaml} "$root/bin/deploy"
 # Only Arm has the last kind.
 (shopt -s nullglob && cp "$libtorch"/lib/{*.so.*,libtorch_cpu.so,libc10.so,libarm_compute*.so} "$root/lib")
 strip --strip-unneeded "$root"/lib/*
+# OpenVINO's large libraries are stripped already.
+if has_openvino; then
+    openvino=$(fetch openvino)
+    cp "$openvino"/lib/* "$root/lib"
+    stage_licences "$openvino" "$root"
+fi
 check_symbols GLIBC $GLIBC "$root"/bin/{introducer,node,torch-runner,dlc} "$root"/lib/*
 stage_licences "$libtorch" "$root"
 (shopt -s nullglob && cp models/*.{toml,safetensors,md} "$root/models")

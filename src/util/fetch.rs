@@ -1,4 +1,4 @@
-//! Downloads libtorch and the pretrained weights on first use, since the Python wheel omits them.
+//! Downloads the large libraries and weights on first use, since the Python wheel omits them.
 //!
 //! The work is done by the Python package `dlc.fetch`, which `make` runs too. The wheel's launcher
 //! names its Python in `DLC_WHEEL_PYTHON`. Other installations have all files, and fetch nothing.
@@ -24,6 +24,8 @@ static HAS_CHANGED: Condvar = Condvar::new();
 pub enum Component {
     /// The shared libraries that `torch-runner` needs, in the subdirectory `lib`.
     Libtorch,
+    /// OpenVINO and its plugin for ONNX Runtime, in the subdirectory `lib`.
+    OpenVino,
     /// The pretrained weights of ResNet-50, in the file `imagenet.safetensors`.
     Resnet50,
 }
@@ -32,6 +34,7 @@ impl Component {
     fn name(self) -> &'static str {
         match self {
             Component::Libtorch => "libtorch",
+            Component::OpenVino => "openvino",
             Component::Resnet50 => "resnet50",
         }
     }

@@ -132,6 +132,17 @@ _WEBGPU_WHEEL = _wheel(
     "5d8c961eda91a88961cad1fb7621f389f006b18497d6ea9ecf96f729f066cbfb",
     "17f660db53b1a509c63e721ac6784a2daa1c4e91a968523ee9986505ee5b0a55",
 )
+_OPENVINO_WHEEL = Wheel(
+    "onnxruntime-ep-openvino==1.8.1",
+    "manylinux_2_28_x86_64",
+    53,
+    "3832643158c8c187fcab6db661cde2a8c06a2b3559d95d0f2411ac0e51c5e924",
+)
+# The part of OpenVINO that runs ONNX graphs on a CPU.
+_OPENVINO_LIBRARIES = (
+    r"libonnxruntime_providers_openvino_plugin\.so|libopenvino_intel_cpu_plugin\.so|"
+    r"lib(openvino|openvino_onnx_frontend|tbb)\.so\.\d+"
+)
 
 
 def _extractor(
@@ -165,7 +176,7 @@ def _extract(archive: zipfile.ZipFile, member: str, target: Path) -> None:
 
 def _licence_path(wheel: Wheel, member: str) -> str | None:
     name = os.path.basename(member).lower()
-    is_licence = name.startswith(("license", "notice", "thirdpartynotices"))
+    is_licence = name.startswith(("license", "notice", "thirdpartynotices", "third-party"))
     return f"{LICENCES}/{wheel.requirement.partition('=')[0]}/{member}" if is_licence else None
 
 
@@ -202,6 +213,14 @@ def _single_library(
 
     build = _extractor([wheel], destination)
     return Component(name, digest, 100, build, override=(variable, f"lib/{file}"))
+
+
+def _openvino_path(member: str) -> str | None:
+    name = os.path.basename(member)
+    # Only the wheel's metadata states the licence of the plugin itself.
+    if name == "METADATA":
+        return f"{LICENCES}/onnxruntime-ep-openvino/{name}"
+    return f"lib/{name}" if re.fullmatch(_OPENVINO_LIBRARIES, name) else None
 
 
 def _gpu_library_path(member: str) -> str | None:
@@ -255,6 +274,13 @@ ALL = [
             "b8d520b067e758daf1a09d6de343924f70e7055a5ad00f8e131862f85bcb5438",
             "67dc16af44b0777411bd3dbc9e4c7a94a9705f3ce9fba9d17cbed6e72bd4dcf7",
         ),
+    ),
+    Component(
+        "openvino",
+        "047810717cbd7ea4ad45cc4e242a56e17a8843910faba9cacb08d3ccfdf208f0",
+        200,
+        _extractor([_OPENVINO_WHEEL], _openvino_path),
+        override=("OPENVINO", "lib/libonnxruntime_providers_openvino_plugin.so"),
     ),
     _gpu_provider(
         "cuda",

@@ -6,6 +6,7 @@
 //! A manifest is the TOML file that describes a model's preprocessing, outputs and labels.
 
 pub mod backend;
+pub mod compare;
 pub mod document;
 pub mod linear;
 pub mod manifest;

@@ -20,11 +20,13 @@ use dlc_protocol::job::{BoxField, OutputSpec};
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
 
+pub(crate) use self::bounds::iou;
 use self::bounds::{clip, enclose};
 pub use self::detail::{BoxDetail, Keypoint};
 use self::layouts::{Candidate, Outputs, Proposals};
 use self::masks::MaskDecoder;
 use self::rotated::RotatedBox;
+pub(crate) use self::run_length::mask_overlap;
 use super::budget::Budget;
 use super::{LABELED_ITEM_BYTES, OutputError, Postprocessor, StopSignal, label_of};
 use crate::manifest::{Detector, Manifest, YoloHead};

@@ -8,7 +8,7 @@ pub(super) fn from_center([x, y, width, height]: [f32; 4]) -> [f32; 4] {
 }
 
 /// Returns the intersection over union of two boxes, or NaN if both are empty.
-pub(super) fn iou(a: [f32; 4], b: [f32; 4]) -> f32 {
+pub(crate) fn iou(a: [f32; 4], b: [f32; 4]) -> f32 {
     let intersection = intersection(a, b);
     intersection / (area(a) + area(b) - intersection)
 }

@@ -82,6 +82,21 @@ impl Encoder {
     }
 }
 
+/// Returns the number of pixels in the intersection and in the union of two encoded masks.
+pub(crate) fn mask_overlap(first: &str, second: &str) -> (u64, u64) {
+    let mut runs = [first, second].map(|text| decode(text).unwrap_or_default()).concat();
+    runs.sort_by_key(|run| run.start);
+    let mut sum = 0;
+    let mut union = 0;
+    let mut covered_end = 0;
+    for run in runs {
+        sum += run.end - run.start;
+        union += run.end.saturating_sub(run.start.max(covered_end));
+        covered_end = covered_end.max(run.end);
+    }
+    (sum - union, union)
+}
+
 /// Returns the runs of foreground pixels in an untrusted `text`, or `None` if the text is
 /// malformed.
 pub(super) fn decode(text: &str) -> Option<Vec<Range<u64>>> {

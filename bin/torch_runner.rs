@@ -19,9 +19,11 @@ fn serve(options: &str) -> io::Result<()> {
     let options: RunnerOptions = serde_json::from_str(options)?;
     let server =
         if options.gpu.is_some() { enter_with_gpus()?.0 } else { Server::enter(Hardware::Cpu)? };
-    let RunnerOptions { architecture, ref input, gpu, .. } = options;
+    let RunnerOptions { architecture, ref input, gpu, arithmetic, .. } = options;
     let gpu = gpu.map(|gpu| gpu.index);
-    serve_model(server, &options, |file| TorchModel::new(architecture, input.clone(), file, gpu))
+    serve_model(server, &options, |file| {
+        TorchModel::new(architecture, input.clone(), file, gpu, arithmetic)
+    })
 }
 
 fn serve_gpu_count() -> io::Result<()> {

@@ -7,6 +7,7 @@ use dlc_model::backend::Device;
 use dlc_model::postprocess::{self, OutputRequest, parse_threshold};
 use dlc_protocol::job::{ExtraColumn, OutputSpec};
 use dlc_protocol::model::OutputKind;
+use dlc_protocol::precision::Precision;
 use dlc_table::Schema;
 
 const ROWS: &str = "Contents of the rows";
@@ -66,6 +67,13 @@ pub struct InferenceOptions {
     /// matting and depth always decode at full scale.
     #[arg(long, help_heading = ROWS, hide_short_help = true)]
     pub(crate) full_decode: bool,
+    /// `half` allows 16 bits where they are faster [default: full]
+    ///
+    /// Each node times bfloat16, and compares its rows with float32 on eight of your images. It
+    /// stays in float32 unless bfloat16 is clearly faster and those rows agree. The results then
+    /// change a little. Xeons with AMX gain the most.
+    #[arg(long, value_name = "full|half", help_heading = ROWS)]
+    pub(crate) precision: Option<Precision>,
     /// Also detect on tiles of SIZE x SIZE pixels
     ///
     /// The boxes of the tiles and of the whole image are merged.

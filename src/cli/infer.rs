@@ -22,7 +22,9 @@ use dlc_model::postprocess;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::kept::KeptColumn;
+use dlc_protocol::model::ModelFiles;
 use dlc_protocol::parts::TableChange;
+use dlc_protocol::precision::Precision;
 use dlc_protocol::scheme::{SchemeError, check_scheme};
 use dlc_protocol::selection::{Selection, split_root};
 use dlc_protocol::types::{JobId, ModelName};
@@ -33,6 +35,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::{self, InferenceOptions, positive};
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
+use crate::precision::Suggestion;
 use crate::report::ReportFile;
 use crate::summary::{self, Pace};
 use crate::table_output::{TableOutput, TablePath, is_table_path};
@@ -217,6 +220,10 @@ pub(crate) fn infer(
         return announce(prepare(client, arguments, SinkSpec::Sdfs, caller.node)?.submit(client)?);
     };
     let report = arguments.report.as_deref().map(ReportFile::open).transpose()?;
+    let suggestion = match arguments.options.precision {
+        None => Suggestion::HalfPrecision,
+        Some(_) => Suggestion::None,
+    };
     if destination::is_destination(out) {
         let root = destination::resolve(client, out)?;
         let local = local_table::LocalTable::observe(out);
@@ -228,7 +235,7 @@ pub(crate) fn infer(
         if caller.node == NodeKind::Lasting {
             notice(&format!("submitted job {job}"));
         }
-        return destination::wait_for_parts(client, job, out, local, report, caller);
+        return destination::wait_for_parts(client, job, out, local, report, suggestion, caller);
     }
     let path = TablePath::new(out, caller)?;
     path.check(arguments.options.known_columns())?;
@@ -238,7 +245,7 @@ pub(crate) fn infer(
     if caller.node == NodeKind::Lasting {
         notice(&format!("submitted job {job}"));
     }
-    match wait_and_write(client, job, arguments.limit, output, report, caller) {
+    match wait_and_write(client, job, arguments.limit, output, report, suggestion, caller) {
         Err(CommandError::Client(ClientError::Interrupted)) => match caller.node {
             NodeKind::Lasting => Err(InferError::JobLeftRunning { job, out: out.clone() }.into()),
             NodeKind::Temporary => Err(InferError::JobDiscarded.into()),
@@ -296,7 +303,8 @@ fn prepare(
         return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
     }
     let model = jobs::find_model(client, &options.models(model), &request, &sink)?;
-    let spec = JobSpec::new(model.model.key(), &dataset.name).with_columns(column.clone(), keep);
+    let key = model.model.key().at(options.precision.unwrap_or_default());
+    let spec = JobSpec::new(key.clone(), &dataset.name).with_columns(column.clone(), keep);
     let spec = JobSpec {
         batch_size: batch.or(arguments.batch_size),
         weight: *weight,
@@ -306,6 +314,12 @@ fn prepare(
     };
     let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;
     job.unshared = dataset.unshared;
+    // Publishing has loaded the model only at full precision. The job should not begin with a wait
+    // for its only node, which may even have to download OpenVINO.
+    if node == NodeKind::Temporary && key.precision == Precision::Half {
+        let files = ModelFiles { key, manifest: model.manifest, weights: model.weights };
+        registry::warm_up(client, &files)?;
+    }
     Ok(job)
 }
 
@@ -315,10 +329,11 @@ fn wait_and_write(
     limit: Option<u64>,
     output: TableOutput,
     report: Option<ReportFile>,
+    suggestion: Suggestion,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let started = Instant::now();
-    let ended = wait::follow(client, job, caller.node)?;
+    let ended = wait::follow(client, job, caller.node, suggestion)?;
     let mut json = wait::describe(&ended);
     json["rows"] = json!(ended.stats.count);
     if let Err(error) = wait::check_completed(&ended) {

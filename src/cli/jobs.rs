@@ -138,12 +138,13 @@ pub(crate) fn job_stats(client: &mut Client) -> Result<CommandOutput, CommandErr
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let mut rows = Vec::new();
     let mut problems = String::new();
-    for JobSummary { info, stats, stages, loading, .. } in &jobs {
+    for summary in &jobs {
+        let JobSummary { info, stats, loading, .. } = summary;
         let problem = info.problem.as_ref().or(loading.as_ref());
         problems += &describe_problem(info, problem);
         let mut row = json!(stats);
         row["problem"] = json!(problem);
-        stages::add_to_json(&mut row, stages, &info.output);
+        stages::add_to_json(&mut row, summary);
         rows.push(row);
     }
     command_output(tables::from_objects(&rows, &STATS_COLUMNS) + &problems, json!({ "jobs": rows }))

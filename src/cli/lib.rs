@@ -23,6 +23,7 @@ pub mod mistakes;
 mod models;
 pub mod onnx_session;
 mod output_file;
+mod precision;
 pub mod predictor;
 mod rebuild;
 mod report;

@@ -7,12 +7,14 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use dlc_client::failover::Failover;
+use dlc_client::jobs::stages::arithmetic_by_node;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{
     ConnectionRequest, EventFilter, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo,
     ModelDevice, NodeRequest, ReadRequest, Reply, Role, Straggler, UnderReplicated,
 };
+use dlc_protocol::precision::Precision;
 use dlc_protocol::types::{NodeId, REPLICAS};
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::AlternateScreen;
@@ -118,7 +120,7 @@ impl Snapshot {
             })
         });
         let jobs = self.cluster.iter().flat_map(|cluster| &cluster.jobs);
-        let jobs = jobs.map(|JobSummary { info, stats, .. }| {
+        let jobs = jobs.map(|summary @ JobSummary { info, stats, .. }| {
             json!({
                 "job": info.job, "type": info.model, "dataset": info.dataset,
                 "status": info.status, "batch_size": info.batch, "weight": info.weight,
@@ -127,6 +129,7 @@ impl Snapshot {
                 "eta_s": seconds_left(info, stats), "assigned_nodes": stats.assigned_nodes,
                 "listing": info.is_listing, "problem": info.problem, "seconds": stats.seconds,
                 "accuracy": info.accuracy.as_ref().and_then(Accuracy::ratio),
+                "precision": info.precision, "arithmetic": arithmetic_by_node(summary),
             })
         });
         let late = self.cluster.iter().flat_map(|cluster| &cluster.late);
@@ -159,6 +162,7 @@ impl Snapshot {
                 cluster.describe_files(),
                 cluster.describe_jobs(),
                 cluster.describe_devices(),
+                cluster.describe_arithmetic(),
                 cluster.describe_problems(),
             ]),
             None => parts.push(
@@ -219,10 +223,28 @@ impl CoordinatorView {
         }
         let mut lines = Vec::new();
         for ((model, device), nodes) in groups {
-            lines.push(match nodes.len() {
-                ..=NODES_NAMED => format!("{model} runs on {device}: {}", nodes.join(", ")),
-                count => format!("{model} runs on {device}: {count} nodes"),
-            });
+            lines.push(format!("{model} runs on {device}: {}", name_or_count(&nodes)));
+        }
+        lines.join("\n")
+    }
+
+    /// Names the arithmetic of each node, for the jobs that leave the nodes a choice.
+    fn describe_arithmetic(&self) -> String {
+        let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+        for job in self.shown_jobs() {
+            if job.info.precision == Precision::Full {
+                continue;
+            }
+            for (node, arithmetic) in arithmetic_by_node(job) {
+                groups
+                    .entry((job.info.job, arithmetic.to_string()))
+                    .or_default()
+                    .push(node.as_str());
+            }
+        }
+        let mut lines = Vec::new();
+        for ((job, arithmetic), nodes) in groups {
+            lines.push(format!("job {job} uses {arithmetic}: {}", name_or_count(&nodes)));
         }
         lines.join("\n")
     }
@@ -294,6 +316,13 @@ impl CoordinatorView {
         });
         let titles = ["Job", "Model", "Status", "Done", "Images/s", "Time left"];
         tables::table(&titles, rows)
+    }
+}
+
+fn name_or_count(nodes: &[&str]) -> String {
+    match nodes.len() {
+        ..=NODES_NAMED => nodes.join(", "),
+        count => format!("{count} nodes"),
     }
 }
 

@@ -82,8 +82,7 @@ pub(crate) fn estimate_million(ended: &JobSummary, written: &WrittenTable) -> Op
         return None;
     }
     let nodes = &ended.stages.nodes;
-    let rate: f64 =
-        nodes.values().map(|work| work.images as f64 / work.times.total().as_secs_f64()).sum();
+    let rate = ended.stages.rate();
     if !rate.is_normal() {
         return None;
     }

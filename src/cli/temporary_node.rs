@@ -51,7 +51,8 @@ const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
 const NO_INTRODUCER_PORT: u16 = 1;
 /// The variables of dlc that a temporary node inherits. They describe this machine, whereas all
 /// others describe a deployed node and its cluster.
-const INHERITED_VARIABLES: [&str; 7] = [
+const INHERITED_VARIABLES: [&str; 8] = [
+    "DLC_BFLOAT16",
     "DLC_DEVICE",
     "DLC_GPU_LIBRARIES",
     "DLC_LOW_PRIORITY",

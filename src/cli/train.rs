@@ -30,6 +30,7 @@ use serde_json::{Value, json};
 use crate::error::Failure;
 use crate::evaluate::{class_json, mistake_json, text};
 use crate::infer::dataset::{self, Dataset, LocalDatasetError};
+use crate::precision::Suggestion;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files, wait};
 
 /// Trains a linear probe on the embeddings of `backbone`, or of DINOv2 by default. Evaluates the
@@ -140,7 +141,7 @@ fn embed(
     // If no node can read the images in place, they are uploaded with the job.
     prepared.unshared = dataset.unshared;
     let job = prepared.submit(client)?;
-    let ended = wait::follow(client, job, node);
+    let ended = wait::follow(client, job, node, Suggestion::None);
     if let Err(CommandError::Client(ClientError::Interrupted)) = ended {
         // Cancel the job, because nobody would read its rows.
         client.change(JobCommand::Control { job, control: JobControl::Cancel })?;

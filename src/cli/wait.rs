@@ -14,10 +14,11 @@ use dlc_protocol::types::{FileName, JobId};
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::{counted, detail, notice};
-use indicatif::HumanCount;
+use indicatif::{HumanCount, ProgressBar};
 use serde_json::{Value, json};
 
 use crate::error::{EXIT_BAD_ROWS, EXIT_FAILURE, Failure};
+use crate::precision::{PrecisionNotices, Suggestion};
 use crate::temporary_disk::{RowsNotStored, is_disk_full};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, summary};
 
@@ -31,7 +32,7 @@ pub(crate) fn wait(
     job: JobId,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
-    let ended = follow(client, job, caller.node)?;
+    let ended = follow(client, job, caller.node, Suggestion::None)?;
     let json = describe(&ended);
     let text = check_completed(&ended).and_then(|()| conclude(&ended));
     finish(text, json, caller)
@@ -60,13 +61,15 @@ pub(crate) fn follow(
     client: &mut Client,
     job: JobId,
     node: NodeKind,
+    suggestion: Suggestion,
 ) -> Result<JobSummary, CommandError> {
     let interruptible = Interruptible::begin();
     let mut last_notice = None;
     let mut bar = None;
     let mut has_named_column = false;
+    let mut precision_notices = PrecisionNotices::new(suggestion);
     let ended = jobs::watch(client, job, |latest| {
-        if let Some(JobSummary { info, stats, .. }) = latest {
+        if let Some(summary @ JobSummary { info, stats, .. }) = latest {
             // Waiting is pointless on a temporary node: no operator will free space or add a node.
             if node == NodeKind::Temporary && info.problem.is_some() && is_disk_full() {
                 return Err(CommandError::from(RowsNotStored));
@@ -76,18 +79,13 @@ pub(crate) fn follow(
                 progress::resume_at(&bar, stats.count);
                 bar
             });
-            let listing = if info.is_listing { "listing, " } else { "" };
-            let unchanged = match info.parts.as_ref().map_or(0, |(_, progress)| progress.unchanged)
-            {
-                0 => String::new(),
-                count => format!("{} unchanged, ", HumanCount(count)),
-            };
-            bar.set_message(format!("{listing}{unchanged}{}", action(info)));
-            bar.set_length(stats.total);
-            bar.set_position(stats.count);
+            show_progress(bar, info, stats);
             if !has_named_column && let Some(text) = describe_column(info) {
                 bar.suspend(|| notice(&text));
                 has_named_column = true;
+            }
+            for line in precision_notices.take_new(summary, node) {
+                bar.suspend(|| notice(&line));
             }
             let text = explain_wait(info, node);
             if let Some(text) = &text
@@ -107,10 +105,21 @@ pub(crate) fn follow(
     if !has_named_column && let Some(line) = describe_column(&ended.info) {
         notice(&line);
     }
-    for line in describe_omissions(&ended) {
+    for line in [precision_notices.take_new(&ended, node), describe_omissions(&ended)].concat() {
         notice(&line);
     }
     Ok(ended)
+}
+
+fn show_progress(bar: &ProgressBar, info: &JobInfo, stats: &JobStats) {
+    let listing = if info.is_listing { "listing, " } else { "" };
+    let unchanged = match info.parts.as_ref().map_or(0, |(_, progress)| progress.unchanged) {
+        0 => String::new(),
+        count => format!("{} unchanged, ", HumanCount(count)),
+    };
+    bar.set_message(format!("{listing}{unchanged}{}", action(info)));
+    bar.set_length(stats.total);
+    bar.set_position(stats.count);
 }
 
 fn describe_column(info: &JobInfo) -> Option<String> {
@@ -145,13 +154,14 @@ fn explain_wait(info: &JobInfo, node: NodeKind) -> Option<String> {
 }
 
 /// Returns the `--json` object of an ended job.
-pub(crate) fn describe(JobSummary { info, stats, omissions, stages, .. }: &JobSummary) -> Value {
+pub(crate) fn describe(ended: &JobSummary) -> Value {
+    let JobSummary { info, stats, omissions, .. } = ended;
     let mut json = json!({
         "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
         "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
         "warnings": info.warnings.total(), "column": info.column, "seconds": stats.seconds,
     });
-    stages::add_to_json(&mut json, stages, &info.output);
+    stages::add_to_json(&mut json, ended);
     if let Some((parts, progress)) = &info.parts {
         json["out"] = json!(parts.root);
         json["rows"] = json!(progress.table.as_ref().map(|table| table.rows));

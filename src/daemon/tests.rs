@@ -382,14 +382,13 @@ fn assigned(index: u32, counter: u64, content: &[u8], holders: Vec<u16>) -> Task
 }
 
 fn model_key() -> ModelKey {
-    ModelKey { name: "m".parse().expect("a model name"), digest: Digest::of(b"weights") }
+    ModelKey::new("m".parse().expect("a model name"), Digest::of(b"weights"))
 }
 
 /// Returns a command to load a model. `counters` identifies the blobs of its manifest and weights.
 fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
     let files = ModelFiles {
-        name: "m".parse().expect("a model name"),
-        digest: Digest::of(weights),
+        key: ModelKey { digest: Digest::of(weights), ..model_key() },
         manifest: located(counters.0, MANIFEST.as_bytes(), vec![]),
         weights: located(counters.1, weights, vec![]),
     };

@@ -29,7 +29,7 @@ impl EndedJob for Vec<Row> {
 }
 
 fn summary(rows: usize) -> ResultSummary {
-    let model = ModelKey { name: ModelName::new("pets").unwrap(), digest: Digest::of(b"") };
+    let model = ModelKey::new(ModelName::new("pets").unwrap(), Digest::of(b""));
     ResultSummary {
         job: JobId(3),
         spec: JobSpec::new(model, "val"),

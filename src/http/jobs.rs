@@ -237,6 +237,7 @@ pub(crate) fn submit(
     let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
     let sink = read_sink(&mut fields)?;
     let limit = fields.optional("limit")?;
+    let precision = fields.optional("precision")?.unwrap_or_default();
     fields.finish()?;
     if limit.is_some() && sink != SinkSpec::Sdfs {
         return Err(JobsError::LimitedParts.into());
@@ -267,7 +268,7 @@ pub(crate) fn submit(
         idempotency_key,
         sink,
         limit,
-        ..JobSpec::new(model.model.key(), &dataset).with_columns(column, &keep)
+        ..JobSpec::new(model.model.key().at(precision), &dataset).with_columns(column, &keep)
     };
     let job = PreparedJob::new(client, &model, spec, &output, None)?;
     Ok(json!({ "job": job.submit(client)? }))
@@ -340,7 +341,7 @@ pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError
             let summary = summary?;
             let mut status = describe(&summary);
             status["omissions"] = json!(summary.omissions);
-            stages::add_to_json(&mut status, &summary.stages, &summary.info.output);
+            stages::add_to_json(&mut status, &summary);
             Ok(status)
         }
     }

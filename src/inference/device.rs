@@ -13,12 +13,15 @@ const NVIDIA_FILES: [&str; 3] = ["/proc/driver/nvidia", "/dev/nvidiactl", "/dev/
 /// The render node of the first GPU, of any vendor.
 const RENDER_FILE: &str = "/dev/dri/renderD128";
 
-/// The GPUs that `--device` names cannot be used.
+/// The hardware cannot be used as the user has asked.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot use {provider}: {cause}")]
-pub struct DeviceError {
-    provider: Provider,
-    cause: BackendError,
+pub enum DeviceError {
+    /// The GPUs that `--device` names cannot be used.
+    #[error("cannot use {0}: {1}")]
+    Gpu(Provider, BackendError),
+    /// `DLC_BFLOAT16` has this unknown value.
+    #[error("DLC_BFLOAT16 is {0:?}: set it to `always`, or unset it")]
+    Bfloat16Policy(String),
 }
 
 /// The GPUs of a node. There is at least one.
@@ -61,7 +64,7 @@ impl Gpus {
     /// selected GPU.
     fn probe(provider: Provider, index: Option<u8>) -> Result<Gpus, DeviceError> {
         let names = list_names(Gpu { provider, index: index.unwrap_or(0) });
-        let names = names.map_err(|cause| DeviceError { provider, cause })?;
+        let names = names.map_err(|cause| DeviceError::Gpu(provider, cause))?;
         let is_selected = |(at, _): &(u8, String)| index.is_none_or(|index| index == *at);
         let selected = Vec::from_iter((0..=u8::MAX).zip(names).filter(is_selected));
         let mut description = provider.to_string();

@@ -38,7 +38,7 @@ impl Launcher {
         if available_memory().is_some_and(|free| free < 2 * weights.len() as u64) {
             return Err(BackendError::ModelOutOfMemory);
         }
-        match Runtime::of(options.architecture) {
+        match options.runtime() {
             Runtime::OnnxRuntime => {
                 let libraries = match options.gpu {
                     Some(gpu) => gpu.provider.libraries()?,
@@ -46,8 +46,12 @@ impl Launcher {
                 };
                 Runner::start(OWN_PROGRAM.as_ref(), libraries.as_deref(), options, weights)
             }
+            Runtime::OpenVino => {
+                let libraries = fetched(Component::OpenVino)?;
+                Runner::start(OWN_PROGRAM.as_ref(), libraries.as_deref(), options, weights)
+            }
             Runtime::Libtorch => {
-                let libraries = fetched_libtorch()?;
+                let libraries = fetched(Component::Libtorch)?;
                 match Runner::start(&self.torch_runner, libraries.as_deref(), options, weights) {
                     // The program links libtorch, so it does not even start without that library.
                     Err(BackendError::Sandbox(SandboxError::Spawn(reason))) => {
@@ -67,6 +71,7 @@ impl Launcher {
     ) -> Option<&'static str> {
         match runtime {
             Runtime::OnnxRuntime => None,
+            Runtime::OpenVino => Some("dlc has only the part of OpenVINO for CPUs"),
             Runtime::Libtorch if provider == Provider::Cuda && self.has_torch_gpus() => None,
             Runtime::Libtorch => Some("LeNet and ResNet-50 need a libtorch with CUDA"),
         }
@@ -74,7 +79,7 @@ impl Launcher {
 
     fn has_torch_gpus(&self) -> bool {
         *self.has_torch_gpus.get_or_init(|| {
-            let libraries = fetched_libtorch().unwrap_or_default();
+            let libraries = fetched(Component::Libtorch).unwrap_or_default();
             let arguments = [GPU_COUNT_WORKLOAD];
             let sandbox = Sandbox::start(&self.torch_runner, &arguments, 0, libraries.as_deref());
             let count = sandbox.and_then(|sandbox| sandbox.request::<SandboxError>(&[])?);
@@ -84,11 +89,11 @@ impl Launcher {
     }
 }
 
-/// Returns the directory of libtorch's libraries if dlc was installed as a wheel, which downloads
-/// them on first use. Otherwise returns `None`, and `torch-runner` finds them by itself.
-fn fetched_libtorch() -> Result<Option<PathBuf>, BackendError> {
+/// Returns the directory of a component's libraries if dlc was installed as a wheel, which
+/// downloads them on first use. Otherwise returns `None`, and the runner finds them by itself.
+fn fetched(component: Component) -> Result<Option<PathBuf>, BackendError> {
     let Some(python) = fetch::wheel_python() else { return Ok(None) };
-    let prefix = fetch::wait(&python, Component::Libtorch)
+    let prefix = fetch::wait(&python, component)
         .map_err(|error| BackendError::NotFetched(error.to_string()))?;
     Ok(Some(prefix.join("lib")))
 }

@@ -3,6 +3,7 @@
 //! | architecture | program | runtime |
 //! |---|---|---|
 //! | ONNX | the calling program, which is `node` | ONNX Runtime, which only the runner loads |
+//! | ONNX in bfloat16 | the same | OpenVINO, as a plugin of ONNX Runtime |
 //! | LeNet, ResNet-50 | `torch-runner` | libtorch, through `dlc_torch` |
 //!
 //! A model has one runner on the CPU, or one for each GPU: see the modules `device` and `gpu`.
@@ -11,6 +12,7 @@
 //! `dlc_model`.
 
 mod agreement;
+mod bfloat16;
 mod device;
 mod error;
 mod gpu;
@@ -19,6 +21,7 @@ mod launcher;
 mod loader;
 mod onnx;
 mod open_gpu;
+mod openvino;
 mod raw_runner;
 pub mod runner;
 mod runner_pool;

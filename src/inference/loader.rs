@@ -8,15 +8,18 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use dlc_model::backend::{
-    Backend, BackendError, BackendLoader, Device, GPU_UNUSED, Runtime, WeightsError,
+    Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle, Device, GPU_UNUSED,
+    WeightsError,
 };
-use dlc_model::manifest::Manifest;
+use dlc_model::manifest::{Architecture, Manifest};
+use dlc_protocol::precision::Arithmetic;
 use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
 use dlc_util::compute_threads;
 use dlc_util::memory::{available_memory, oom_kill_count};
 
 use crate::agreement;
+use crate::bfloat16::Bfloat16Policy;
 use crate::device::{DeviceError, Gpus};
 use crate::gpu::Gpu;
 use crate::launcher::Launcher;
@@ -35,10 +38,11 @@ const START_ATTEMPTS: usize = 3;
 type RunnerKey = (Digest, String);
 
 /// Loads each model into runners, which are sandboxed processes. Models that differ only in their
-/// linear heads or labels share their runners.
+/// linear heads or labels share their runners in float32.
 pub struct ModelLoader {
     launcher: Launcher,
     gpus: Option<Gpus>,
+    bfloat16_policy: Bfloat16Policy,
     pools: HashMap<RunnerKey, Weak<RunnerPool>>,
 }
 
@@ -48,11 +52,12 @@ impl ModelLoader {
     ///
     /// # Errors
     ///
-    /// Fails if `device` names GPUs that cannot be used.
+    /// Fails if `device` names GPUs that cannot be used, or if `DLC_BFLOAT16` is invalid.
     pub fn new(device: Device, programs: &Path) -> Result<ModelLoader, DeviceError> {
         Ok(ModelLoader {
             launcher: Launcher::new(programs),
             gpus: Gpus::select(device)?,
+            bfloat16_policy: Bfloat16Policy::from_environment()?,
             pools: HashMap::new(),
         })
     }
@@ -65,7 +70,7 @@ impl ModelLoader {
         weights: &[u8],
         digest: Digest,
     ) -> Result<Arc<RunnerPool>, BackendError> {
-        let key = (digest, format!("{:?}", options(manifest, None)));
+        let key = runner_key(manifest, digest);
         self.pools.retain(|_, pool| pool.strong_count() > 0);
         let pool = match self.pools.get(&key).and_then(Weak::upgrade) {
             Some(pool) if pool.check_health().is_ok() => pool,
@@ -81,7 +86,7 @@ impl ModelLoader {
     fn start_pool(&self, manifest: &Manifest, weights: &[u8]) -> Result<RunnerPool, BackendError> {
         let on_cpu = self.launcher.start(&options(manifest, None), weights)?;
         let Some(gpus) = &self.gpus else { return Ok(RunnerPool::on_cpu(on_cpu, None)) };
-        let runtime = Runtime::of(manifest.architecture);
+        let runtime = options(manifest, None).runtime();
         if let Some(reason) = self.launcher.gpu_obstacle(runtime, gpus.list[0].provider) {
             log::warn!("{GPU_UNUSED} for model `{}`: {reason}", manifest.name);
             return Ok(RunnerPool::on_cpu(on_cpu, Some(reason)));
@@ -107,9 +112,15 @@ impl ModelLoader {
     }
 }
 
+fn runner_key(manifest: &Manifest, weights: Digest) -> RunnerKey {
+    (weights, format!("{:?}", options(manifest, None)))
+}
+
 /// Returns the options for a process that runs the model on `gpu`, or on the CPU for `None`.
 fn options(manifest: &Manifest, gpu: Option<Gpu>) -> RunnerOptions {
+    let is_builtin_on_gpu = gpu.is_some() && manifest.architecture != Architecture::Onnx;
     RunnerOptions {
+        arithmetic: if is_builtin_on_gpu { Arithmetic::Float16 } else { Arithmetic::Float32 },
         architecture: manifest.architecture,
         input: manifest.input.clone(),
         normalization: manifest.normalization(),
@@ -152,6 +163,29 @@ impl BackendLoader for ModelLoader {
             return Err(BackendError::ModelOutOfMemory);
         }
         Err(BackendError::KilledInWarmUp)
+    }
+
+    fn load_bfloat16(
+        &mut self,
+        manifest: &Manifest,
+        weights: &[u8],
+    ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
+        let float32 = self.pools.get(&runner_key(manifest, Digest::of(weights)));
+        let float32 = float32.and_then(Weak::upgrade).expect("the caller holds the loaded model");
+        if float32.placement().is_on_gpu {
+            return Err(Bfloat16Obstacle::OnGpu);
+        }
+        let options = RunnerOptions { arithmetic: Arithmetic::Bfloat16, ..options(manifest, None) };
+        self.bfloat16_policy.check_processor(options.runtime())?;
+        // This runner is optional, so it must not take memory that the job needs.
+        if !self.has_room_for(weights.len() as u64) {
+            return Err(BackendError::ModelOutOfMemory.into());
+        }
+        let pool = RunnerPool::on_cpu(self.launcher.start(&options, weights)?, None);
+        // Only the warm-up in float32 may complete the manifest.
+        pool.set_health_check(warm_up(pool.first(), &mut manifest.clone())?);
+        let speedup = self.bfloat16_policy.check_speed(float32.first(), pool.first(), manifest)?;
+        Ok(Bfloat16Backend { backend: Arc::new(pool), speedup })
     }
 
     /// Estimates that a model needs five times its file size, plus 256 MiB for the process and its

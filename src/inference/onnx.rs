@@ -1,8 +1,10 @@
 //! Runs a model on ONNX Runtime, inside the sandboxed process that a node starts for the model.
 
+mod bfloat16;
 mod cpu;
 mod gpu;
 mod raw;
+mod rounds;
 mod session;
 mod signature;
 
@@ -11,11 +13,13 @@ use std::time::Duration;
 use dlc_model::manifest::InputSpec;
 use dlc_util::memory::available_memory;
 
+pub(crate) use self::bfloat16::Bfloat16Model;
 pub(crate) use self::cpu::CpuModel;
 pub(crate) use self::gpu::GpuModel;
 pub(crate) use self::raw::RawModel;
 pub(crate) use self::session::{
-    SessionOptions, count_operators, environment, evaluate, preload, start_session, to_input,
+    Delegate, SessionOptions, count_operators, environment, evaluate, preload, start_session,
+    to_input,
 };
 
 /// The base time limit for loading and warming up a model. One second is added per

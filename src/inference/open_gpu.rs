@@ -7,7 +7,7 @@ use dlc_sandbox::{Hardware, Server};
 use ort::session::Session;
 
 use crate::gpu::{Gpu, Provider, cuda, webgpu};
-use crate::onnx::{self, SessionOptions, TEST_MODEL};
+use crate::onnx::{self, Delegate, SessionOptions, TEST_MODEL};
 
 /// The argument that makes a sandboxed process open the GPU that its next argument names, and
 /// respond with the names of all GPUs.
@@ -42,12 +42,13 @@ fn open(gpu: Gpu) -> Result<OpenGpu, BackendError> {
     if usize::from(gpu.index) >= names.len() {
         return Err(GpuError::NoSuchGpu { index: gpu.index, count: names.len() }.into());
     }
-    let options = SessionOptions { threads: 1, has_variable_size: false, gpu: Some(gpu) };
+    let options =
+        SessionOptions { threads: 1, has_variable_size: false, delegate: Some(Delegate::Gpu(gpu)) };
     let session = onnx::start_session(TEST_MODEL, options).map_err(unusable)?;
     let input = onnx::to_input(&[1, 1, 2, 2], vec![1.0_f32; 4])?;
     onnx::evaluate(&session, &[input], &["y"]).map_err(unusable)?;
     // This fails if every operator has fallen back to the CPU.
-    onnx::count_operators(&session)?;
+    onnx::count_operators(&session, GpuError::NoOperators.into())?;
     Ok(OpenGpu { names, _session: session })
 }
 

@@ -12,9 +12,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_image::{InputImage, Layout, Normalization};
-use dlc_model::backend::BackendError;
+use dlc_model::backend::{BackendError, Runtime};
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::NamedTensors;
+use dlc_protocol::precision::Arithmetic;
 use dlc_sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,14 @@ pub struct RunnerOptions {
     pub threads: usize,
     /// The GPU to run on, or `None` for the CPU.
     pub gpu: Option<Gpu>,
+    /// The type of the numbers to compute with.
+    pub arithmetic: Arithmetic,
+}
+
+impl RunnerOptions {
+    pub(crate) fn runtime(&self) -> Runtime {
+        Runtime::of(self.architecture, self.arithmetic)
+    }
 }
 
 /// What a model's sandboxed process reports to the node once the model is loaded.
@@ -58,10 +67,10 @@ pub struct Readiness {
     pub operators: Option<Operators>,
 }
 
-/// How ONNX Runtime has divided a graph between a GPU and the CPU.
+/// How ONNX Runtime has divided a graph between an execution provider and its own CPU kernels.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Operators {
-    pub(crate) on_gpu: usize,
+    pub(crate) delegated: usize,
     pub(crate) total: usize,
 }
 
@@ -71,12 +80,22 @@ struct Round {
     /// The layout of each image, and its size in bytes.
     images: Vec<(Layout, usize)>,
     outputs: Vec<String>,
+    response: Response,
+}
+
+/// What a runner returns for a round.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Response {
+    Tensors,
+    /// The CPU time that all its threads have spent on the round.
+    CpuTime,
 }
 
 /// The handle to a sandboxed process that runs one model. Two requests can be under way at once.
 pub(crate) struct Runner {
     sandbox: Sandbox,
     pub(crate) readiness: Readiness,
+    pub(crate) arithmetic: Arithmetic,
 }
 
 impl Runner {
@@ -100,7 +119,7 @@ impl Runner {
             dlc_protocol::decode(&response).map_err(|_| SandboxError::MalformedMessage)?;
         let fitting = ROUND_BYTES_MAX / InputImage::decoded_bytes_max(&options.input);
         readiness.round_images = readiness.round_images.clamp(1, fitting.min(ROUND_IMAGES_MAX));
-        Ok(Runner { sandbox, readiness })
+        Ok(Runner { sandbox, readiness, arithmetic: options.arithmetic })
     }
 
     /// Runs the model, and returns the tensors named in `outputs` for each image. An error may
@@ -113,14 +132,7 @@ impl Runner {
         let mut tensors = Vec::with_capacity(images.len());
         let mut received_bytes = 0;
         while let Some(batch) = take_round(&mut images) {
-            let round = Round {
-                images: batch.iter().map(|image| (image.layout, image.bytes.len())).collect(),
-                outputs: outputs.iter().map(|name| name.to_string()).collect(),
-            };
-            let pixels = Vec::from_iter(batch.iter().map(|image| &image.bytes[..]));
-            let message = dlc_protocol::encode(&round);
-            let response =
-                self.sandbox.request_with_shared::<BackendError>(&[&message], &pixels)??;
+            let response = self.send_round(batch, outputs, Response::Tensors)?;
             received_bytes += response.len();
             if received_bytes > RESPONSE_BYTES_MAX {
                 return Err(BackendError::BatchOutOfMemory);
@@ -129,6 +141,31 @@ impl Runner {
             tensors.extend(decoded.ok_or(SandboxError::MalformedMessage)?);
         }
         Ok(tensors)
+    }
+
+    /// Runs the model on `images`, which must fit into one round, and returns its CPU time.
+    pub(crate) fn time(
+        &self,
+        images: &[InputImage],
+        outputs: &[&str],
+    ) -> Result<Duration, BackendError> {
+        let response = self.send_round(images, outputs, Response::CpuTime)?;
+        Ok(dlc_protocol::decode(&response).map_err(|_| SandboxError::MalformedMessage)?)
+    }
+
+    fn send_round(
+        &self,
+        images: &[InputImage],
+        outputs: &[&str],
+        response: Response,
+    ) -> Result<Vec<u8>, BackendError> {
+        let round = Round {
+            images: images.iter().map(|image| (image.layout, image.bytes.len())).collect(),
+            outputs: outputs.iter().map(|name| name.to_string()).collect(),
+            response,
+        };
+        let pixels = Vec::from_iter(images.iter().map(|image| &image.bytes[..]));
+        self.sandbox.request_with_shared(&[&dlc_protocol::encode(&round)], &pixels)?
     }
 
     /// Returns the total time during which the model's process has had a request in flight.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use dlc_image::InputImage;
 use dlc_model::backend::{Backend, BackendError, Placement};
 use dlc_model::tensor::NamedTensors;
+use dlc_protocol::precision::Arithmetic;
 use parking_lot::Mutex;
 
 use crate::health_check::HealthCheck;
@@ -34,7 +35,9 @@ impl RunnerPool {
     /// Creates a pool with one process per GPU. `gpus` describes those GPUs to the user.
     pub(crate) fn on_gpus(runners: Vec<Runner>, gpus: &str) -> RunnerPool {
         let description = match runners[0].readiness.operators {
-            Some(Operators { on_gpu, total }) => format!("{gpus} ({on_gpu} of {total} operators)"),
+            Some(Operators { delegated, total }) => {
+                format!("{gpus} ({delegated} of {total} operators)")
+            }
             None => gpus.into(),
         };
         RunnerPool::new(runners, true, description)
@@ -93,6 +96,10 @@ impl Backend for RunnerPool {
 
     fn placement(&self) -> &Placement {
         &self.placement
+    }
+
+    fn arithmetic(&self) -> Arithmetic {
+        self.first().arithmetic
     }
 
     fn busy_time(&self) -> Duration {

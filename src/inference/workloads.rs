@@ -21,7 +21,7 @@ use std::io;
 use std::time::Duration;
 
 use dlc_image::{heif, isolated};
-use dlc_model::backend::BackendError;
+use dlc_model::backend::{BackendError, Runtime};
 use dlc_sandbox::{
     EXPORTER_WORKLOAD, Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exec_exporter,
     exit_after, limit_memory,
@@ -29,9 +29,9 @@ use dlc_sandbox::{
 use dlc_util::priority::Priority;
 use serde::Serialize;
 
-use crate::onnx::{self, CpuModel, GpuModel};
+use crate::onnx::{self, Bfloat16Model, CpuModel, GpuModel};
 use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
-use crate::{gpu, open_gpu, raw_runner};
+use crate::{gpu, open_gpu, openvino, raw_runner};
 
 /// The CPU time limit of one request to an image decoder, summed over its threads.
 const FIXED_TIME: Duration = Duration::from_secs(60);
@@ -75,6 +75,15 @@ fn serve_onnx(options: &str) -> io::Result<()> {
         });
     }
     onnx::preload();
+    if options.runtime() == Runtime::OpenVino {
+        let plugin = openvino::preload();
+        let directory = plugin.as_ref().ok().and_then(|path| path.parent());
+        let server = Server::enter_with_plugins(Hardware::Cpu, directory)?;
+        return serve_model(server, &options, |file| {
+            openvino::register(onnx::environment()?, &plugin.clone()?)?;
+            Bfloat16Model::load(file, &options)
+        });
+    }
     let server = Server::enter(Hardware::Cpu)?;
     serve_model(server, &options, |file| CpuModel::load_with_limits(file, &options))
 }

@@ -6,6 +6,7 @@
 //! A runner is the sandboxed subprocess in which a model runs. A manifest is the TOML file that
 //! describes a model's preprocessing, outputs and labels.
 
+mod bfloat16;
 mod device;
 mod error;
 mod runtime;
@@ -14,7 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_image::InputImage;
+use dlc_protocol::precision::Arithmetic;
 
+pub use self::bfloat16::{Bfloat16Backend, Bfloat16Obstacle};
 pub use self::device::{Device, GPU_UNUSED, GpuError, UnknownDevice};
 pub use self::error::{BackendError, SignatureError, WeightsError};
 pub use self::runtime::Runtime;
@@ -36,6 +39,20 @@ pub trait BackendLoader: Send {
         manifest: &mut Manifest,
         weights: &[u8],
     ) -> Result<Arc<dyn Backend>, BackendError>;
+
+    /// Loads a model once more, in bfloat16. The caller still holds the result of
+    /// [`BackendLoader::load`] for the same `manifest` and `weights`.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless bfloat16 works on this machine, and is clearly faster.
+    fn load_bfloat16(
+        &mut self,
+        _manifest: &Manifest,
+        _weights: &[u8],
+    ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
+        Err(Bfloat16Obstacle::NoInstructions)
+    }
 
     /// Returns whether a model whose weights file has this size is certain to fit in memory.
     fn has_room_for(&self, weights_bytes: u64) -> bool;
@@ -88,6 +105,11 @@ pub trait Backend: Send + Sync {
 
     /// Returns the devices that run the model, and its preferred batch size.
     fn placement(&self) -> &Placement;
+
+    /// Returns the type of the numbers with which the runners compute.
+    fn arithmetic(&self) -> Arithmetic {
+        Arithmetic::Float32
+    }
 
     /// Returns the time spent on inference so far, averaged over the subprocesses that run the
     /// model.

@@ -133,8 +133,7 @@ impl Context {
     /// Locates the files of a published model. Returns `None` if the catalog no longer has them.
     pub(crate) fn model_files(&self, model: &Model) -> Option<ModelFiles> {
         Some(ModelFiles {
-            name: model.name.clone(),
-            digest: model.digest,
+            key: model.key(),
             manifest: self.locate_file(&model.manifest)?,
             weights: self.locate_file(&model.weights)?,
         })

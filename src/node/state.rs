@@ -498,7 +498,7 @@ impl ReplicatedState {
     /// Finds one version of a model. It need not be published if a job still uses it, so that a run
     /// can continue in a new job after its model was replaced.
     fn exact_model(&self, key: &ModelKey) -> Result<Model, Refusal> {
-        if let Some(job) = self.jobs.unfinished().find(|job| job.model.key() == *key) {
+        if let Some(job) = self.jobs.unfinished().find(|job| job.spec.model == *key) {
             return Ok(job.model.clone());
         }
         let published = self.jobs.model(&key.name).ok_or_else(|| self.unknown_model(&key.name))?;

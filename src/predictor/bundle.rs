@@ -11,10 +11,11 @@ use std::sync::Arc;
 use dlc_image::View;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::{ExtraModel, Manifest};
-use dlc_model::postprocess::{self, StopSignal};
+use dlc_model::postprocess;
+use dlc_protocol::precision::Precision;
 use dlc_table::{Record, Value};
 
-use crate::model::{BatchError, LoadedModel, RowSize, RowSpec};
+use crate::model::{BatchError, LoadedModel, RowSpec, RunContext};
 
 /// A model of `--also` whose subprocesses have started.
 pub(crate) struct LoadedExtra {
@@ -28,6 +29,7 @@ pub(crate) fn load(
     loader: &mut dyn BackendLoader,
     manifest: Manifest,
     mut weights: &[u8],
+    precision: Precision,
 ) -> Result<LoadedModel, BackendError> {
     let count = 1 + manifest.extras().len();
     let mut extras = Vec::new();
@@ -36,13 +38,13 @@ pub(crate) fn load(
         let name = format!("{} (--also {column})", manifest.name);
         let output = postprocess::resolve_for_extra(manifest)
             .map_err(|cause| BackendError::UnusableExtra(format!("{name} {cause}")))?;
-        let model = LoadedModel::load(loader, manifest.clone(), own_weights)
+        let model = LoadedModel::load(loader, manifest.clone(), own_weights, precision)
             .map_err(|error| explain(error, &name, count))?;
         let spec = RowSpec { output, labels: None };
         extras.insert(0, LoadedExtra { model: LoadedModel { name, ..model }, spec });
     }
     let name = manifest.first_name().to_string();
-    let first = LoadedModel::load_without_extras(loader, manifest, weights)
+    let first = LoadedModel::load_without_extras(loader, manifest, weights, precision)
         .map_err(|error| explain(error, &name, count))?;
     Ok(LoadedModel { extras, ..first })
 }
@@ -68,17 +70,16 @@ impl LoadedExtra {
     pub(crate) fn run(
         &self,
         views: &[Arc<View>],
-        row_size: RowSize,
-        stop: &StopSignal,
+        context: RunContext,
     ) -> Result<Vec<Result<Value, String>>, BatchError> {
         let schema = self.spec.schema();
         let mut values = Vec::with_capacity(views.len());
         // The batch has a size that suits the first model, which may be much cheaper.
         for batch in views.chunks(self.model.batch_size_max(&self.spec)) {
-            if stop.is_raised() {
+            if context.stop.is_raised() {
                 return Err(BatchError::stopped());
             }
-            for outcome in self.model.run(batch, &self.spec, row_size, stop)? {
+            for outcome in self.model.run(batch, &self.spec, context)? {
                 values.push(match Record::decode(&outcome) {
                     Ok(row) => Ok(schema.to_struct(&row)),
                     Err(reason) => Err(self.model.attribute(reason)),

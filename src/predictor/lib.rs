@@ -6,6 +6,7 @@
 //! use dlc_inference::ModelLoader;
 //! use dlc_model::{backend::Device, manifest::Manifest, postprocess::OutputRequest};
 //! use dlc_predictor::{Predictor, RowSpec};
+//! use dlc_protocol::precision::Precision;
 //!
 //! // The model runs in a subprocess, which is this program, started again.
 //! dlc_inference::run_if_sandboxed();
@@ -16,7 +17,7 @@
 //!
 //! let weights = read("pets.onnx")?;
 //! let mut loader = ModelLoader::new(Device::Cpu, "bin".as_ref())?;
-//! let mut predictor = Predictor::load(&mut loader, manifest, &weights)?;
+//! let mut predictor = Predictor::load(&mut loader, manifest, &weights, Precision::Full)?;
 //! for row in predictor.predict(&[read("cat.jpg")?, read("dog.png")?], &spec)? {
 //!     println!("{:?}", dlc_table::Record::decode(&row.outcome));
 //! }
@@ -52,6 +53,7 @@
 //! | A decoder does not finish. | Its file gets an error row, and the [`pool`] replaces its thread. |
 //! | A batch fails, but its runner passes the test image. | Each image runs again alone. One that fails again gets an error row. |
 //! | A runner dies, or fails on the test image. | No image is blamed. The model is loaded again, and the batch goes into [`Quarantine`]. |
+//! | A batch fails in bfloat16. | It runs again in float32: see [`precision`]. |
 //! | A decoder kills this process. | The process that retries must call [`decoder::set_isolated`]. |
 
 mod bundle;
@@ -62,6 +64,7 @@ mod lookahead;
 mod model;
 mod pass;
 mod pool;
+mod precision;
 mod predictor;
 mod quarantine;
 mod region_input;
@@ -72,6 +75,7 @@ pub use self::feed::Feed;
 pub use self::lookahead::Lookahead;
 pub use self::model::{LoadedModel, RowSize, RowSpec};
 pub use self::pass::{Pass, PassResult, PassTimes};
+pub use self::precision::PrecisionChecks;
 pub use self::predictor::{ImageFile, Predictor, Row};
 pub use self::quarantine::Quarantine;
 

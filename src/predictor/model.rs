@@ -8,18 +8,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_image::{InputSpec, View};
-use dlc_model::backend::{Backend, BackendError, BackendLoader};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle};
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError, StopSignal};
+use dlc_model::tensor::NamedTensors;
 use dlc_protocol::failure::{Failure, Fault};
 use dlc_protocol::job::{Decoding, DecodingScale, OutputSpec};
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::precision::Precision;
 use dlc_sandbox::SandboxError;
 use dlc_table::Schema;
 use dlc_util::compute_threads;
 
 use crate::bundle::{self, LoadedExtra};
+use crate::precision::{HalfPrecision, PrecisionChecks};
 use crate::views::{DecodeSpec, ViewSpec};
 
 /// The maximum number of values in the output tensors of one batch, which is 128 MiB. The outputs
@@ -65,6 +68,17 @@ pub enum RowSize {
     Any,
 }
 
+/// What all batches of one [`Pass`](crate::Pass) share.
+#[derive(Clone, Copy)]
+pub(crate) struct RunContext<'a> {
+    pub(crate) row_size: RowSize,
+    pub(crate) stop: &'a StopSignal,
+    pub(crate) checks: &'a PrecisionChecks,
+}
+
+/// Sees the tensors of each image, before the postprocessor consumes them.
+type Observer<'a> = &'a mut dyn FnMut(&Arc<View>, &NamedTensors);
+
 /// The message in the row of an image that has caused a panic, which is a bug in dlc.
 pub(crate) const PANIC_MESSAGE: &str = "this image caused a panic: report it with the log";
 
@@ -77,7 +91,7 @@ pub(crate) struct BatchError {
 }
 
 impl BatchError {
-    fn new(fault: Fault, reason: String) -> BatchError {
+    pub(crate) fn new(fault: Fault, reason: String) -> BatchError {
         BatchError { failure: Failure { fault, reason }, is_timeout: false }
     }
 
@@ -98,6 +112,8 @@ pub(crate) struct FailedBatch {
 pub struct LoadedModel {
     /// The interface to the subprocesses that execute the model.
     pub backend: Arc<dyn Backend>,
+    /// With half precision, the same model in bfloat16, or why this machine stays in float32.
+    pub(crate) bfloat16: Option<Result<Bfloat16Backend, Bfloat16Obstacle>>,
     /// The model's manifest, completed with what the warm-up run has found out.
     pub manifest: Manifest,
     /// The model of `--each-box`, which runs on the crop of each detected box.
@@ -112,7 +128,7 @@ impl LoadedModel {
     /// Wraps the running subprocesses of a single model.
     pub fn new(backend: Arc<dyn Backend>, manifest: Manifest) -> LoadedModel {
         let name = manifest.first_name().to_string();
-        LoadedModel { backend, manifest, each_box: None, extras: Vec::new(), name }
+        LoadedModel { backend, bfloat16: None, manifest, each_box: None, extras: Vec::new(), name }
     }
 
     /// Starts the subprocesses of a model, and of its models for `--each-box` and `--also`.
@@ -124,10 +140,11 @@ impl LoadedModel {
         loader: &mut dyn BackendLoader,
         manifest: Manifest,
         weights: &[u8],
+        precision: Precision,
     ) -> Result<LoadedModel, BackendError> {
         match manifest.bundle {
-            Some(_) => bundle::load(loader, manifest, weights),
-            None => LoadedModel::load_without_extras(loader, manifest, weights),
+            Some(_) => bundle::load(loader, manifest, weights, precision),
+            None => LoadedModel::load_without_extras(loader, manifest, weights, precision),
         }
     }
 
@@ -136,20 +153,25 @@ impl LoadedModel {
         loader: &mut dyn BackendLoader,
         mut manifest: Manifest,
         weights: &[u8],
+        precision: Precision,
     ) -> Result<LoadedModel, BackendError> {
         // The weights of both models are concatenated. Without a second model, `rest` is empty.
         let offset = manifest.each_box.as_ref().map_or(usize::MAX, |second| second.offset);
         let (own, rest) = weights.split_at(offset.min(weights.len()));
         let backend = loader.load(&mut manifest, own)?;
         let mut model = LoadedModel::new(backend, manifest);
+        if precision == Precision::Half {
+            model.bfloat16 = Some(loader.load_bfloat16(&model.manifest, own));
+        }
         if let Some(second) = &model.manifest.each_box {
-            model.each_box = Some(LoadedModel::load(loader, second.manifest.clone(), rest)?.into());
+            model.each_box =
+                Some(LoadedModel::load(loader, second.manifest.clone(), rest, precision)?.into());
         }
         Ok(model)
     }
 
     /// Returns whether any of the model's subprocesses has exited, so that the model must be loaded
-    /// again.
+    /// again. A runner in bfloat16 does not count, because float32 can take its place.
     pub fn has_exited(&self) -> bool {
         self.backend.has_exited()
             || self.each_box.as_deref().is_some_and(LoadedModel::has_exited)
@@ -158,15 +180,15 @@ impl LoadedModel {
 
     /// Runs the test image of this model, and of its models for `--each-box` and `--also`.
     pub(crate) fn check_health(&self) -> Result<(), BatchError> {
-        self.check_own_health()?;
+        self.check_health_of(&*self.backend)?;
         if let Some(second) = &self.each_box {
             second.check_health()?;
         }
         self.extras.iter().try_for_each(|extra| extra.model.check_health())
     }
 
-    fn check_own_health(&self) -> Result<(), BatchError> {
-        self.backend.check_health().map_err(|error| {
+    fn check_health_of(&self, backend: &dyn Backend) -> Result<(), BatchError> {
+        backend.check_health().map_err(|error| {
             let is_death = matches!(&error, BackendError::Sandbox(cause) if cause.has_ended());
             let fault = if is_death { Fault::Transient } else { Fault::Device };
             BatchError::new(fault, self.attribute(&error.to_string()))
@@ -176,11 +198,17 @@ impl LoadedModel {
     /// Returns the busy time so far of the main model, including `--each-box`, followed by the busy
     /// time of each model of `--also`.
     pub(crate) fn busy_times(&self) -> Vec<Duration> {
-        let second =
-            self.each_box.as_ref().map_or(Duration::ZERO, |second| second.backend.busy_time());
-        let mut times = vec![self.backend.busy_time() + second];
-        times.extend(self.extras.iter().map(|extra| extra.model.backend.busy_time()));
+        let second = self.each_box.as_ref().map_or(Duration::ZERO, |second| second.own_busy_time());
+        let mut times = vec![self.own_busy_time() + second];
+        times.extend(self.extras.iter().map(|extra| extra.model.own_busy_time()));
         times
+    }
+
+    fn own_busy_time(&self) -> Duration {
+        match &self.bfloat16 {
+            Some(Ok(bfloat16)) => self.backend.busy_time() + bfloat16.backend.busy_time(),
+            _ => self.backend.busy_time(),
+        }
     }
 
     /// Returns the `reason` of an error row with the name of this model before it. Among several
@@ -220,24 +248,37 @@ impl LoadedModel {
     ///
     /// # Errors
     ///
-    /// Fails if a runner is broken, or if `stop` is raised. No image is blamed for that.
+    /// Fails if a runner is broken, or if the pass is stopped. No image is blamed for that.
     pub(crate) fn run(
         &self,
         views: &[Arc<View>],
         spec: &RowSpec,
-        row_size: RowSize,
-        stop: &StopSignal,
+        context: RunContext,
     ) -> Result<Vec<Outcome>, BatchError> {
-        match self.run_once(views, spec, row_size, stop) {
+        match self.bfloat16 {
+            Some(_) => HalfPrecision { model: self, spec, context }.run(views),
+            None => self.run_in_float32(views, spec, context, &mut |_, _| {}),
+        }
+    }
+
+    /// Like [`LoadedModel::run`], but never uses bfloat16.
+    pub(crate) fn run_in_float32(
+        &self,
+        views: &[Arc<View>],
+        spec: &RowSpec,
+        context: RunContext,
+        observe: Observer,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        match self.run_once(&*self.backend, views, spec, context, observe) {
             Err(error) if error.failure.fault == Fault::Input => {}
             result => return result,
         }
         let mut outcomes = Vec::with_capacity(views.len());
         for single_view in views.chunks(1) {
-            if stop.is_raised() {
+            if context.stop.is_raised() {
                 return Err(BatchError::stopped());
             }
-            match self.run_once(single_view, spec, row_size, stop) {
+            match self.run_once(&*self.backend, single_view, spec, context, observe) {
                 Ok(outcome) => outcomes.extend(outcome),
                 Err(error) if error.failure.fault == Fault::Input => {
                     outcomes.push(Outcome::Error(error.failure.reason));
@@ -248,12 +289,14 @@ impl LoadedModel {
         Ok(outcomes)
     }
 
-    fn run_once(
+    /// Runs one batch on `backend`, which is one of this model's, without any retry.
+    pub(crate) fn run_once(
         &self,
+        backend: &dyn Backend,
         views: &[Arc<View>],
         spec: &RowSpec,
-        row_size: RowSize,
-        stop: &StopSignal,
+        RunContext { row_size, stop, .. }: RunContext,
+        observe: Observer,
     ) -> Result<Vec<Outcome>, BatchError> {
         let images = Vec::from_iter(views.iter().map(|view| view.image.borrowed()));
         let geometries = Vec::from_iter(views.iter().map(|view| view.geometry));
@@ -264,8 +307,9 @@ impl LoadedModel {
         let group_size = if has_head { views.len().max(1) } else { 1 };
         let compute = || {
             let postprocessor = self.postprocessor(spec);
-            let tensors = self.backend.run(&images, &postprocessor.outputs());
-            let tensors = tensors.map_err(|error| self.diagnose(&error))?;
+            let tensors = backend.run(&images, &postprocessor.outputs());
+            let tensors = tensors.map_err(|error| self.diagnose(backend, &error))?;
+            views.iter().zip(&tensors).for_each(|(view, tensors)| observe(view, tensors));
             let mut tensors = tensors.into_iter();
             let mut outcomes = Vec::with_capacity(views.len());
             for group in geometries.chunks(group_size) {
@@ -278,7 +322,7 @@ impl LoadedModel {
             }
             // The postprocessor refuses NaN, which may as well come from a faulty device.
             if outcomes.iter().any(Outcome::is_error) {
-                self.check_own_health()?;
+                self.check_health_of(backend)?;
             }
             Ok(outcomes)
         };
@@ -289,13 +333,13 @@ impl LoadedModel {
 
     /// Finds out whose fault the `error` of a batch is. A hostile runner can forge any error, so
     /// only the runner's health decides.
-    fn diagnose(&self, error: &BackendError) -> BatchError {
+    fn diagnose(&self, backend: &dyn Backend, error: &BackendError) -> BatchError {
         let reason = self.attribute(&error.to_string());
-        if self.backend.has_exited() {
+        if backend.has_exited() {
             let is_timeout = *error == SandboxError::TimedOut.into();
             return BatchError { is_timeout, ..BatchError::new(Fault::Transient, reason) };
         }
-        match self.check_own_health() {
+        match self.check_health_of(backend) {
             Ok(()) => BatchError::new(Fault::Input, blame_image(&reason)),
             // The batch's error comes first, and the test image often shows only its consequence.
             Err(broken) => BatchError::new(broken.failure.fault, reason),

@@ -22,7 +22,8 @@ use parking_lot::{Mutex, RwLock};
 use crate::decoder::{self, Prepared};
 use crate::extra_values::ExtraValues;
 use crate::feed::{Batch, Feed};
-use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec, blame_image};
+use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec, RunContext, blame_image};
+use crate::precision::PrecisionChecks;
 use crate::quarantine::Quarantine;
 use crate::regions::Regions;
 
@@ -51,6 +52,9 @@ pub struct Pass {
     /// The pass begins no further batch once its rows have this many bytes. The default is no
     /// limit.
     pub row_bytes_max: usize,
+    /// What is known about bfloat16. All passes of one job should share this, so that only the
+    /// first has to check. By default, nothing is known.
+    pub checks: Arc<PrecisionChecks>,
     /// Held by each running batch, and exclusively by a quarantined image, which must run alone.
     running: RwLock<()>,
     /// When the work on the first tile or crop began, which starts the time slice.
@@ -136,6 +140,7 @@ impl Pass {
             stop: StopSignal::default(),
             row_size: RowSize::Any,
             row_bytes_max: usize::MAX,
+            checks: Arc::default(),
             running: RwLock::default(),
             first_region: OnceLock::new(),
         }
@@ -198,17 +203,22 @@ impl Pass {
 
     /// Returns why a runner has broken during the pass, given the `failure` of its batches.
     fn final_failure(&self, failure: Option<Failure>, quarantine: &Quarantine) -> Option<Failure> {
+        let bfloat16_failure = self.checks.take_runner_failure();
         let failure = match failure {
             Some(failure) => failure,
             // The runner has died between two batches, and its test image says how.
             None if self.model.has_exited() => self.model.check_health().err()?.failure,
-            None => return None,
+            None => return bfloat16_failure,
         };
         if !quarantine.is_model_at_fault() {
             return Some(failure);
         }
         let reason = format!("{failure}. Most images break its runner, so use another model");
         Some(Failure { fault: Fault::Model, reason })
+    }
+
+    fn context(&self) -> RunContext<'_> {
+        RunContext { row_size: self.row_size, stop: &self.stop, checks: &self.checks }
     }
 
     /// Returns whether more work may begin: `time_slice` has not elapsed since the first tile or
@@ -300,7 +310,7 @@ impl Pass {
         for extra in &self.model.extras {
             let views =
                 Vec::from_iter(batch.iter_mut().map(|(_, image)| image.extra_views.remove(0)));
-            let values = match extra.run(&views, self.row_size, &self.stop) {
+            let values = match extra.run(&views, self.context()) {
                 Ok(values) => values,
                 Err(error) => {
                     let indices = batch.iter().map(|(index, _)| *index).collect();
@@ -324,7 +334,7 @@ impl Pass {
     /// Runs the main model on the whole images of `batch`, and then processes their tiles and
     /// crops.
     fn run_first_model(&self, batch: Batch, result: &mut PassResult) {
-        let mut regions = Regions::new(&self.model, &self.spec, &self.stop);
+        let mut regions = Regions::new(&self.model, &self.spec, self.context());
         let mut indices = Vec::new();
         let mut views = Vec::new();
         for (index, image) in batch {
@@ -335,7 +345,7 @@ impl Pass {
             views.push(view);
         }
         if !views.is_empty() && self.has_time() {
-            match self.model.run(&views, &self.spec, self.row_size, &self.stop) {
+            match self.model.run(&views, &self.spec, self.context()) {
                 Ok(outcomes) if regions.inputs.is_empty() => {
                     result.outcomes.extend(indices.into_iter().zip(outcomes));
                 }

@@ -14,6 +14,7 @@ use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::failure::{Failure, Fault, RECOVERY_TIME_MAX, RestartBackoff};
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::precision::{ArithmeticChoice, Precision};
 use dlc_util::compute_threads;
 use parking_lot::Mutex;
 
@@ -21,6 +22,7 @@ use crate::decoder;
 use crate::feed::Feed;
 use crate::model::{LoadedModel, RowSpec};
 use crate::pass::{Pass, PassResult};
+use crate::precision::PrecisionChecks;
 use crate::quarantine::Quarantine;
 
 /// The maximum number of images in one attempt to run the model. When the model's subprocess dies,
@@ -58,8 +60,10 @@ pub struct Row {
 pub struct Predictor<'a> {
     loader: &'a mut dyn BackendLoader,
     weights: &'a [u8],
+    precision: Precision,
     model: Arc<LoadedModel>,
     quarantine: Mutex<Quarantine>,
+    checks: Arc<PrecisionChecks>,
     /// Waits before a restart. Tests replace the function, so that they need not wait.
     pub(crate) sleep: fn(Duration),
 }
@@ -75,13 +79,16 @@ impl<'a> Predictor<'a> {
         loader: &'a mut dyn BackendLoader,
         manifest: Manifest,
         weights: &'a [u8],
+        precision: Precision,
     ) -> Result<Predictor<'a>, BackendError> {
-        let model = LoadedModel::load(loader, manifest, weights)?.into();
+        let model = LoadedModel::load(loader, manifest, weights, precision)?.into();
         Ok(Predictor {
             loader,
             weights,
             model,
+            precision,
             quarantine: Mutex::default(),
+            checks: Arc::default(),
             sleep: std::thread::sleep,
         })
     }
@@ -89,6 +96,11 @@ impl<'a> Predictor<'a> {
     /// Returns the model as currently loaded. It is loaded again after its runner has broken.
     pub fn model(&self) -> &LoadedModel {
         &self.model
+    }
+
+    /// Returns the arithmetic of the next rows. With half precision, the first images decide it.
+    pub fn choice(&self) -> ArithmeticChoice {
+        self.checks.choice(&self.model)
     }
 
     /// Returns one row per file, in order. A file that cannot be decoded, or on which the model
@@ -172,7 +184,7 @@ impl<'a> Predictor<'a> {
             return Ok(());
         }
         let manifest = self.model.manifest.clone();
-        match LoadedModel::load(self.loader, manifest, self.weights) {
+        match LoadedModel::load(self.loader, manifest, self.weights, self.precision) {
             Ok(model) => self.model = model.into(),
             // The same model has loaded before, so the model is not at fault.
             Err(error) => {
@@ -186,7 +198,8 @@ impl<'a> Predictor<'a> {
     /// Decodes the files at `indices` while the model runs.
     fn run_pass(&self, files: &[impl ImageFile], indices: &[u32], spec: &RowSpec) -> PassResult {
         let (drained, has_drained) = bounded(1);
-        let pass = Pass::new(self.model.clone(), spec.clone(), indices.len(), drained);
+        let mut pass = Pass::new(self.model.clone(), spec.clone(), indices.len(), drained);
+        pass.checks = self.checks.clone();
         let quarantine = &self.quarantine;
         std::thread::scope(|scope| {
             let running = scope.spawn(|| pass.run(quarantine, |_| {}));

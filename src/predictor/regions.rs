@@ -13,12 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dlc_image::{InputSpec, View};
-use dlc_model::postprocess::StopSignal;
 use dlc_protocol::outcome::Outcome;
 use dlc_util::compute_threads;
 
 use crate::decoder;
-use crate::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec};
+use crate::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec, RunContext};
 use crate::region_input::{RegionInput, RegionKind};
 
 /// The target duration of a step, which computes one batch of tiles or crops per model subprocess.
@@ -33,7 +32,7 @@ const OPEN_BYTES_MAX: usize = 256 << 20;
 pub(crate) struct Regions<'a> {
     model: &'a LoadedModel,
     spec: &'a RowSpec,
-    stop: &'a StopSignal,
+    context: RunContext<'a>,
     /// The images by index, except those that are in `failed_batches`.
     pub(crate) inputs: BTreeMap<u32, Box<RegionInput>>,
     pub(crate) failed_batches: Vec<FailedBatch>,
@@ -56,12 +55,12 @@ impl<'a> Regions<'a> {
     pub(crate) fn new(
         model: &'a LoadedModel,
         spec: &'a RowSpec,
-        stop: &'a StopSignal,
+        context: RunContext<'a>,
     ) -> Regions<'a> {
         Regions {
             model,
             spec,
-            stop,
+            context: RunContext { row_size: RowSize::Limited, ..context },
             inputs: BTreeMap::new(),
             failed_batches: Vec::new(),
             cutting: Duration::ZERO,
@@ -79,7 +78,7 @@ impl<'a> Regions<'a> {
     /// or crop.
     pub(crate) fn record(&mut self, outcomes: impl Iterator<Item = (u32, Outcome)>) {
         let output = &self.spec.output;
-        let stop = self.stop;
+        let stop = self.context.stop;
         for (index, outcome) in outcomes {
             self.input(index).record(outcome, output, stop);
         }
@@ -105,7 +104,7 @@ impl<'a> Regions<'a> {
         let batch_size = self.batch_sizes[stage].min(model.batch_size_max(&spec));
         let Step { regions, views } = self.cut(kind, runners * batch_size, &model.manifest.input);
         self.cutting += started.elapsed();
-        match run_on_all_runners(model, &views, &spec, self.stop) {
+        match run_on_all_runners(model, &views, &spec, self.context) {
             Ok(outcomes) => {
                 let mut outcomes = outcomes.into_iter();
                 self.record(regions.into_iter().map(|(index, error)| {
@@ -198,12 +197,12 @@ fn run_on_all_runners(
     model: &LoadedModel,
     views: &[Arc<View>],
     spec: &RowSpec,
-    stop: &StopSignal,
+    context: RunContext,
 ) -> Result<Vec<Outcome>, BatchError> {
     let size = views.len().div_ceil(model.backend.placement().runners).max(1);
     let mut batches = views.chunks(size);
     let Some(first) = batches.next() else { return Ok(Vec::new()) };
-    let run = |batch| model.run(batch, spec, RowSize::Limited, stop);
+    let run = |batch| model.run(batch, spec, context);
     std::thread::scope(|scope| {
         let others = Vec::from_iter(batches.map(|batch| scope.spawn(move || run(batch))));
         let mut outcomes = run(first)?;

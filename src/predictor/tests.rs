@@ -12,6 +12,7 @@ use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_protocol::failure::{Failure, Fault};
 use dlc_protocol::model::ModelOrigin;
+use dlc_protocol::precision::Precision;
 use dlc_sandbox::SandboxError;
 use parking_lot::Mutex;
 
@@ -182,7 +183,7 @@ fn image(brightness: u8) -> Vec<u8> {
 }
 
 fn predict(loader: &mut FakeLoader, files: &[Vec<u8>]) -> Result<Vec<Row>, Failure> {
-    let mut predictor = Predictor::load(loader, manifest(), b"").unwrap();
+    let mut predictor = Predictor::load(loader, manifest(), b"", Precision::Full).unwrap();
     predictor.sleep = |_| {};
     predictor.predict(files, &spec())
 }
@@ -323,7 +324,8 @@ fn an_image_that_a_healthy_runner_rejects_costs_no_restart() {
 
 #[test]
 fn a_pass_that_has_used_up_its_memory_begins_no_batch_and_keeps_all_its_rows() {
-    let model = LoadedModel::load(&mut FakeLoader::default(), manifest(), b"").unwrap();
+    let model =
+        LoadedModel::load(&mut FakeLoader::default(), manifest(), b"", Precision::Full).unwrap();
     let mut pass = Pass::new(model.into(), spec(), 100, bounded(1).0);
     pass.row_bytes_max = 1;
     for index in 0..100 {
@@ -347,7 +349,8 @@ fn a_warning_comes_with_its_row() {
 
 #[test]
 fn the_model_starts_before_all_images_are_decoded() {
-    let model = LoadedModel::load(&mut FakeLoader::default(), manifest(), b"").unwrap();
+    let model =
+        LoadedModel::load(&mut FakeLoader::default(), manifest(), b"", Precision::Full).unwrap();
     let (drained, has_drained) = bounded(1);
     let pass = Pass::new(model.into(), spec(), 8, drained);
     let feed = pass.feed.clone();
@@ -377,8 +380,10 @@ fn an_extra_model_that_fails_or_dies_is_named_and_spoils_no_other_row() {
     for failure in [REJECTED, KILLS_EVERY_RUNNER] {
         let files = Vec::from_iter([failure].into_iter().chain(0..20).map(image));
         let mut loader = FakeLoader::default();
-        let rows =
-            Predictor::load(&mut loader, bundle(), b"").unwrap().predict(&files, &spec).unwrap();
+        let rows = Predictor::load(&mut loader, bundle(), b"", Precision::Full)
+            .unwrap()
+            .predict(&files, &spec)
+            .unwrap();
         assert!(brightness(&rows[0]).unwrap_err().starts_with("model m (--also twin): "));
         assert!(rows[1..].iter().map(brightness).eq((0..20).map(Ok)), "{rows:?}");
         for row in &rows[1..] {
@@ -391,6 +396,6 @@ fn an_extra_model_that_fails_or_dies_is_named_and_spoils_no_other_row() {
 #[test]
 fn a_machine_without_the_memory_for_all_models_says_so() {
     let mut loader = FakeLoader { capacity: Some(1), ..FakeLoader::default() };
-    let error = LoadedModel::load(&mut loader, bundle(), b"").err();
+    let error = LoadedModel::load(&mut loader, bundle(), b"", Precision::Full).err();
     assert_eq!(error, Some(BackendError::BundleOutOfMemory(2)));
 }

@@ -26,6 +26,7 @@ use crate::log::Change;
 use crate::model::{HubCommit, Model, ModelFiles, ModelSlot};
 use crate::omissions::{Omissions, Tally};
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
+use crate::precision::{ArithmeticChoices, Precision};
 use crate::rate_chart::RateChart;
 use crate::results::{FileLocation, Row, RowImage, RowSpan, SharedLocation};
 use crate::sdfs::{LocatedBlob, LocatedVersion, Placement};
@@ -516,6 +517,8 @@ pub struct JobInfo {
     pub model: ModelName,
     /// The model's digest.
     pub digest: Digest,
+    /// The precision that the job allows.
+    pub precision: Precision,
     /// The job's lifecycle state.
     pub status: JobStatus,
     /// The batch size: the maximum number of inputs per task.
@@ -599,6 +602,8 @@ pub struct JobSummary {
     pub task_times: TaskTimes,
     /// The time that the job's tasks have spent in each stage.
     pub stages: JobStages,
+    /// The arithmetic of each node.
+    pub choices: ArithmeticChoices,
     /// Whether the failure of a single node could lose some of the job's rows: they are being
     /// computed, are only in a worker's memory, or wait to be moved into the output table.
     pub has_unstored_rows: bool,

@@ -27,7 +27,7 @@ pub struct JobSpec {
     /// The list of inputs in SDFS, if the client has uploaded it. See
     /// [`Selection::uploaded`](crate::selection::Selection::uploaded).
     pub uploaded: Option<FileRef>,
-    /// The version of the model that computes all rows.
+    /// The version of the model that computes all rows, and its precision.
     pub model: ModelKey,
     /// How the model's outputs become rows.
     pub output: OutputSpec,

@@ -14,6 +14,7 @@
 //! | [`job`] | the specification of a job |
 //! | [`outcome`] | the encoded result row or the error of one input |
 //! | [`failure`] | whose fault a failed batch is, and the backoff of a runner's restarts |
+//! | [`precision`] | the precision of a job, and the arithmetic of each node |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`splits`] | the units in which the log records the inputs of a job, and how shards are read |
 //! | [`leases`] | which node owns which inputs |
@@ -69,6 +70,7 @@ pub mod outcome;
 pub mod parts;
 pub mod patterns;
 pub mod peer;
+pub mod precision;
 pub mod publication;
 pub mod raft;
 pub mod rate_chart;

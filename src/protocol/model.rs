@@ -9,16 +9,33 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::precision::Precision;
 use crate::sdfs::LocatedBlob;
+use crate::stored::since;
 use crate::types::{Blob, BlobId, Digest, FileName, ModelName};
 
-/// Identifies one version of a model.
+/// Identifies one version of a model at one precision, which is the unit that a node loads.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ModelKey {
     /// The name that the model is published under.
     pub name: ModelName,
     /// The digest of the model's manifest and weights. See [`Model::digest_of`].
     pub digest: Digest,
+    /// The precision at which the model runs.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub precision: Precision,
+}
+
+impl ModelKey {
+    /// Identifies a model at full precision.
+    pub fn new(name: ModelName, digest: Digest) -> ModelKey {
+        ModelKey { name, digest, precision: Precision::Full }
+    }
+
+    /// Identifies the same model at another `precision`.
+    pub fn at(self, precision: Precision) -> ModelKey {
+        ModelKey { precision, ..self }
+    }
 }
 
 /// The properties of a model that determine its results. They show whether a job uses the same
@@ -218,9 +235,9 @@ pub struct Model {
 }
 
 impl Model {
-    /// Returns the model's name and digest.
+    /// Returns the model's key at full precision. A job has its own key in its specification.
     pub fn key(&self) -> ModelKey {
-        ModelKey { name: self.name.clone(), digest: self.digest }
+        ModelKey::new(self.name.clone(), self.digest)
     }
 
     /// Computes a model's digest from the digests of its manifest and weights.
@@ -232,19 +249,10 @@ impl Model {
 /// A model, and where a node can read its files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelFiles {
-    /// The model's name.
-    pub name: ModelName,
-    /// The digest of the model's manifest and weights. See [`Model::digest_of`].
-    pub digest: Digest,
+    /// The model, and the precision at which to load it.
+    pub key: ModelKey,
     /// The manifest file.
     pub manifest: LocatedBlob,
     /// The weights file.
     pub weights: LocatedBlob,
-}
-
-impl ModelFiles {
-    /// Returns the model's name and digest.
-    pub fn key(&self) -> ModelKey {
-        ModelKey { name: self.name.clone(), digest: self.digest }
-    }
 }

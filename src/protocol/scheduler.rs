@@ -23,10 +23,12 @@ use crate::model::{Model, ModelKey};
 use crate::omissions::Tally;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
+use crate::precision::ArithmeticChoice;
 use crate::results::LoggedPart;
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::splits::{LoggedSplit, ReadOrder, ReadReply};
 use crate::stages::StageTimes;
+use crate::stored::since;
 use crate::types::{BlobId, JobId, ModelName, NodeId, Term, WallTime};
 
 /// A row in the log. Only small rows go there, and workers [hold](crate::held) all other rows in
@@ -66,6 +68,9 @@ pub struct FinishedTask {
     pub controls: Vec<ControlInput>,
     /// The rows that stay on the node.
     pub held: HeldByTask,
+    /// The arithmetic that the node has chosen for the job, if that choice has changed.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub choice: Option<ArithmeticChoice>,
 }
 
 /// The rows of one task that its node [holds](crate::held) in memory and has not written yet.
@@ -289,6 +294,8 @@ pub struct TaskReport {
     pub stages: StageTimes,
     /// The rows that have caused a warning, by the text that says why and what to do.
     pub warnings: BTreeMap<String, WarnedRows>,
+    /// The arithmetic that the node has chosen for the job.
+    pub choice: ArithmeticChoice,
 }
 
 /// What the reads of one task show about the health of the job's source. URLs do not count, because

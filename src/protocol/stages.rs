@@ -146,6 +146,11 @@ pub struct NodeWork {
 }
 
 impl JobStages {
+    /// Returns the images per second of all nodes together, during their tasks of this job.
+    pub fn rate(&self) -> f64 {
+        self.nodes.values().map(|work| work.images as f64 / work.times.total().as_secs_f64()).sum()
+    }
+
     /// Records a task of `node` that has given rows for this many `images`.
     pub fn add(&mut self, node: &NodeId, images: u64, times: &StageTimes) {
         self.total.merge(times);

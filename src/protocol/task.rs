@@ -10,6 +10,7 @@ use crate::leases::InputRef;
 use crate::listing::{ListedPage, Locator};
 use crate::model::ModelKey;
 use crate::outcome::Outcome;
+use crate::precision::ArithmeticChoice;
 use crate::scheduler::AssignmentId;
 use crate::sdfs::LocatedBlob;
 use crate::stages::StageTimes;
@@ -106,6 +107,8 @@ pub struct TaskResult {
     pub warnings: BTreeMap<u32, String>,
     /// Why a runner of the model has broken, if one has. The driver has then unloaded the model.
     pub runner_failure: Option<Failure>,
+    /// The arithmetic that the node has chosen for the job.
+    pub choice: ArithmeticChoice,
 }
 
 impl TaskResult {
@@ -121,6 +124,7 @@ impl TaskResult {
             stages: StageTimes::default(),
             warnings: BTreeMap::new(),
             runner_failure: None,
+            choice: ArithmeticChoice::default(),
         }
     }
 

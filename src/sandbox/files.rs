@@ -72,7 +72,7 @@ pub fn has_landlock() -> bool {
 }
 
 /// Restricts the file access of the calling thread, and of the threads that it starts later.
-pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
+pub(super) fn restrict(hardware: Hardware, plugins: Option<&Path>) -> io::Result<()> {
     let mut readable = Vec::from(SYSTEM_PATHS.map(PathBuf::from));
     let mut devices = Vec::new();
     let mut writable = Vec::new();
@@ -88,7 +88,7 @@ pub(super) fn restrict(hardware: Hardware) -> io::Result<()> {
     pin_inodes(&readable);
     pin_inodes(&writable);
     readable.extend(libraries()?);
-    allow_only(&readable, &writable, &devices).map_err(io::Error::other)
+    allow_only(&readable, &writable, &devices, plugins).map_err(io::Error::other)
 }
 
 /// Keeps those `paths` that are in `/proc` open for the life of this process, also across `exec`. A
@@ -113,6 +113,7 @@ fn allow_only(
     readable: &[PathBuf],
     writable: &[PathBuf],
     devices: &[PathBuf],
+    plugins: Option<&Path>,
 ) -> Result<(), RulesetError> {
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
     // Mesa must list `/dev/dri`. Only the render nodes in it may be opened, because the other
@@ -124,6 +125,7 @@ fn allow_only(
         .add_rules(path_beneath_rules(readable, read))?
         .add_rules(path_beneath_rules(writable, AccessFs::WriteFile | AccessFs::Truncate))?
         .add_rules(path_beneath_rules(gpu_directory, AccessFs::ReadDir))?
+        .add_rules(path_beneath_rules(plugins, AccessFs::ReadDir))?
         .add_rules(path_beneath_rules(devices, read | AccessFs::WriteFile | AccessFs::IoctlDev))?
         .add_rules(path_beneath_rules(scratch, read | write))?
         .restrict_self()

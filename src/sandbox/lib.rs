@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::exporter::{EXPORTER_WORKLOAD, ExporterProfile, NOT_STARTED_STATUS, exec_exporter};
 pub use self::files::{has_landlock, vulkan_manifests};
-pub use self::limits::{TimeLimit, limit_memory, limit_resident_memory};
+pub use self::limits::{TimeLimit, limit_memory, limit_resident_memory, process_cpu_time};
 pub use self::on_demand::OnDemandSandbox;
 pub use self::process::{OWN_PROGRAM, Sandbox};
 pub use self::server::{Request, Server, exit_after};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dlc_util::memory::process_memory;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::time::{ClockId, clock_gettime};
 
 use super::SandboxError;
 
@@ -39,6 +40,11 @@ pub fn limit_resident_memory(headroom: Option<u64>) -> Result<(), SandboxError> 
     };
     let thread = std::thread::Builder::new().name("memory-limit".into()).spawn(watch);
     thread.map(drop).map_err(|error| SandboxError::Limit(error.to_string()))
+}
+
+/// Returns the CPU time that all threads of this process have used.
+pub fn process_cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 /// A guard that terminates this process with `SIGXCPU` unless it is dropped in time.

@@ -14,6 +14,7 @@ use std::io::{self, BufReader};
 use std::os::fd::{AsFd as _, RawFd};
 use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 
 use parking_lot::{Condvar, Mutex};
 use rustix::process::{Resource, Rlimit, Signal, set_parent_process_death_signal, setrlimit};
@@ -47,6 +48,16 @@ impl Server {
     ///
     /// Fails if this process was not started as a sandbox, or already has a second thread.
     pub fn enter(hardware: Hardware) -> io::Result<Server> {
+        Server::enter_with_plugins(hardware, None)
+    }
+
+    /// Like [`Server::enter`], for a loaded library that finds its plugins by listing their
+    /// `directory`. The process may then list that directory, but read no further files.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Server::enter`].
+    pub fn enter_with_plugins(hardware: Hardware, directory: Option<&Path>) -> io::Result<Server> {
         // If the parent died before this call, no signal comes, but the closed socket ends this
         // process.
         prepare_process()?;
@@ -56,7 +67,7 @@ impl Server {
         dup2_stdin(null.as_fd())?;
         dup2_stdout(null.as_fd())?;
         unless_off(|| match std::fs::read_dir("/proc/self/task")?.count() {
-            1 => files::restrict(hardware),
+            1 => files::restrict(hardware, directory),
             _ => Err(io::Error::other("a library has started a thread")),
         })?;
         Ok(Server { socket, memory, hardware })

@@ -44,7 +44,7 @@ impl ActiveJob {
     pub(crate) fn new(job: &Job, term: Term) -> ActiveJob {
         ActiveJob {
             id: job.id,
-            model: job.model.key(),
+            model: job.spec.model.clone(),
             is_listed: job.inputs.listing().is_some(),
             is_tiled: job.spec.output.tiling.is_some(),
             last_unfinished: None,

@@ -237,7 +237,7 @@ impl Scheduler {
             id,
             token,
             job: job.id,
-            model: job.model.key(),
+            model: job.spec.model.clone(),
             output: job.spec.output.clone(),
             // The coordinator locates any parameter file just before it sends the assignment.
             parameters: None,

@@ -104,7 +104,7 @@ use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::Decoding;
 use dlc_protocol::leases::LeaseUpdate;
 use dlc_protocol::listing::{Access, ListRequest};
-use dlc_protocol::model::{Model, ModelKey};
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::parts::LookupRequest;
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, WorkerStatus,
@@ -428,6 +428,7 @@ impl Scheduler {
             job: job.id,
             model: job.model.name.clone(),
             digest: job.model.digest,
+            precision: job.spec.model.precision,
             status: job.status(self.has_started(job.id)),
             batch: job.spec.batch_size.unwrap_or_else(|| self.automatic_batch(job)),
             weight: job.spec.weight,
@@ -500,6 +501,8 @@ impl Scheduler {
                 device: device.clone(),
             }));
         }
+        // A node may have loaded a model at both precisions.
+        devices.dedup();
         devices
     }
 
@@ -515,11 +518,10 @@ impl Scheduler {
     }
 
     /// Returns the nodes that failed to load `model`, each with the reason.
-    pub fn load_failures(&self, model: &Model) -> Vec<(&NodeId, &LoadFailure)> {
-        let model = model.key();
+    pub fn load_failures(&self, model: &ModelKey) -> Vec<(&NodeId, &LoadFailure)> {
         let statuses = self.statuses();
         let failures =
-            statuses.filter_map(|(name, status)| Some((name, status.failed_models.get(&model)?)));
+            statuses.filter_map(|(name, status)| Some((name, status.failed_models.get(model)?)));
         failures.collect()
     }
 

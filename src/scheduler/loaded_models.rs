@@ -125,7 +125,7 @@ impl LoadedModels {
             return;
         }
         self.waits_revision = Some(jobs.revision());
-        let needed = Vec::from_iter(jobs.unfinished().map(|job| job.model.key()));
+        let needed = Vec::from_iter(jobs.unfinished().map(|job| job.spec.model.clone()));
         self.waits.update(now, needed.iter().collect(), &self.loaded);
         // The next job tries at once, because the user may have repaired the device.
         self.restarts.retain(|model, _| needed.contains(model));
@@ -148,9 +148,9 @@ impl LoadedModels {
     /// Returns `Done` if the model is loaded and `Pending` until then. Returns `Refused` if the
     /// load failed, or if too many trials are in progress.
     pub fn try_model(&mut self, now: Time, files: ModelFiles) -> Reply {
-        let key = files.key();
+        let key = files.key.clone();
         self.mark_needed(&key);
-        let is_other = |other: &ModelFiles| other.key() != key;
+        let is_other = |other: &ModelFiles| other.key != key;
         self.trials.retain(|(other, last_poll)| now < *last_poll + TRIAL_TTL && is_other(other));
         if self.loaded.contains_key(&key) {
             return Reply::Done;
@@ -182,31 +182,31 @@ impl LoadedModels {
         // Trials go first: their clients wait for this very node, whereas a job can start on
         // others.
         let mut trials = self.trials.iter().map(|(files, _)| files);
-        let trial = trials.find(|files| self.is_due(now, &files.key()));
+        let trial = trials.find(|files| self.is_due(now, &files.key));
         let files = if let Some(files) = trial {
             files.clone()
         } else {
             if self.waits.missing().count() == 0 {
                 return None;
             }
-            let mut needed = jobs.unfinished().map(|job| &job.model);
-            let model = needed.find(|model| self.is_due(now, &model.key()))?;
-            let Some(files) = locate(model) else {
+            let job = jobs.unfinished().find(|job| self.is_due(now, &job.spec.model))?;
+            let key = job.spec.model.clone();
+            let Some(files) = locate(&job.model) else {
                 // Recording a failure informs the leader, and the backoff lets the next model load.
                 let reason = "its files are no longer in SDFS: publish the model again".to_string();
-                self.handle_loaded(now, model.key(), Err(LoadFailure::Unavailable(reason)));
+                self.handle_loaded(now, key, Err(LoadFailure::Unavailable(reason)));
                 return None;
             };
-            files
+            ModelFiles { key, ..files }
         };
-        self.loading = Some((files.key(), now));
+        self.loading = Some((files.key.clone(), now));
         Some((files, self.needed(jobs)))
     }
 
     /// Returns the models of unfinished jobs and of trials.
     fn needed(&self, jobs: &Jobs) -> BTreeSet<ModelKey> {
-        let trials = self.trials.iter().map(|(files, _)| files.key());
-        jobs.unfinished().map(|job| job.model.key()).chain(trials).collect()
+        let trials = self.trials.iter().map(|(files, _)| files.key.clone());
+        jobs.unfinished().map(|job| job.spec.model.clone()).chain(trials).collect()
     }
 
     /// Returns whether the last [`LoadedModels::take_idle`] found this model idle, and nothing has
@@ -324,8 +324,7 @@ mod tests {
             holders: Vec::new(),
         };
         Some(ModelFiles {
-            name: model.name.clone(),
-            digest: model.digest,
+            key: model.key(),
             manifest: located(&model.manifest),
             weights: located(&model.weights),
         })
@@ -343,7 +342,7 @@ mod tests {
     /// Returns the name of the next model to load, and those of the models that must stay loaded.
     fn next(models: &mut LoadedModels, now: Time, jobs: &Jobs) -> Option<(String, Vec<String>)> {
         let (files, needed) = models.next_load(now, jobs, files)?;
-        Some((files.name.to_string(), needed.iter().map(|key| key.name.to_string()).collect()))
+        Some((files.key.name.to_string(), needed.iter().map(|key| key.name.to_string()).collect()))
     }
 
     #[test]

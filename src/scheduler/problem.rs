@@ -131,7 +131,7 @@ impl Scheduler {
             return None;
         }
         let model = &job.model.name;
-        Some(match self.load_failures(&job.model).first() {
+        Some(match self.load_failures(&job.spec.model).first() {
             Some((node, failure)) => {
                 format!("{node} {}", failure.describe(model))
             }

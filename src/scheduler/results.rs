@@ -114,7 +114,7 @@ impl Scheduler {
         };
 
         let evidence = self.weigh_reads(now, job, node, &task, &report.reads);
-        let mut finished = finished_task(now, node, &task, &report);
+        let mut finished = finished_task(now, job, node, &task, &report);
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
         active.leases.stop(node);
         active.accept_rows(now, job, &report, &mut finished);
@@ -309,6 +309,7 @@ impl ActiveJob {
 /// Returns the log's record of `task`, still without rows.
 fn finished_task(
     now: Time,
+    job: &Job,
     node: &NodeId,
     task: &AssignedTask,
     report: &TaskReport,
@@ -327,6 +328,7 @@ fn finished_task(
         rows: Vec::new(),
         controls: Vec::new(),
         held: HeldByTask { bytes: report.held_bytes, ..HeldByTask::default() },
+        choice: job.choices.unrecorded(node, &report.choice),
     }
 }
 

@@ -46,6 +46,7 @@ pub(crate) fn prediction(label: &str) -> Outcome {
 
 pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
     FinishedTask {
+        choice: None,
         job: JobId(job),
         node: node("n0"),
         elapsed: elapsed.as_nanos() as u64,

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_protocol::job::{BoxField, ExtraColumn, JobSpec, SelectedOutput};
 use dlc_protocol::model::{HubCommit, OutputKind};
 use dlc_protocol::parts::PartsSpec;
+use dlc_protocol::precision::Precision;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -47,6 +48,7 @@ pub(crate) struct Recipe {
 impl Recipe {
     pub(crate) fn new(spec: &JobSpec, parts: &PartsSpec) -> Recipe {
         let output = &spec.output;
+        let precision = Some(spec.model.precision).filter(|chosen| *chosen != Precision::Full);
         let options = [
             ("task", json!(output.kind)),
             ("top", json!(output.top)),
@@ -54,6 +56,7 @@ impl Recipe {
             ("embeddings", json!(output.has_embedding)),
             ("normalize", json!(output.is_normalized)),
             ("full-decode", json!(output.is_full_decode)),
+            ("precision", json!(precision)),
             ("tile", json!(output.tiling.map(|tiling| tiling.size))),
             ("tile overlap", json!(output.tiling.map(|tiling| tiling.overlap))),
             ("each-box", json!(output.each_box)),
@@ -157,6 +160,8 @@ impl Recipe {
     fn describe_option(&self, name: &str) -> String {
         match self.options.get(name) {
             Some(_) if name == "labels" => "other --labels".into(),
+            Some(_) if name == "precision" => "--precision half".into(),
+            None if name == "precision" => "--precision full".into(),
             Some(pixels) if name == "tile overlap" => format!("an --overlap of {pixels} pixels"),
             Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
             // Tasks with masks or depth maps now imply `--full-decode`. The user cannot turn it

@@ -8,6 +8,7 @@ use arrow_array::{RecordBatch, make_array};
 use arrow_schema::{Schema as ArrowSchema, SchemaRef};
 use dlc_protocol::kept::Slots;
 use dlc_protocol::model::ModelKey;
+use dlc_protocol::precision::Precision;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::arrow::{
     ARROW_SCHEMA_META_KEY, ArrowSchemaConverter, ArrowWriter, encode_arrow_schema,
@@ -66,11 +67,16 @@ impl ParquetEncoder {
             Field::Kept(_, column) => column.kind.slots(),
             _ => Slots::default(),
         });
+        let mut metadata =
+            vec![("model", model.name.to_string()), ("digest", model.digest.to_string())];
+        if model.precision == Precision::Half {
+            metadata.push(("precision", "half".into()));
+        }
         ParquetEncoder {
             writer: None,
             preamble: Vec::new(),
             plain: ArrowSchema::new(Typing::Plain.fields(schema)).into(),
-            metadata: vec![("model", model.name.to_string()), ("digest", model.digest.to_string())],
+            metadata,
             batch: Vec::new(),
             batch_bytes: 0,
             batch_slots: 0,

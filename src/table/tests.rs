@@ -28,7 +28,7 @@ pub(crate) fn classifier(columns: usize) -> Schema {
 }
 
 fn model() -> ModelKey {
-    ModelKey { name: "net".parse().expect("a model name"), digest: Digest::of(b"net") }
+    ModelKey::new("net".parse().expect("a model name"), Digest::of(b"net"))
 }
 
 fn embedding(values: &[f32]) -> Outcome {

@@ -6,6 +6,7 @@ use dlc_inference::runner::{Images, Model, Readiness};
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::{self, EMBEDDING, NamedTensors, PROBABILITIES};
+use dlc_protocol::precision::Arithmetic;
 use rayon::prelude::*;
 use tch::{Cuda, Device, Kind, TchError, Tensor};
 
@@ -36,7 +37,6 @@ unsafe impl Sync for TorchModel {}
 
 impl TorchModel {
     /// Loads LeNet or ResNet-50 from a safetensors file, onto the CPU or the `gpu` with this index.
-    /// On a GPU, it uses half precision.
     ///
     /// # Errors
     ///
@@ -46,14 +46,17 @@ impl TorchModel {
         input: InputSpec,
         file: &[u8],
         gpu: Option<u8>,
+        arithmetic: Arithmetic,
     ) -> Result<TorchModel, BackendError> {
         retain_freed_memory();
         set_onednn_enabled(architecture != Architecture::Lenet);
-        let target = match gpu {
-            Some(index) => (Kind::Half, Device::Cuda(index.into())),
-            None => (Kind::Float, Device::Cpu),
+        let kind = match arithmetic {
+            Arithmetic::Float32 => Kind::Float,
+            Arithmetic::Bfloat16 => Kind::BFloat16,
+            Arithmetic::Float16 => Kind::Half,
         };
-        TorchModel::load(architecture, input, file, target)
+        let device = gpu.map_or(Device::Cpu, |index| Device::Cuda(index.into()));
+        TorchModel::load(architecture, input, file, (kind, device))
     }
 
     fn load(

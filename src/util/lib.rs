@@ -11,6 +11,7 @@ pub mod memory;
 pub mod parent;
 pub mod priority;
 pub mod process;
+pub mod processor;
 pub mod progress;
 pub mod secrets;
 pub mod signals;

@@ -77,10 +77,13 @@ fn a_script_submits_a_job_and_gets_its_table() {
 
     // One input is unreadable, so this job cannot end.
     cluster.upload_with_unreadable("n1", "digits/digit.png", 3);
-    let submission =
-        json!({ "model": "lenet", "dataset": "digit.png", "batch": 2, "embeddings": true });
+    let submission = json!({
+        "model": "lenet", "dataset": "digit.png", "batch": 2, "embeddings": true,
+        "precision": "half",
+    });
     assert_eq!(call(addr, &token, "POST /api/jobs", &submission), (200, json!({ "job": 1 })));
     assert_eq!(call(addr, &token, "GET /api/jobs/1/results.jsonl", &Value::Null).0, 409);
+    assert_eq!(call(addr, &token, "GET /api/jobs/1", &Value::Null).1["precision"], "half");
     wait_until("the job has a backlog", TIMEOUT, || {
         let metrics = parse_metrics(&get(addr, "/metrics").1);
         metrics.get("dlc_job_backlog{job_id=\"1\",model=\"lenet\"}") >= Some(&1.0)

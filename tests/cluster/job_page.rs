@@ -106,7 +106,9 @@ fn the_page_follows_a_detection_job_through_a_failover() {
     drop(stall);
     page.click("[name=resume]");
     page.wait_for(&says("completed"));
-    for text in ["32 of 32 images", "1 failed", "Limited by", "CPU", "In the latest 32 rows"] {
+    for text in
+        ["32 of 32 images", "1 failed", "Limited by", "CPU", "float32", "In the latest 32 rows"]
+    {
         page.wait_for(&says(text));
     }
     choose(&mut page, "label", MARKUP);

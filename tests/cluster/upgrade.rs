@@ -55,7 +55,7 @@ fn write_inputs(dir: &Path) {
 /// Fills the log with large requests that are refused, and so leave little in the snapshot.
 fn force_snapshot(cluster: &Cluster) {
     let mut client = Client::new(cluster.nodes[NODE].addr, keyring());
-    let model = ModelKey { name: ModelName::new("absent").unwrap(), digest: Digest::of(b"") };
+    let model = ModelKey::new(ModelName::new("absent").unwrap(), Digest::of(b""));
     let spec = JobSpec { column: Some("x".repeat(200_000)), ..JobSpec::new(model, "stripes") };
     wait_until("the log is compacted", TIMEOUT, || {
         client.change(JobCommand::from(spec.clone())).unwrap_err();

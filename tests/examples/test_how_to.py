@@ -292,6 +292,11 @@ def test_watch(page, introducer):
     assert "&job=3" in page.run()
 
 
+def test_precision(page):
+    assert "float32" in page.run()
+    assert len(pandas.read_parquet("embeddings/")) == 40
+
+
 def test_zero_shot(page):
     Path("bin").symlink_to(ROOT / "bin")
     shutil.copytree("photos", "examples")

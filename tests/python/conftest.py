@@ -72,12 +72,19 @@ def command(*arguments):
     return subprocess.run(["dlc", *arguments], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def start_server(stack, *arguments):
+def in_mount_namespace(source, target):
+    """Returns the prefix of a command that sees `source` in place of `target`."""
+    unshare = ["unshare", "--user", "--map-root-user", "--mount"]
+    if subprocess.run([*unshare, "true"]).returncode != 0:
+        end = pytest.fail if os.environ.get("ALL_TESTS") == "1" else pytest.skip
+        end("mount namespaces are not permitted")
+    return [*unshare, "sh", "-c", f'mount --bind "{source}" "{target}" && exec "$@"', "sh"]
+
+
+def start_server(stack, *arguments, prefix=()):
     """Starts `dlc node` or `dlc introducer`, and returns its address."""
-    listen = ["--listen", "127.0.0.1:0"]
-    process = subprocess.Popen(
-        ["dlc", *arguments, *listen], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
-    )
+    words = [*prefix, "dlc", *arguments, "--listen", "127.0.0.1:0"]
+    process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
     stack.enter_context(process)
     stack.callback(process.kill)
     return process.stdout.readline().split()[1]

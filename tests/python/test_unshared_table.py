@@ -1,29 +1,20 @@
 """`infer --out DIR/` if the nodes have another directory at that path than the user has."""
 
-import os
 import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
-
-NEW_NAMESPACE = ["unshare", "--user", "--map-root-user", "--mount"]
+from conftest import in_mount_namespace
 
 
 def infer_with_view(node, directory):
     """Runs a job from a mount namespace in which `directory` takes the place of `tables`."""
-    script = (
-        f"mount --bind {directory} tables && "
-        f"exec dlc --node {node} infer colors.onnx photos --out tables/colors/"
-    )
-    return subprocess.run([*NEW_NAMESPACE, "sh", "-c", script], capture_output=True, text=True)
+    infer = ["dlc", "--node", node, "infer", "colors.onnx", "photos", "--out", "tables/colors/"]
+    prefix = in_mount_namespace(directory, "tables")
+    return subprocess.run([*prefix, *infer], capture_output=True, text=True)
 
 
 def test_an_old_local_table_is_not_taken_for_the_result(node):
-    if subprocess.run([*NEW_NAMESPACE, "true"]).returncode != 0:
-        end = pytest.fail if os.environ.get("ALL_TESTS") == "1" else pytest.skip
-        end("mount namespaces are not permitted")
-
     # A laptop may submit jobs without mounting the cluster's disk.
     Path("empty").mkdir()
     result = infer_with_view(node, "empty")

@@ -334,7 +334,7 @@ impl Sim {
 
 /// The model that [`Sim::publish_model`] publishes as `name`.
 pub fn model_key(name: &str) -> ModelKey {
-    ModelKey { name: ModelName::new(name).expect("valid name"), digest: model_digest(name) }
+    ModelKey::new(ModelName::new(name).expect("valid name"), model_digest(name))
 }
 
 /// The digest of the weights that [`Sim::publish_model`] stores.

@@ -42,6 +42,7 @@ mod network;
 mod node_io;
 mod parts;
 mod poison;
+mod precision;
 mod rebuild;
 mod runners;
 mod scenarios;

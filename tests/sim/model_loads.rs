@@ -48,7 +48,7 @@ impl Sim {
         let rng = &mut self.streams.devices;
         let quick = rng.duration_between(Duration::from_millis(5), Duration::from_millis(300));
         match self.model_loads {
-            ModelLoads::Scripted(script) if files.name.as_str() == "resnet50" => {
+            ModelLoads::Scripted(script) if files.key.name.as_str() == "resnet50" => {
                 script(id, self.now)
             }
             ModelLoads::Unreliable if self.now < Time(0) + HEAL_AT && rng.chance(50) => {
@@ -82,7 +82,7 @@ impl Sim {
         let unloaded = loaded_models.extract_if(.., should_evict).collect();
         self.handle_node(id, NodeEvent::ModelsEvicted(unloaded));
         self.after_in_process(load_time + read_time, boot, move |sim| {
-            let model = files.key();
+            let model = files.key.clone();
             let process = sim.hosts[id].process_mut().expect("node is running");
             if result.is_ok() {
                 process.loaded_models.insert(model.clone());

@@ -328,6 +328,7 @@ impl Sim {
         let result = TaskResult {
             unfinished: suspended,
             runner_failure,
+            choice: crate::precision::choice(id, assignment.model.precision),
             ..TaskResult::new(assignment.id, rows, Duration::ZERO)
         };
         self.after_in_process(elapsed, boot, move |sim| {

@@ -91,7 +91,7 @@ fn complete_job(scenario: &mut Scenario) -> u64 {
     panic!("the job does not end");
 }
 
-fn check_rows(scenario: &mut Scenario, job: JobId) {
+pub fn check_rows(scenario: &mut Scenario, job: JobId) {
     let sim = scenario.sim();
     let leader = sim.leader().expect("there is a leader");
     assert_eq!(sim.find_result_error(leader, job), Ok(()));

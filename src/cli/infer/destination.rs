@@ -20,6 +20,7 @@ use dlc_util::{parent, progress};
 use super::UsageError;
 use super::local_table::LocalTable;
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
+use crate::precision::Suggestion;
 use crate::report::ReportFile;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, summary, wait};
 
@@ -105,10 +106,14 @@ pub(super) fn wait_for_parts(
     out: &str,
     local: Option<LocalTable>,
     report: Option<ReportFile>,
+    suggestion: Suggestion,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
+    // An existing table refuses another precision.
+    let exists = local.as_ref().is_some_and(LocalTable::exists);
+    let suggestion = if exists { Suggestion::None } else { suggestion };
     let started = Instant::now();
-    let ended = match (wait::follow(client, job, caller.node), caller.node) {
+    let ended = match (wait::follow(client, job, caller.node, suggestion), caller.node) {
         (Err(CommandError::Client(ClientError::Interrupted)), NodeKind::Lasting) => {
             return Err(DestinationError::JobLeftWriting { job, out: out.into() }.into());
         }

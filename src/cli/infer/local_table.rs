@@ -34,6 +34,11 @@ impl LocalTable {
         Some(LocalTable { directory: out.into(), leases: list_leases(out) })
     }
 
+    /// Returns whether an earlier job has opened a table in the directory.
+    pub(super) fn exists(&self) -> bool {
+        !self.leases.is_empty()
+    }
+
     /// Checks that the completed `job` has changed the directory.
     ///
     /// # Errors

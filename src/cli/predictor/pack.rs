@@ -11,6 +11,7 @@ use dlc_client::{Client, jobs};
 use dlc_model::backend::Device;
 use dlc_model::postprocess::embedding;
 use dlc_predictor::{Predictor, RowSpec};
+use dlc_protocol::precision::Precision;
 use serde_json::json;
 
 use super::package::Package;
@@ -63,7 +64,8 @@ impl PackArguments {
         let (output, labels) =
             jobs::choose_rows(&origin, &manifest, &self.options.request(), labels)?;
         let spec = RowSpec { output, labels: labels.map(Into::into) };
-        let mut package = Package { manifest, spec, embedding_length: None, weights };
+        let precision = self.options.precision.unwrap_or_default();
+        let mut package = Package { manifest, spec, precision, embedding_length: None, weights };
         package.embedding_length = try_model(&package)?;
         let digest = self.write(&package)?;
         let schema = dlc_table::arrow_stream(&package.schema(), &[]);
@@ -87,7 +89,8 @@ fn try_model(package: &Package) -> Result<Option<u32>, PredictorError> {
     let Package { manifest, spec, weights, .. } = package;
     let failed = |cause| PredictorError::Model(manifest.name.clone(), cause);
     let mut loader = loader(Device::Cpu)?;
-    let mut predictor = Predictor::load(&mut loader, manifest.clone(), weights).map_err(failed)?;
+    let mut predictor =
+        Predictor::load(&mut loader, manifest.clone(), weights, Precision::Full).map_err(failed)?;
     let declared = embedding::declared_length(&spec.output, manifest);
     if !embedding::is_included(&spec.output) || manifest.input.has_variable_size() {
         return Ok(declared);

@@ -12,6 +12,7 @@ use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::embedding;
 use dlc_predictor::RowSpec;
 use dlc_protocol::PROTOCOL_VERSION;
+use dlc_protocol::precision::Precision;
 use dlc_table::Schema;
 
 use super::PredictorError;
@@ -21,6 +22,7 @@ use crate::frames::{read_frame, write_frame};
 pub(super) struct Package {
     pub(super) manifest: Manifest,
     pub(super) spec: RowSpec,
+    pub(super) precision: Precision,
     /// The length of each embedding. `None` if the rows have no embeddings, or if the length
     /// depends on the image.
     pub(super) embedding_length: Option<u32>,
@@ -37,7 +39,8 @@ impl Package {
     }
 
     pub(super) fn write(&self, output: &mut impl Write) -> io::Result<()> {
-        let rows = dlc_protocol::encode(&(&self.spec.output, self.embedding_length));
+        let rows =
+            dlc_protocol::encode(&(&self.spec.output, self.precision, self.embedding_length));
         let labels = self.spec.labels.as_deref().map(LabelSet::to_bytes).unwrap_or_default();
         let frames =
             [&vec![PROTOCOL_VERSION], &self.manifest.to_bytes(), &rows, &labels, &self.weights];
@@ -50,13 +53,13 @@ impl Package {
             return Err(OtherRelease);
         }
         let manifest = Manifest::parse(&read_frame(input)?, "").or(Err(OtherRelease))?;
-        let (output, embedding_length) =
+        let (output, precision, embedding_length) =
             dlc_protocol::decode(&read_frame(input)?).or(Err(OtherRelease))?;
         let labels = match &read_frame(input)?[..] {
             [] => None,
             labels => Some(LabelSet::parse(labels).ok_or(OtherRelease)?.into()),
         };
         let spec = RowSpec { output, labels };
-        Ok(Package { manifest, spec, embedding_length, weights: read_frame(input)? })
+        Ok(Package { manifest, spec, precision, embedding_length, weights: read_frame(input)? })
     }
 }

@@ -72,19 +72,21 @@ fn serve(device: Device) -> Result<(), PredictorError> {
     let mut input = BufReader::with_capacity(BUFFER_BYTES, &socket);
     let package = Package::read(&mut input)?;
     let schema = package.schema();
-    let Package { manifest, spec, weights, .. } = package;
+    let Package { manifest, spec, precision, weights, .. } = package;
     let failed = |cause| PredictorError::Model(manifest.name.clone(), cause);
     let mut loader = loader(device)?;
-    let mut predictor = Predictor::load(&mut loader, manifest.clone(), &weights).map_err(failed)?;
-    let mut warnings = BTreeSet::new();
+    let mut predictor =
+        Predictor::load(&mut loader, manifest.clone(), &weights, precision).map_err(failed)?;
+    let mut printed = BTreeSet::new();
     socket.set_read_timeout(Some(IDLE_TIME_MAX))?;
     while has_request(&mut input) {
         let rows = predictor.predict(&read_request(&mut input)?, &spec)?;
         // `--isolated` applies only to the first request.
         decoder::set_isolated(false);
-        for warning in rows.iter().filter_map(|row| row.warning) {
-            if warnings.insert(warning.to_string()) {
-                terminal::notice(&format!("warning: {warning}"));
+        let warnings = rows.iter().filter_map(|row| Some(format!("warning: {}", row.warning?)));
+        for line in warnings.chain(predictor.choice().reasons) {
+            if printed.insert(line.clone()) {
+                terminal::notice(&line);
             }
         }
         let outcomes = Vec::from_iter(rows.into_iter().map(|row| row.outcome));

@@ -122,7 +122,7 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
     // parts, so that a row that moves in between is not missed.
     let logged = logged_rows(client, job)?;
     let holders = ask!(client.request(ReadRequest::RowHolders(job)), Reply::RowHolders)?;
-    let model = ModelKey { name: info.model, digest: info.digest };
+    let model = ModelKey { name: info.model, digest: info.digest, precision: info.precision };
     let mut rows = Rows::new(client, job, model, &info.output, parts)?;
     rows.location = location;
     rows.add_unsealed(logged, holders)?;

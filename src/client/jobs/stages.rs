@@ -1,7 +1,11 @@
 //! Reports how long a job has spent in each pipeline stage, and which stage was the bottleneck.
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::stages::{JobStages, NodeWork, Stage, StageTimes};
+use std::collections::BTreeMap;
+
+use dlc_protocol::client::JobSummary;
+use dlc_protocol::precision::Arithmetic;
+use dlc_protocol::stages::{NodeWork, Stage, StageTimes};
+use dlc_protocol::types::NodeId;
 use serde_json::{Map, Value, json};
 
 /// Returns a phrase such as "limited by decoding: the GPU was 40 % busy", or `None` if no task has
@@ -16,10 +20,23 @@ pub fn describe_limit(times: &StageTimes) -> Option<String> {
     Some(format!("limited by {stage}: the {device} was {percent:.0} % busy"))
 }
 
-/// Adds `stages`, `limited_by` and `nodes` to the JSON object of a job with this `output`. A job
-/// with the extra models of `--also` also gets `models`, with the seconds of inference for each
-/// column.
-pub fn add_to_json(job: &mut Value, stages: &JobStages, output: &OutputSpec) {
+/// Returns the arithmetic of each node that has worked on a job.
+pub fn arithmetic_by_node(summary: &JobSummary) -> BTreeMap<&NodeId, Arithmetic> {
+    let nodes = summary.stages.nodes.keys().chain(summary.choices.iter().map(|(node, _)| node));
+    nodes.map(|node| (node, summary.choices.of(node))).collect()
+}
+
+/// Adds `precision`, `arithmetic`, `arithmetic_reasons`, `stages`, `limited_by` and `nodes` to the
+/// JSON object of a job. A job with the extra models of `--also` also gets `models`, with the
+/// seconds of inference for each column.
+pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
+    let JobSummary { info, stages, choices, .. } = summary;
+    let output = &info.output;
+    let reasons = choices.iter().map(|(node, choice)| (node, &choice.reasons));
+    let reasons = BTreeMap::from_iter(reasons.filter(|(_, reasons)| !reasons.is_empty()));
+    job["precision"] = json!(info.precision);
+    job["arithmetic"] = json!(arithmetic_by_node(summary));
+    job["arithmetic_reasons"] = json!(reasons);
     add_times(job, &stages.total);
     if !output.also.is_empty() {
         // Each extra model fills one column. The main model comes first, and may fill several, so

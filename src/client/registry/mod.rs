@@ -366,21 +366,16 @@ fn publish(
     during_publication(client, names, |client| {
         let weights = weights.store(client)?;
         let manifest_file = manifest_file.store(client)?;
-        let files = ModelFiles {
-            name: manifest.name.clone(),
-            digest: Model::digest_of(manifest_file.blob.digest, weights.blob.digest),
-            manifest: manifest_file,
-            weights,
-        };
         let model = Model {
-            name: files.name.clone(),
-            manifest: (&files.manifest.blob).into(),
-            weights: (&files.weights.blob).into(),
-            digest: files.digest,
+            name: manifest.name.clone(),
+            manifest: (&manifest_file.blob).into(),
+            weights: (&weights.blob).into(),
+            digest: Model::digest_of(manifest_file.blob.digest, weights.blob.digest),
             origin,
             task: manifest.task,
             labels: manifest.labels.len() as u32,
         };
+        let files = ModelFiles { key: model.key(), manifest: manifest_file, weights };
         warm_up(client, &files)?;
         let is_new = if_taken == IfTaken::Refuse;
         let publish = JobCommand::Publish { model: model.clone(), is_new };
@@ -390,13 +385,16 @@ fn publish(
 }
 
 /// Waits until this client's node has loaded the model and run it once.
-fn warm_up(client: &mut Client, files: &ModelFiles) -> Result<(), ClientError> {
+///
+/// # Errors
+/// The node cannot load the model, or the request fails.
+pub fn warm_up(client: &mut Client, files: &ModelFiles) -> Result<(), ClientError> {
     let request = NodeRequest::TryModel(Box::new(files.clone()));
     let mut polls = 0;
     while let Reply::Pending = client.request(request.clone())? {
         polls += 1;
         if polls == SILENT_POLLS {
-            let name = &files.name;
+            let name = &files.key.name;
             terminal::notice(&format!("still loading {name}"));
         }
         std::thread::sleep(POLL_PERIOD);

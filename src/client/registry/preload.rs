@@ -109,8 +109,7 @@ impl NodeLoads {
                 continue;
             }
             let files = ModelFiles {
-                name: name.clone(),
-                digest: model.digest,
+                key: model.key(),
                 manifest: manifest.clone(),
                 weights: weights.clone(),
             };

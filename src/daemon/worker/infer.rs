@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_predictor::{Pass, PassResult, Quarantine, RowSize};
+use dlc_predictor::{Pass, PassResult, PrecisionChecks, Quarantine, RowSize};
 use dlc_protocol::Counter;
 use dlc_protocol::held::TASK_ROW_BYTES_MAX;
 use dlc_protocol::model::ModelKey;
+use dlc_protocol::precision::ArithmeticChoice;
 use dlc_protocol::scheduler::AssignmentId;
 use dlc_protocol::task::TaskResult;
 use dlc_protocol::types::{JobId, Time};
@@ -31,8 +32,17 @@ use crate::shared::{Resumption, Shared};
 const TIME_SLICE: Duration = Duration::from_secs(2);
 /// How often an idle node drops the partly processed images that no task has continued in time.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(30);
-/// The number of jobs whose quarantined inputs a node remembers.
-const QUARANTINES_MAX: usize = 1_024;
+/// The number of jobs whose [`JobFindings`] a node remembers.
+const JOBS_MAX: usize = 1_024;
+
+/// What the earlier tasks of a job have found out on this node.
+#[derive(Default)]
+struct JobFindings {
+    quarantine: Mutex<Quarantine>,
+    checks: Arc<PrecisionChecks>,
+    /// The arithmetic after the previous task, whose reasons are in the log already.
+    choice: ArithmeticChoice,
+}
 
 /// A task for the `infer` thread. Its decoded images arrive through the queue `pass.feed`.
 pub(crate) struct InferenceTask {
@@ -51,12 +61,13 @@ pub(crate) struct InferenceTask {
 }
 
 impl InferenceTask {
-    fn run(&mut self, quarantine: &Mutex<Quarantine>, shared: &Shared) -> TaskResult {
+    fn run(&mut self, findings: &mut JobFindings, shared: &Shared) -> TaskResult {
+        self.pass.checks = findings.checks.clone();
         self.pass.time_slice = TIME_SLICE;
         self.pass.row_size = RowSize::Limited;
         self.pass.row_bytes_max = TASK_ROW_BYTES_MAX;
         let PassResult { mut outcomes, runner_failure, unfinished, warnings, times, .. } =
-            self.pass.run(quarantine, |size| {
+            self.pass.run(&findings.quarantine, |size| {
                 shared.inference.begin_batch();
                 shared.counters.add(Counter::ImagesClassified, size as u64);
             });
@@ -72,6 +83,13 @@ impl InferenceTask {
         result.duration = elapsed;
         result.runner_failure = runner_failure;
         result.stages = times.stages(elapsed);
+        result.choice = findings.checks.choice(&self.pass.model);
+        let earlier = std::mem::replace(&mut findings.choice, result.choice.clone());
+        for reason in
+            result.choice.reasons.iter().filter(|reason| !earlier.reasons.contains(reason))
+        {
+            log::info!("job {}: {reason}", self.job);
+        }
         for (index, warning) in warnings {
             result.warnings.insert(index, warning.to_string());
         }
@@ -94,7 +112,7 @@ pub(crate) fn run(
     shared: &Shared,
 ) {
     Priority::Feeder.apply();
-    let quarantines = SmallLru::<JobId, Quarantine, QUARANTINES_MAX>::default();
+    let jobs = SmallLru::<JobId, JobFindings, JOBS_MAX>::default();
     loop {
         shared.unfinished.drop_expired(shared.clock.now());
         let mut task = match tasks.recv_timeout(EXPIRY_PERIOD) {
@@ -102,8 +120,8 @@ pub(crate) fn run(
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => break,
         };
-        let quarantine = quarantines.get_or_insert_with(task.job, |_| Quarantine::default());
-        let result = task.run(&quarantine, shared);
+        let findings = jobs.get_or_insert_with(task.job, |_| JobFindings::default());
+        let result = task.run(&mut findings.lock(), shared);
         if result.runner_failure.is_some() {
             // The state machine decides when the model is loaded again.
             models.remove(&task.model);

@@ -14,6 +14,7 @@ use dlc_model::onnx;
 use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
 use dlc_protocol::model::{ModelFiles, ModelKey};
+use dlc_protocol::precision::Precision;
 use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::Time;
@@ -110,9 +111,11 @@ impl LoadThread {
     }
 
     fn load(&mut self, files: &ModelFiles, needed: &BTreeSet<ModelKey>) -> NodeEvent {
-        let model = files.key();
-        let unloaded =
-            self.models.evict_lru(needed, || self.loader.has_room_for(files.weights.blob.bytes));
+        let model = files.key.clone();
+        // With half precision, the model may be loaded in two arithmetics.
+        let copies = if model.precision == Precision::Half { 2 } else { 1 };
+        let bytes = copies * files.weights.blob.bytes;
+        let unloaded = self.models.evict_lru(needed, || self.loader.has_room_for(bytes));
         if !unloaded.is_empty() {
             // Fails only during shutdown.
             let _ = self.results.send(NodeEvent::ModelsEvicted(unloaded));
@@ -145,14 +148,16 @@ impl LoadThread {
         let weights = read(&files.weights)?;
         let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
             .map_err(|error| unavailable(&error))?;
-        LoadedModel::load(&mut *self.loader, manifest, &weights).map_err(|error| {
-            let reason = format!("model {}: {error}", files.name);
-            // The model is not at fault if another process has killed its subprocess.
-            match error {
-                BackendError::KilledInWarmUp => LoadFailure::Unavailable(reason),
-                _ => LoadFailure::Refused(reason),
-            }
-        })
+        LoadedModel::load(&mut *self.loader, manifest, &weights, files.key.precision).map_err(
+            |error| {
+                let reason = format!("model {}: {error}", files.key.name);
+                // The model is not at fault if another process has killed its subprocess.
+                match error {
+                    BackendError::KilledInWarmUp => LoadFailure::Unavailable(reason),
+                    _ => LoadFailure::Refused(reason),
+                }
+            },
+        )
     }
 }
 
@@ -166,9 +171,8 @@ mod tests {
     #[test]
     fn least_recently_used_model_is_evicted_first() {
         let models = ModelCache::default();
-        let key = |name: &str| ModelKey {
-            name: name.parse().expect("a model name"),
-            digest: Digest::of(name.as_bytes()),
+        let key = |name: &str| {
+            ModelKey::new(name.parse().expect("a model name"), Digest::of(name.as_bytes()))
         };
         for (time, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
             let loaded = LoadedModel::new(Arc::new(BrightnessBackend(4)), manifest());

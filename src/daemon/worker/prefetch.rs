@@ -193,7 +193,7 @@ mod tests {
     }
 
     fn model(byte: u8) -> ModelKey {
-        ModelKey { name: "lenet".parse().expect("a model name"), digest: Digest([byte; 32]) }
+        ModelKey::new("lenet".parse().expect("a model name"), Digest([byte; 32]))
     }
 
     /// Takes these inputs, and returns the first element of each cache hit.

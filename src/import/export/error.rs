@@ -5,6 +5,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use dlc_inference::DeviceError;
 use dlc_model::backend::BackendError;
 use dlc_model::onnx::OnnxError;
 use dlc_protocol::failure::Failure;
@@ -169,6 +170,9 @@ pub enum ExportError {
     /// The exported files are not understood.
     #[error(transparent)]
     Prepare(#[from] PrepareError),
+    /// A setting for this machine's hardware is invalid.
+    #[error(transparent)]
+    Device(#[from] DeviceError),
     /// The exported graph does not run.
     #[error("the exported model does not run in ONNX Runtime: {0}")]
     Runtime(#[from] BackendError),

@@ -31,6 +31,7 @@ use dlc_predictor::decoder::Isolation;
 use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::precision::Precision;
 
 use super::compare::{self, Mismatch, Prediction};
 use super::description::{Sample, read, read_floats};
@@ -244,8 +245,8 @@ pub(super) fn verify(
         let view = agreement.add_input(original, manifest);
         views.push(view.map_err(|mismatch| original.error(mismatch))?);
     }
-    let mut loader = ModelLoader::new(Device::Cpu, Path::new("")).expect("there is always a CPU");
-    let predictor = Predictor::load(&mut loader, manifest.clone(), file)?;
+    let mut loader = ModelLoader::new(Device::Cpu, Path::new(""))?;
+    let predictor = Predictor::load(&mut loader, manifest.clone(), file, Precision::Full)?;
     let mut verifier = Verifier { predictor, manifest, originals, agreement };
     verifier.check_outputs(&views)?;
     verifier.check_rows()?;

@@ -4,7 +4,6 @@
 //! alone. This data parallelism is faster than intra-op parallelism, especially for small
 //! operators. The threads share one session, and so its weights.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use dlc_image::{InputImage, Normalization};
@@ -12,13 +11,11 @@ use dlc_model::backend::BackendError;
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx;
 use dlc_model::tensor::NamedTensors;
-use dlc_sandbox::{TimeLimit, limit_memory};
+use dlc_sandbox::{TimeLimit, limit_memory, process_cpu_time};
 use dlc_util::memory::{available_memory, process_memory};
 use ort::session::Session;
-use parking_lot::Mutex;
-use rayon::prelude::*;
-use rustix::time::{ClockId, clock_gettime};
 
+use super::rounds::{self, Schedule};
 use super::session::{SessionOptions, start_session};
 use super::signature::Signature;
 use super::{
@@ -52,12 +49,6 @@ const IMAGE_BYTES_MIN: u64 = 4 << 20;
 const BATCH_BYTES_MIN: u64 = 32 << 20;
 /// Added to the time limit of every batch.
 const TIME_SLACK: Duration = Duration::from_millis(300);
-/// Lower bound on the preferred number of images per thread in one request. The threads wait for
-/// each other at the end of a request, so small requests waste time.
-const ROUND_IMAGES_PER_THREAD_MIN: usize = 8;
-const ROUND_IMAGES_PER_THREAD_MAX: usize = 128;
-/// The preferred size of the decoded images per thread in one request, in bytes.
-const ROUND_BYTES_PER_THREAD: usize = 4 << 20;
 
 /// The sessions for one ONNX file, and the resource use measured during warm-up.
 pub(crate) struct CpuModel {
@@ -178,65 +169,35 @@ impl CpuModel {
         BATCH_BYTES_MIN.max(self.image_bytes * self.batch_size as u64) * (threads + 1) as u64
     }
 
-    /// Runs the images in `range` as one batch. Exceeding its time limit kills this process.
+    /// Runs `images` as one batch. Exceeding its time limit kills this process.
     fn run_batch(
         &self,
         session: &Session,
-        images: Images,
-        range: Range<usize>,
+        images: &[InputImage],
         names: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
-        let count = self.signature.fixed_batch.unwrap_or(range.len());
+        let count = self.signature.fixed_batch.unwrap_or(images.len());
         let time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
         let _limit = TimeLimit::of_thread(time)?;
-        self.signature.batch(&images.list[range])?.run(session, names)
+        self.signature.batch(images)?.run(session, names)
     }
 }
 
 impl Model for CpuModel {
     /// Splits the images of one request across the compute threads.
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
-        let batch_size = if self.signature.can_split(outputs)? { self.batch_size } else { 1 };
-        // A graph with a fixed batch size takes as long for fewer images, so do not go below that
-        // size.
-        let batch_min = self.signature.fixed_batch.unwrap_or(1).min(batch_size);
-        let count = images.list.len();
+        let batch_sizes = self.signature.batch_sizes(outputs, self.batch_size)?;
         let threads = rayon::current_num_threads();
-        // Guided self-scheduling: each batch takes 1 / `shares` of the remaining images. Batches
-        // thus shrink, so that all threads finish at about the same time.
         let (session, threads, shares) = match &self.per_thread {
-            Some(session) if count >= threads => (session, threads, 2 * threads),
+            Some(session) if images.list.len() >= threads => (session, threads, 2 * threads),
             _ => (&self.intra_op, 1, 1),
         };
-        let taken = Mutex::new(0);
-        let next_batch = || -> Option<Range<usize>> {
-            let mut taken = taken.lock();
-            let first = *taken;
-            if first >= count {
-                return None;
-            }
-            let batch =
-                images.batch(first, ((count - first) / shares).clamp(batch_min, batch_size));
-            *taken = batch.end;
-            Some(batch)
-        };
-        let run = |range: Range<usize>| {
-            Ok((range.start, self.run_batch(session, images, range, outputs)?))
-        };
-        let compute = |_| std::iter::from_fn(next_batch).map(run).collect();
-        let batches: Result<Vec<Vec<_>>, BackendError> =
-            (0..threads).into_par_iter().with_max_len(1).map(compute).collect();
-        let mut batches = Vec::from_iter(batches?.into_iter().flatten());
-        batches.sort_by_key(|(start, _)| *start);
-        Ok(batches.into_iter().flat_map(|(_, images)| images).collect())
+        let schedule = Schedule { threads, shares, batch_sizes };
+        schedule.run(images, |batch| self.run_batch(session, batch, outputs))
     }
 
     fn readiness(&self) -> Readiness {
-        let by_bytes = ROUND_BYTES_PER_THREAD / InputImage::decoded_bytes_max(&self.input);
-        let fixed_batch = self.signature.fixed_batch.unwrap_or(1);
-        let per_thread = by_bytes.clamp(ROUND_IMAGES_PER_THREAD_MIN, ROUND_IMAGES_PER_THREAD_MAX);
-        let per_thread = per_thread.next_multiple_of(fixed_batch);
-        Readiness { round_images: per_thread * rayon::current_num_threads(), operators: None }
+        rounds::readiness(&self.input, &self.signature)
     }
 }
 
@@ -248,9 +209,4 @@ impl Model for CpuModel {
 fn unmap_large_blocks_when_freed() {
     // SAFETY: `mallopt` takes two integers and is thread-safe.
     unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20) };
-}
-
-/// Returns the CPU time that this process has used.
-fn process_cpu_time() -> Duration {
-    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dlc_model::backend::BackendError;
+use dlc_model::backend::{BackendError, GpuError};
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx;
 use dlc_model::tensor::NamedTensors;
@@ -14,7 +14,7 @@ use dlc_sandbox::{TimeLimit, limit_resident_memory};
 use ort::session::Session;
 use parking_lot::Mutex;
 
-use super::session::{SessionOptions, count_operators, start_detached};
+use super::session::{Delegate, SessionOptions, count_operators, start_detached};
 use super::signature::{Batch, Signature};
 use super::{first_session_bytes, release_freed_memory, warm_up_time};
 use crate::runner::{Images, Model, Operators, ROUND_IMAGES_MAX, Readiness, RunnerOptions};
@@ -57,11 +57,14 @@ impl GpuModel {
         if let Some(affine) = normalization.affine() {
             detached = onnx::take_levels(&detached, &graph, &affine)?;
         }
-        let options = SessionOptions { gpu, ..SessionOptions::new(threads, input) };
+        let options = SessionOptions {
+            delegate: gpu.map(Delegate::Gpu),
+            ..SessionOptions::new(threads, input)
+        };
         let session = start_detached(&detached, file, options)?;
         release_freed_memory();
         let mut model = GpuModel {
-            operators: count_operators(&session)?,
+            operators: count_operators(&session, GpuError::NoOperators.into())?,
             signature: Signature::probe(&session, input, normalization, &graph)?,
             session: session.into(),
             batch_size: AtomicUsize::new(1),

@@ -26,7 +26,7 @@ pub(crate) struct RawModel {
 impl RawModel {
     /// Limits the memory of this whole process, and loads `file`.
     pub(crate) fn load(file: &[u8], threads: usize) -> Result<RawModel, BackendError> {
-        let options = SessionOptions { threads, has_variable_size: true, gpu: None };
+        let options = SessionOptions { threads, has_variable_size: true, delegate: None };
         // The first session initializes the runtime, which takes many seconds under emulation.
         start_session(TEST_MODEL, SessionOptions { threads: 1, ..options })?;
         limit_memory(first_session_bytes(file).map(|bytes| bytes + STACK_BYTES * threads as u64));

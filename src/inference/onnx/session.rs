@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::ptr::{NonNull, null, null_mut};
 use std::sync::OnceLock;
 
-use dlc_model::backend::{BackendError, GpuError, Runtime, SignatureError};
+use dlc_model::backend::{BackendError, Runtime, SignatureError};
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx::{DETACHED_FILE, LEVELS_PREFIX, MASK_NAME, detach_weights};
 use dlc_model::tensor::{Elements, Tensor};
@@ -21,6 +21,7 @@ use ort::value::{DynValue, Outlet, PrimitiveTensorElementType, TensorElementType
 
 use crate::error::{one_line, ort_error};
 use crate::gpu::Gpu;
+use crate::openvino;
 use crate::runner::Operators;
 
 const LIBRARY: &str = "libonnxruntime.so";
@@ -45,14 +46,22 @@ pub(crate) struct SessionOptions {
     pub(crate) threads: usize,
     /// Whether the shape of the input differs from run to run.
     pub(crate) has_variable_size: bool,
-    /// The GPU to run on, which this process must already have opened. Operators that the GPU does
-    /// not support run on the CPU.
-    pub(crate) gpu: Option<Gpu>,
+    pub(crate) delegate: Option<Delegate>,
+}
+
+/// An execution provider that takes the operators which it supports. The other operators run on
+/// ONNX Runtime's own CPU kernels.
+#[derive(Clone, Copy)]
+pub(crate) enum Delegate {
+    /// A GPU that this process has opened.
+    Gpu(Gpu),
+    /// OpenVINO in bfloat16, which computes this many batches at once, each on one thread.
+    OpenVino { streams: usize },
 }
 
 impl SessionOptions {
     pub(super) fn new(threads: usize, input: &InputSpec) -> SessionOptions {
-        SessionOptions { threads, has_variable_size: input.has_variable_size(), gpu: None }
+        SessionOptions { threads, has_variable_size: input.has_variable_size(), delegate: None }
     }
 }
 
@@ -76,7 +85,7 @@ pub(super) fn start_detached(
     file: &[u8],
     options: SessionOptions,
 ) -> Result<Session, BackendError> {
-    let SessionOptions { threads, has_variable_size, gpu } = options;
+    let SessionOptions { threads, has_variable_size, delegate } = options;
     let environment = environment()?;
     let start = || {
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
@@ -85,9 +94,12 @@ pub(super) fn start_detached(
         // A memory pattern allocates a separate block for each input shape, so with variable sizes
         // the memory would keep growing.
         let mut builder = builder.with_memory_pattern(!has_variable_size)?;
-        if let Some(gpu) = gpu {
+        if let Some(delegate) = delegate {
             builder = builder.with_config_entry("session.record_ep_graph_assignment_info", "1")?;
-            builder = gpu.attach(environment, builder)?;
+            builder = match delegate {
+                Delegate::Gpu(gpu) => gpu.attach(environment, builder)?,
+                Delegate::OpenVino { streams } => openvino::attach(environment, builder, streams)?,
+            };
         }
         lend_weights(&mut builder, file)?;
         builder.commit_from_memory(graph)
@@ -111,14 +123,17 @@ fn lend_weights(builder: &mut SessionBuilder, file: &[u8]) -> ort::Result<()> {
     }
 }
 
-/// Counts the model's own operators in a GPU session, and how many of them run on the GPU.
+/// Counts the model's own operators in a session, and how many of them its [`Delegate`] runs.
 ///
 /// # Errors
 ///
-/// Fails if no operator runs on the GPU.
-pub(crate) fn count_operators(session: &Session) -> Result<Operators, BackendError> {
+/// Returns the error `if_none` if the delegate runs no operator.
+pub(crate) fn count_operators(
+    session: &Session,
+    if_none: BackendError,
+) -> Result<Operators, BackendError> {
     let api = ort::api();
-    let mut operators = Operators { on_gpu: 0, total: 0 };
+    let mut operators = Operators { delegated: 0, total: 0 };
     let mut parts = null();
     let mut part_count = 0;
     // SAFETY: the calls write only to their last arguments. What they return belongs to the
@@ -142,11 +157,11 @@ pub(crate) fn count_operators(session: &Session) -> Result<Operators, BackendErr
             }
             operators.total += count;
             if CStr::from_ptr(provider) != c"CPUExecutionProvider" {
-                operators.on_gpu += count;
+                operators.delegated += count;
             }
         }
     }
-    if operators.on_gpu == 0 { Err(GpuError::NoOperators.into()) } else { Ok(operators) }
+    if operators.delegated == 0 { Err(if_none) } else { Ok(operators) }
 }
 
 /// Checks the model's input against the manifest, and returns its batch size if that is fixed.

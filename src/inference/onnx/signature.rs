@@ -1,6 +1,7 @@
 //! How a graph takes a batch of images, and how its outputs are split by image.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use dlc_image::{InputImage, InputTensor, Normalization};
 use dlc_model::backend::{BackendError, SignatureError};
@@ -142,6 +143,17 @@ impl Signature {
             can_split &= *is_batched;
         }
         Ok(can_split)
+    }
+
+    /// Returns the useful batch sizes up to `size_max` for the outputs `names`.
+    pub(super) fn batch_sizes(
+        &self,
+        names: &[&str],
+        size_max: usize,
+    ) -> Result<RangeInclusive<usize>, BackendError> {
+        let size_max = if self.can_split(names)? { size_max } else { 1 };
+        // A graph with a fixed batch size takes as long for fewer images.
+        Ok(self.fixed_batch.unwrap_or(1).min(size_max)..=size_max)
     }
 
     /// Builds the model's inputs from images of one size. A fixed batch size is reached by

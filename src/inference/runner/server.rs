@@ -9,10 +9,10 @@ use std::sync::OnceLock;
 use dlc_image::{InputImage, Normalization};
 use dlc_model::backend::BackendError;
 use dlc_model::tensor::NamedTensors;
-use dlc_sandbox::{Request, SandboxError, Server};
+use dlc_sandbox::{Request, SandboxError, Server, process_cpu_time};
 use dlc_util::compute_threads;
 
-use super::{Readiness, Round, RunnerOptions, tensors};
+use super::{Readiness, Response, Round, RunnerOptions, tensors};
 
 /// The number of threads that a model's process leaves for its node, if the system limits threads.
 const SPARE_THREADS: usize = 8;
@@ -104,5 +104,12 @@ fn run_round(
     }
     let images = Images { list: &list, normalization };
     let outputs: Vec<&str> = round.outputs.iter().map(String::as_str).collect();
-    Ok(tensors::encode(&model.run(images, &outputs)?, &outputs))
+    Ok(match round.response {
+        Response::Tensors => tensors::encode(&model.run(images, &outputs)?, &outputs),
+        Response::CpuTime => {
+            let started = process_cpu_time();
+            model.run(images, &outputs)?;
+            dlc_protocol::encode(&(process_cpu_time() - started))
+        }
+    })
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use dlc_protocol::precision::Arithmetic;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::Architecture;
@@ -13,12 +14,15 @@ pub enum Runtime {
     OnnxRuntime,
     /// libtorch, which runs LeNet and ResNet-50.
     Libtorch,
+    /// OpenVINO as a plugin of ONNX Runtime, which runs ONNX files in bfloat16.
+    OpenVino,
 }
 
 impl Runtime {
-    /// Returns the runtime for models of this architecture.
-    pub fn of(architecture: Architecture) -> Runtime {
+    /// Returns the runtime for models of this `architecture` in this `arithmetic`.
+    pub fn of(architecture: Architecture, arithmetic: Arithmetic) -> Runtime {
         match architecture {
+            Architecture::Onnx if arithmetic == Arithmetic::Bfloat16 => Runtime::OpenVino,
             Architecture::Onnx => Runtime::OnnxRuntime,
             Architecture::Lenet | Architecture::Resnet50 => Runtime::Libtorch,
         }
@@ -27,9 +31,9 @@ impl Runtime {
     /// Says that this runtime cannot be loaded for `reason`, and how to install it.
     pub(super) fn explain_absence(self, reason: &str) -> String {
         match self {
-            Runtime::OnnxRuntime => format!(
-                "cannot load ONNX Runtime ({reason}): run `make deps`, or reinstall this node"
-            ),
+            Runtime::OnnxRuntime | Runtime::OpenVino => {
+                format!("cannot load {self} ({reason}): run `make deps`, or reinstall this node")
+            }
             Runtime::Libtorch => format!(
                 "LeNet and ResNet-50 need the program torch-runner and libtorch ({reason}): run \
                  `make build`, or reinstall this node"
@@ -43,6 +47,7 @@ impl fmt::Display for Runtime {
         f.write_str(match self {
             Runtime::OnnxRuntime => "ONNX Runtime",
             Runtime::Libtorch => "libtorch",
+            Runtime::OpenVino => "OpenVINO",
         })
     }
 }

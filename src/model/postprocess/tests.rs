@@ -191,10 +191,7 @@ fn a_regression_has_all_its_digits_in_csv_and_no_embedding() {
     );
     let spec = resolve(&OutputRequest::default(), &model).unwrap();
     let layout = dlc_table::TableLayout::new(dlc_table::TableFormat::Csv, schema(&spec)).unwrap();
-    let key = dlc_protocol::model::ModelKey {
-        name: model.name,
-        digest: dlc_protocol::types::Digest::of(b""),
-    };
+    let key = dlc_protocol::model::ModelKey::new(model.name, dlc_protocol::types::Digest::of(b""));
     let mut table = dlc_table::TableWriter::new(Vec::new(), layout, &key);
     let values = [3.2e-7, 66.25].map(dlc_table::Value::Float);
     let outcome = dlc_table::Record(values.into()).encode();

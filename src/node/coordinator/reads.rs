@@ -178,7 +178,7 @@ impl Coordinator {
         let status = job.status(self.scheduler.has_started(job.id));
         let is_waiting = matches!(status, JobStatus::Queued | JobStatus::InProgress)
             && job.row_count < job.total;
-        let mut failures = self.scheduler.load_failures(&job.model);
+        let mut failures = self.scheduler.load_failures(&job.spec.model);
         // Files that are unavailable may come back, so only a rejection of the model counts.
         failures.retain(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
         match failures.first() {
@@ -241,6 +241,7 @@ impl Coordinator {
             loading: self.scheduler.explain_loading(job, ctx.now),
             task_times: job.task_times.clone(),
             stages: job.stages.clone(),
+            choices: job.choices.clone(),
             has_unstored_rows: self.scheduler.has_unstored_rows(job),
             omissions: Omissions::default(),
             location: None,

@@ -33,6 +33,8 @@ class RowOptions(TypedDict, total=False):
     normalize: bool
     # Never decode a large JPEG at a reduced scale.
     full_decode: bool
+    # "half" allows bfloat16 where it is faster, and where a sample of the rows agrees.
+    precision: Literal["full", "half"]
     # Run a detector on tiles with this side in pixels, which overlap by this fraction of a side.
     tile: int
     overlap: float

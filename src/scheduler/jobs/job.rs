@@ -15,6 +15,7 @@ use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::{FileRef, Model};
 use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::precision::ArithmeticChoices;
 use dlc_protocol::results::LoggedPart;
 use dlc_protocol::scheduler::{ControlInput, FinishedTask};
 use dlc_protocol::selection::Format;
@@ -110,6 +111,9 @@ pub struct Job {
     /// [`Job::recent_rate`] begins no earlier.
     #[serde(deserialize_with = "since::<4, _, _>")]
     rate_window_start: Duration,
+    /// The arithmetic of each node.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub choices: ArithmeticChoices,
 }
 
 impl Job {
@@ -330,6 +334,7 @@ impl Job {
             latency: LatencyHistogram::default(),
             task_times: TaskTimes::default(),
             stages: JobStages::default(),
+            choices: ArithmeticChoices::default(),
             largest_task: 0,
             throughput: SlidingWindowRate::default(),
         }
@@ -345,6 +350,9 @@ impl Job {
         self.latency.add(task.elapsed, rows);
         self.task_times.add(Duration::from_nanos(task.elapsed));
         self.stages.add(&task.node, rows, &task.stages);
+        if let Some(choice) = &task.choice {
+            self.choices.record(&task.node, choice);
+        }
         self.largest_task = self.largest_task.max(rows as u32);
         self.throughput.add(uptime.as_millis() as u64, rows);
     }

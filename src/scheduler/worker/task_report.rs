@@ -86,6 +86,7 @@ impl AcceptedTask {
             duration: result.duration,
             stages: result.stages,
             warnings: self.warnings(result.warnings),
+            choice: result.choice,
         };
         for (index, outcome) in result.rows {
             if !self.holds_rows {

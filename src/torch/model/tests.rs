@@ -27,7 +27,13 @@ pub(crate) fn read_builtin(name: &str) -> (Manifest, Vec<u8>) {
 }
 
 fn load(manifest: &Manifest, weights: &[u8]) -> Result<TorchModel, BackendError> {
-    TorchModel::new(manifest.architecture, manifest.input.clone(), weights, None)
+    TorchModel::new(
+        manifest.architecture,
+        manifest.input.clone(),
+        weights,
+        None,
+        Arithmetic::Float32,
+    )
 }
 
 /// Returns one output of each image.

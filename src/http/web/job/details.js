@@ -40,16 +40,21 @@ function modelChart({ models, limited_by }) {
   return [barChart(entries), note("The time of inference, by model.")];
 }
 
-function nodeTable({ nodes, model }, devices) {
+function nodeTable({ nodes, model, arithmetic }, devices) {
   if (!nodes.length) return note("No task has finished yet.");
   const cells = (node) => {
     const loaded = devices.find((entry) => entry.node === node.name && entry.model === model);
     const device = loaded?.device.replace(/^the /, "") ?? (node.gpu ? "GPU" : "CPU");
     const counts = [node.images, node.rate ?? 0].map(formatNumber);
-    return [node.name, device, ...counts, formatPercent(node.busy ?? 0)];
+    return [node.name, device, arithmetic[node.name], ...counts, formatPercent(node.busy ?? 0)];
   };
   const sorted = nodes.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  return table(["Node", "Device", "Images", "Images/s", "Busy"], sorted.map(cells));
+  return table(["Node", "Device", "Arithmetic", "Images", "Images/s", "Busy"], sorted.map(cells));
+}
+
+function arithmeticNotes({ arithmetic_reasons }) {
+  const notesOf = ([node, reasons]) => reasons.map((reason) => note(`${node}: ${reason}`));
+  return Object.entries(arithmetic_reasons).flatMap(notesOf);
 }
 
 function omissionList({ errors, skipped }) {
@@ -74,6 +79,6 @@ function omissionList({ errors, skipped }) {
 /** Shows the response of `/api/jobs/ID`. `devices` comes from `/api/status`. */
 export function renderDetails(job, devices) {
   update($("stages"), ...stageChart(job), ...modelChart(job));
-  update($("nodes"), nodeTable(job, devices));
+  update($("nodes"), nodeTable(job, devices), ...arithmeticNotes(job));
   update($("omissions"), omissionList(job.omissions));
 }

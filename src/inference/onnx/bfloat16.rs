@@ -1,0 +1,137 @@
+//! Runs an ONNX model in bfloat16, through [OpenVINO](crate::openvino).
+//!
+//! Each compute thread prepares a batch, and then sleeps while a stream of OpenVINO computes it.
+//! So the time limits here count all threads of the process. Exceeding a limit is cheap, because
+//! the job then continues in float32.
+
+use std::time::Duration;
+
+use dlc_model::backend::{BackendError, Runtime};
+use dlc_model::onnx;
+use dlc_model::tensor::NamedTensors;
+use dlc_sandbox::{SandboxError, TimeLimit, limit_memory, process_cpu_time};
+use dlc_util::memory::process_memory;
+use ort::session::Session;
+
+use super::rounds::{self, Schedule};
+use super::session::{Delegate, SessionOptions, count_operators, start_session};
+use super::signature::Signature;
+use super::{STACK_BYTES, first_session_bytes, memory_budget, release_freed_memory, warm_up_time};
+use crate::runner::{Images, Model, Readiness, RunnerOptions};
+
+/// Maximum number of input values in one batch: four images of 224 x 224. Their activations take
+/// as much cache as those of two images in float32.
+const BATCH_VALUES_MAX: usize = 640 << 10;
+/// Maximum number of tiny images in one batch. The limits grow with the batch.
+const BATCH_IMAGES_MAX: usize = 32;
+/// The batch size is limited so that a batch is expected to take at most this long.
+const BATCH_TIME_TARGET: Duration = Duration::from_millis(500);
+/// How many times as long as in float32 a warm-up may take. OpenVINO compiles its kernels, and
+/// emulated bfloat16 is four times as slow.
+const WARM_UP_FACTOR: u32 = 6;
+/// The time limit of a batch, as a multiple of the time measured during warm-up.
+const TIME_FACTOR: u32 = 8;
+/// Added to the time limit for each stream.
+const TIME_SLACK: Duration = Duration::from_secs(1);
+/// Added to the limit on the wall clock, for other processes that use the same cores.
+const WALL_CLOCK_SLACK: Duration = Duration::from_secs(60);
+/// The memory limit for activations, as a multiple of the growth during warm-up.
+const MEMORY_FACTOR: u64 = 2;
+/// Added to the memory limit for each stream, which keeps the kernels of recent input shapes.
+const STREAM_BYTES: u64 = 256 << 20;
+
+/// The session for one ONNX file, and the resource use measured during warm-up.
+pub(crate) struct Bfloat16Model {
+    session: Session,
+    signature: Signature,
+    readiness: Readiness,
+    /// Maximum number of images in one session run.
+    batch_size: usize,
+    /// CPU time per image during warm-up, including the compilation that each new shape needs.
+    image_time: Duration,
+}
+
+impl Bfloat16Model {
+    /// Loads and warms up a model under generous limits. Then limits the memory of this whole
+    /// process, based on the memory that the warm-up has used.
+    ///
+    /// # Errors
+    ///
+    /// Fails if OpenVINO rejects the graph, or would leave all its operators in float32.
+    pub(crate) fn load(
+        file: &[u8],
+        options: &RunnerOptions,
+    ) -> Result<Bfloat16Model, BackendError> {
+        let RunnerOptions { input, normalization, .. } = options;
+        let streams = rayon::current_num_threads();
+        limit_memory(first_session_bytes(file).map(|bytes| bytes + STACK_BYTES * streams as u64));
+        let _limits = limit_time(WARM_UP_FACTOR * warm_up_time(file, input), streams)?;
+        onnx::check_self_contained(file)?;
+        let graph = onnx::describe(file)?;
+        let delegate = Some(Delegate::OpenVino { streams });
+        let session =
+            start_session(file, SessionOptions { delegate, ..SessionOptions::new(1, input) })?;
+        let reason = "it supports none of the model's operators".into();
+        count_operators(&session, BackendError::RuntimeFailed(Runtime::OpenVino, reason))?;
+        release_freed_memory();
+
+        let bytes_before = process_memory("RssAnon:");
+        let started = process_cpu_time();
+        let signature = Signature::probe(&session, input, normalization, &graph)?;
+        let image_time = (process_cpu_time() - started) / signature.warm_up_images as u32;
+        let warm_up_bytes = process_memory("RssAnon:").saturating_sub(bytes_before);
+        let batch_size = choose_batch_size(&session, &signature, options);
+        let images = signature.fixed_batch.unwrap_or(batch_size);
+        let batch_bytes = warm_up_bytes * images.div_ceil(signature.warm_up_images) as u64;
+        let required = (MEMORY_FACTOR * batch_bytes + STREAM_BYTES) * streams as u64;
+        limit_memory(Some(memory_budget().map_or(required, |budget| budget.min(required))));
+        Ok(Bfloat16Model {
+            readiness: rounds::readiness(input, &signature),
+            image_time,
+            session,
+            signature,
+            batch_size,
+        })
+    }
+}
+
+/// Limits work that may take `time` on each of these `streams`, which all spend the process's CPU
+/// time. A single stream that loops would need long to use up the time of many, so the wall clock
+/// has a limit too.
+fn limit_time(time: Duration, streams: usize) -> Result<[TimeLimit; 2], SandboxError> {
+    Ok([
+        TimeLimit::of_process(time * streams as u32)?,
+        TimeLimit::of_wall_clock(time + WALL_CLOCK_SLACK)?,
+    ])
+}
+
+fn choose_batch_size(session: &Session, signature: &Signature, options: &RunnerOptions) -> usize {
+    let required = signature.required_batch_size();
+    let size_max = required.unwrap_or(BATCH_IMAGES_MAX.min(BATCH_VALUES_MAX / options.input.len()));
+    let started = process_cpu_time();
+    if size_max <= 1 || !signature.keeps_images_apart(session, &options.input) {
+        return 1;
+    }
+    // That check has run two batches of two images. Unlike the warm-up, it has packed no weights.
+    let image_time = (process_cpu_time() - started) / 4;
+    required.unwrap_or((BATCH_TIME_TARGET.div_duration_f32(image_time) as usize).clamp(1, size_max))
+}
+
+impl Model for Bfloat16Model {
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+        let batch_sizes = self.signature.batch_sizes(outputs, self.batch_size)?;
+        let threads = rayon::current_num_threads().min(images.list.len());
+        // The batches shrink as late as possible, because OpenVINO plans again for each new size.
+        let schedule = Schedule { threads, shares: threads, batch_sizes };
+        schedule.run(images, |batch| {
+            let count = self.signature.fixed_batch.unwrap_or(batch.len());
+            let own_time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
+            let _limits = limit_time(own_time, threads)?;
+            self.signature.batch(batch)?.run(&self.session, outputs)
+        })
+    }
+
+    fn readiness(&self) -> Readiness {
+        self.readiness
+    }
+}

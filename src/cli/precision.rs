@@ -24,7 +24,6 @@ pub(crate) enum Suggestion {
 /// The lines about precision that a command prints while it waits for one job.
 pub(crate) struct PrecisionNotices {
     suggestion: Suggestion,
-    /// The lines so far, without the names of their nodes. Many nodes may have the same reason.
     printed: BTreeSet<String>,
 }
 
@@ -39,16 +38,11 @@ impl PrecisionNotices {
         let mut lines = Vec::new();
         for (node, choice) in job.choices.iter() {
             for reason in &choice.reasons {
-                if self.printed.insert(reason.clone()) {
-                    lines.push(if is_alone { reason.clone() } else { format!("{node}: {reason}") });
-                }
+                lines.push(if is_alone { reason.clone() } else { format!("{node}: {reason}") });
             }
         }
-        if let Some(remark) = self.remark(job)
-            && self.printed.insert(remark.clone())
-        {
-            lines.push(remark);
-        }
+        lines.extend(self.remark(job));
+        lines.retain(|line| self.printed.insert(line.clone()));
         lines
     }
 
@@ -63,8 +57,8 @@ impl PrecisionNotices {
         }
         let has_results =
             job.info.status == JobStatus::Completed && job.stats.count > job.stats.errors;
-        if job.info.precision == Precision::Half && has_results && self.printed.is_empty() {
-            return Some("used float32, because too few images could test bfloat16".into());
+        if job.info.precision == Precision::Half && has_results && job.choices.iter().count() == 0 {
+            return Some("using float32, because too few images could test bfloat16".into());
         }
         None
     }

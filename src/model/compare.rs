@@ -115,7 +115,7 @@ pub fn map(
 }
 
 /// Returns the fraction of the values that differ by more than `tolerance`.
-pub fn changed_share(actual: &[f32], expected: &[f32], tolerance: f32) -> f64 {
+fn changed_share(actual: &[f32], expected: &[f32], tolerance: f32) -> f64 {
     if actual.len() != expected.len() {
         return 1.0;
     }

@@ -23,6 +23,7 @@ use dlc_image::View;
 use dlc_model::backend::{Backend, Bfloat16Backend};
 use dlc_model::manifest::Architecture;
 use dlc_protocol::failure::{Failure, Fault};
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::precision::{Arithmetic, ArithmeticChoice};
 use dlc_util::compute_threads;
@@ -119,6 +120,12 @@ impl HalfPrecision<'_> {
                 return self.run_in_float32(views);
             }
         };
+        // OpenVINO narrows integers to 32 bits, which a sample need not reveal.
+        let output = &self.spec.output;
+        if output.kind == OutputKind::Raw && output.outputs.iter().any(|output| output.is_integer) {
+            self.stay_in_float32("the raw outputs include integers, which must be exact");
+            return self.run_in_float32(views);
+        }
         // The lock makes a concurrent batch wait for the verdict.
         let (mut outcomes, is_accepted) = self.with_state(|state| {
             let mut outcomes = Vec::new();

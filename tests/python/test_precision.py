@@ -21,6 +21,7 @@ import psutil
 import pytest
 from conftest import children_with, command, in_mount_namespace, start_server, wait_until
 from PIL import Image
+from tiny_models import write_constant_model
 
 import dlc
 
@@ -138,6 +139,19 @@ def test_all_models_of_a_job_use_openvino_after_eight_images():
         assert count_rounded(embeddings, exact) == (IMAGES - 8 if HAS_AVX512 else 0)
 
 
+@needs_openvino
+def test_raw_integers_stay_exact():
+    model = write_constant_model("ids/ids.onnx", {"id": [5_000_000_000], "score": [0.5]})
+    graph = onnx.load(model)
+    # OpenVINO would refuse a graph that ignores its image.
+    graph.graph.node[-1].CopyFrom(onnx.parser.parse_node("score = Mul(score_values, mean)"))
+    graph.graph.node.insert(0, onnx.parser.parse_node("mean = ReduceMean<keepdims = 0>(images)"))
+    onnx.save(graph, model)
+    arithmetic, notices, rows = infer(model, *HALF, "--task", "raw")
+    assert arithmetic == "float32" and "integers, which must be exact" in notices
+    assert {np.ravel(row["id"])[0] for row in rows} == {5_000_000_000}
+
+
 def test_a_model_that_subtracts_nearly_equal_values_stays_in_float32():
     model = write_model(CANCELLING)
     arithmetic, notices, rows = infer(model, *HALF, flags=AMX if HAS_AVX512 else "")
@@ -173,7 +187,7 @@ def test_the_limits_stop_a_hostile_model_in_the_threads_of_openvino(operators, r
     Image.new("RGB", (8, 8), "white").save("noise/30.png")
     model = write_model(operators)
     _, notices, rows = infer(model, *HALF, "--batch-size", "4", status=3)
-    assert re.search("using bfloat16|earlier rows were computed", notices), notices
+    assert re.search(f"bfloat16 has failed.*{reason}.*earlier rows were computed", notices), notices
     assert [row["file"] for row in rows if row["error"]] == ["30.png"]
     assert reason in rows[30]["error"]
 

@@ -3,7 +3,10 @@
 //! Each compute thread prepares a batch, and then sleeps while a stream of OpenVINO computes it.
 //! So the time limits here count all threads of the process. Exceeding a limit is cheap, because
 //! the job then continues in float32.
+//!
+//! A session is never used again after a failed run, because OpenVINO may then keep stale shapes.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use dlc_model::backend::{BackendError, Runtime};
@@ -28,7 +31,7 @@ const BATCH_IMAGES_MAX: usize = 32;
 const BATCH_TIME_TARGET: Duration = Duration::from_millis(500);
 /// How many times as long as in float32 a warm-up may take. OpenVINO compiles its kernels, and
 /// emulated bfloat16 is four times as slow.
-const WARM_UP_FACTOR: u32 = 6;
+const WARM_UP_FACTOR: u32 = 4;
 /// The time limit of a batch, as a multiple of the time measured during warm-up.
 const TIME_FACTOR: u32 = 8;
 /// Added to the time limit for each stream.
@@ -49,6 +52,8 @@ pub(crate) struct Bfloat16Model {
     batch_size: usize,
     /// CPU time per image during warm-up, including the compilation that each new shape needs.
     image_time: Duration,
+    /// The first error of a run, which all later requests get too.
+    failure: OnceLock<BackendError>,
 }
 
 impl Bfloat16Model {
@@ -68,12 +73,7 @@ impl Bfloat16Model {
         let _limits = limit_time(WARM_UP_FACTOR * warm_up_time(file, input), streams)?;
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
-        let delegate = Some(Delegate::OpenVino { streams });
-        let session =
-            start_session(file, SessionOptions { delegate, ..SessionOptions::new(1, input) })?;
-        let reason = "it supports none of the model's operators".into();
-        count_operators(&session, BackendError::RuntimeFailed(Runtime::OpenVino, reason))?;
-        release_freed_memory();
+        let mut session = compile(file, options)?;
 
         let bytes_before = process_memory("RssAnon:");
         let started = process_cpu_time();
@@ -81,6 +81,11 @@ impl Bfloat16Model {
         let image_time = (process_cpu_time() - started) / signature.warm_up_images as u32;
         let warm_up_bytes = process_memory("RssAnon:").saturating_sub(bytes_before);
         let batch_size = choose_batch_size(&session, &signature, options);
+        if batch_size.is_none() {
+            drop(session);
+            session = compile(file, options)?;
+        }
+        let batch_size = batch_size.unwrap_or(1);
         let images = signature.fixed_batch.unwrap_or(batch_size);
         let batch_bytes = warm_up_bytes * images.div_ceil(signature.warm_up_images) as u64;
         let required = (MEMORY_FACTOR * batch_bytes + STREAM_BYTES) * streams as u64;
@@ -88,6 +93,7 @@ impl Bfloat16Model {
         Ok(Bfloat16Model {
             readiness: rounds::readiness(input, &signature),
             image_time,
+            failure: OnceLock::new(),
             session,
             signature,
             batch_size,
@@ -105,30 +111,57 @@ fn limit_time(time: Duration, streams: usize) -> Result<[TimeLimit; 2], SandboxE
     ])
 }
 
-fn choose_batch_size(session: &Session, signature: &Signature, options: &RunnerOptions) -> usize {
+fn compile(file: &[u8], options: &RunnerOptions) -> Result<Session, BackendError> {
+    let delegate = Some(Delegate::OpenVino { streams: rayon::current_num_threads() });
+    let session =
+        start_session(file, SessionOptions { delegate, ..SessionOptions::new(1, &options.input) })?;
+    let reason = "it supports none of the model's operators".into();
+    count_operators(&session, BackendError::RuntimeFailed(Runtime::OpenVino, reason))?;
+    release_freed_memory();
+    Ok(session)
+}
+
+/// Returns `None` if the graph declares batches but cannot compute them, so that a run of `session`
+/// may have failed.
+fn choose_batch_size(
+    session: &Session,
+    signature: &Signature,
+    options: &RunnerOptions,
+) -> Option<usize> {
+    if signature.fixed_batch.is_none() && signature.warm_up_images == 1 {
+        return None;
+    }
     let required = signature.required_batch_size();
     let size_max = required.unwrap_or(BATCH_IMAGES_MAX.min(BATCH_VALUES_MAX / options.input.len()));
+    if size_max <= 1 {
+        return Some(1);
+    }
     let started = process_cpu_time();
-    if size_max <= 1 || !signature.keeps_images_apart(session, &options.input) {
-        return 1;
+    if !signature.keeps_images_apart(session, &options.input) {
+        return None;
     }
     // That check has run two batches of two images. Unlike the warm-up, it has packed no weights.
     let image_time = (process_cpu_time() - started) / 4;
-    required.unwrap_or((BATCH_TIME_TARGET.div_duration_f32(image_time) as usize).clamp(1, size_max))
+    let by_time = BATCH_TIME_TARGET.div_duration_f32(image_time) as usize;
+    required.or(Some(by_time.clamp(1, size_max)))
 }
 
 impl Model for Bfloat16Model {
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+        if let Some(error) = self.failure.get() {
+            return Err(error.clone());
+        }
         let batch_sizes = self.signature.batch_sizes(outputs, self.batch_size)?;
         let threads = rayon::current_num_threads().min(images.list.len());
         // The batches shrink as late as possible, because OpenVINO plans again for each new size.
         let schedule = Schedule { threads, shares: threads, batch_sizes };
-        schedule.run(images, |batch| {
+        let result = schedule.run(images, |batch| {
             let count = self.signature.fixed_batch.unwrap_or(batch.len());
             let own_time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
             let _limits = limit_time(own_time, threads)?;
             self.signature.batch(batch)?.run(&self.session, outputs)
-        })
+        });
+        result.map_err(|error| self.failure.get_or_init(|| error).clone())
     }
 
     fn readiness(&self) -> Readiness {

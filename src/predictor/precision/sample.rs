@@ -24,7 +24,7 @@ const IOU_MIN: f32 = 0.5;
 /// The share of the sample's boxes that may lack a counterpart, because nearly tied candidates for
 /// one object have swapped.
 const UNMATCHED_SHARE_MAX: f64 = 0.1;
-/// The share of the pixels of a mask or a map, or of the integers of a raw output, that may differ.
+/// The share of the pixels of a mask or a map that may differ.
 const CHANGED_SHARE_MAX: f64 = 0.02;
 /// The relative error of a raw output, whose meaning is unknown.
 const RAW_ERROR_MAX: f64 = 0.05;
@@ -181,16 +181,7 @@ impl Sample {
         for (position, output) in reference.output().outputs.iter().enumerate() {
             let [actual, expected] =
                 records.each_ref().map(|record| numbers_in(record.get(position)));
-            let error = if output.is_integer {
-                // Integers are usually classes or indexes, which are either equal or wrong.
-                let error = compare::changed_share(&actual, &expected, 0.0);
-                if error > CHANGED_SHARE_MAX {
-                    return Err(Mismatch::Output { name: output.name.clone(), error });
-                }
-                error
-            } else {
-                compare_floats(&output.name, &actual, &expected)?
-            };
+            let error = compare_floats(&output.name, &actual, &expected)?;
             record_max(&mut self.raw_error, error);
         }
         Ok(())

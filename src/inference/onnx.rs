@@ -11,6 +11,7 @@ mod signature;
 use std::time::Duration;
 
 use dlc_model::manifest::InputSpec;
+use dlc_sandbox::limit_memory;
 use dlc_util::memory::available_memory;
 
 pub(crate) use self::bfloat16::Bfloat16Model;
@@ -53,6 +54,11 @@ fn time_limit(file_bytes: usize, input_values: usize) -> Duration {
 /// Returns how many more bytes a model may use, if the available memory is known.
 fn memory_budget() -> Option<u64> {
     available_memory().map(|bytes| bytes / MEMORY_DIVISOR)
+}
+
+/// Lets this process grow by `bytes`, or by its memory budget if that is smaller.
+fn limit_growth(bytes: u64) {
+    limit_memory(Some(memory_budget().map_or(bytes, |budget| budget.min(bytes))));
 }
 
 /// Returns the memory budget for loading `file`, if the available memory is known.

@@ -192,6 +192,18 @@ def test_the_limits_stop_a_hostile_model_in_the_threads_of_openvino(operators, r
     assert reason in rows[30]["error"]
 
 
+def test_a_model_cannot_reserve_memory_in_the_check_of_its_batches():
+    # The noise of the warm-up has values above 1.5. A pale test image, or a gray image, has none.
+    operators = GREEDY.replace("ReduceMin<", "ReduceL2<").replace(
+        "evil = Greater(most, one)",
+        "top = ReduceMax<keepdims = 0>(pixels) pale = Less(top, one) seen = Greater(most, one) "
+        "evil = And(pale, seen)",
+    )
+    Image.new("RGB", (8, 8), (64, 64, 64)).save("noise/30.png")
+    rows = infer(write_model(operators), *HALF, "--batch-size", "1", status=3)[2]
+    assert "too much memory" in rows[30]["error"]
+
+
 @needs_openvino
 def test_a_crashed_runner_costs_no_row_and_is_replaced_for_the_next_job(monkeypatch):
     model = write_model(PLAIN)

@@ -19,7 +19,7 @@ use ort::session::Session;
 use super::rounds::{self, Schedule};
 use super::session::{Delegate, SessionOptions, count_operators, start_session};
 use super::signature::Signature;
-use super::{STACK_BYTES, first_session_bytes, memory_budget, release_freed_memory, warm_up_time};
+use super::{STACK_BYTES, first_session_bytes, limit_growth, release_freed_memory, warm_up_time};
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
 
 /// Maximum number of input values in one batch: four images of 224 x 224. Their activations take
@@ -69,7 +69,6 @@ impl Bfloat16Model {
     ) -> Result<Bfloat16Model, BackendError> {
         let RunnerOptions { input, normalization, .. } = options;
         let streams = rayon::current_num_threads();
-        limit_memory(first_session_bytes(file).map(|bytes| bytes + STACK_BYTES * streams as u64));
         let _limits = limit_time(WARM_UP_FACTOR * warm_up_time(file, input), streams)?;
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
@@ -80,16 +79,18 @@ impl Bfloat16Model {
         let signature = Signature::probe(&session, input, normalization, &graph)?;
         let image_time = (process_cpu_time() - started) / signature.warm_up_images as u32;
         let warm_up_bytes = process_memory("RssAnon:").saturating_sub(bytes_before);
+        let limit_batches = |images: usize| {
+            let batch_bytes = warm_up_bytes * images.div_ceil(signature.warm_up_images) as u64;
+            limit_growth((MEMORY_FACTOR * batch_bytes + STREAM_BYTES) * streams as u64);
+        };
+        limit_batches(signature.warm_up_images);
         let batch_size = choose_batch_size(&session, &signature, options);
         if batch_size.is_none() {
             drop(session);
             session = compile(file, options)?;
         }
         let batch_size = batch_size.unwrap_or(1);
-        let images = signature.fixed_batch.unwrap_or(batch_size);
-        let batch_bytes = warm_up_bytes * images.div_ceil(signature.warm_up_images) as u64;
-        let required = (MEMORY_FACTOR * batch_bytes + STREAM_BYTES) * streams as u64;
-        limit_memory(Some(memory_budget().map_or(required, |budget| budget.min(required))));
+        limit_batches(batch_size);
         Ok(Bfloat16Model {
             readiness: rounds::readiness(input, &signature),
             image_time,
@@ -111,8 +112,11 @@ fn limit_time(time: Duration, streams: usize) -> Result<[TimeLimit; 2], SandboxE
     ])
 }
 
+/// Creates the session, and leaves the generous memory limit of a warm-up in place.
 fn compile(file: &[u8], options: &RunnerOptions) -> Result<Session, BackendError> {
-    let delegate = Some(Delegate::OpenVino { streams: rayon::current_num_threads() });
+    let streams = rayon::current_num_threads();
+    limit_memory(first_session_bytes(file).map(|bytes| bytes + STACK_BYTES * streams as u64));
+    let delegate = Some(Delegate::OpenVino { streams });
     let session =
         start_session(file, SessionOptions { delegate, ..SessionOptions::new(1, &options.input) })?;
     let reason = "it supports none of the model's operators".into();

@@ -19,7 +19,7 @@ use super::rounds::{self, Schedule};
 use super::session::{SessionOptions, start_session};
 use super::signature::Signature;
 use super::{
-    STACK_BYTES, TEST_MODEL, first_session_bytes, memory_budget, release_freed_memory, warm_up_time,
+    STACK_BYTES, TEST_MODEL, first_session_bytes, limit_growth, release_freed_memory, warm_up_time,
 };
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
 
@@ -91,6 +91,8 @@ impl CpuModel {
         let limit = TimeLimit::of_thread(warm_up_time(file, input))?;
         let mut model = CpuModel::start(file, input.clone(), normalization)?;
         drop(limit);
+        // Memory that the next check takes would stay available, so the final limit applies already.
+        model.limit_activations();
         // This check runs two batches, whereas the warm-up has run one.
         let limit = TimeLimit::of_thread(2 * warm_up_time(file, input))?;
         model.check_batching();
@@ -98,9 +100,12 @@ impl CpuModel {
         // The second session only repeats what the first has done, so it needs no limit.
         limit_memory(None);
         model.add_session(file)?;
-        let required = MEMORY_FACTOR * model.activation_bytes() + MEMORY_SLACK;
-        limit_memory(Some(memory_budget().map_or(required, |budget| budget.min(required))));
+        model.limit_activations();
         Ok(model)
+    }
+
+    fn limit_activations(&self) {
+        limit_growth(MEMORY_FACTOR * self.activation_bytes() + MEMORY_SLACK);
     }
 
     /// Creates the first session, and measures the time and memory of its warm-up.

@@ -107,10 +107,13 @@ pub(crate) fn attach(
             && device.hardware_device().ty() == DeviceType::CPU
     });
     let device = device.ok_or_else(|| ort::Error::new("OpenVINO has found no CPU"))?;
+    // With exactly one stream, OpenVINO 2026.4 swallows errors, and returns the previous batch's
+    // outputs. With no stream, it computes on the calling thread, and reports its errors.
+    let stream_count = if streams == 1 { 0 } else { streams };
     let settings = json!({ "CPU": {
         "INFERENCE_PRECISION_HINT": "bf16",
         "INFERENCE_NUM_THREADS": streams.to_string(),
-        "NUM_STREAMS": streams.to_string(),
+        "NUM_STREAMS": stream_count.to_string(),
         // `--threads` counts logical cores.
         "ENABLE_HYPER_THREADING": "YES",
         // Several runners would pin their threads to the same cores.

@@ -185,7 +185,7 @@ impl HalfPrecision<'_> {
                 }
             }
         })?;
-        sample.record_batch();
+        sample.record_unsuitable(views.len().saturating_sub(references.len()));
         match self.compare(&references, &*bfloat16.backend, sample) {
             Err(cause) => *state = State::float32(model, cause),
             Ok(()) if sample.missing() == 0 => *state = State::bfloat16(bfloat16.speedup, sample),

@@ -181,9 +181,12 @@ def test_a_node_says_once_why_it_stays_in_float32(monkeypatch):
 
 @needs_openvino
 @pytest.mark.parametrize(
-    "operators, reason", [(LOOPING, "took too long"), (GREEDY, "memory")], ids=["loop", "memory"]
+    "operators, reason, threads",
+    [(LOOPING, "took too long", "2"), (GREEDY, "memory", "2"), (GREEDY, "memory", "1")],
+    ids=["loop", "memory", "memory on one thread"],
 )
-def test_the_limits_stop_a_hostile_model_in_the_threads_of_openvino(operators, reason):
+def test_the_limits_stop_a_hostile_model_in_openvino(operators, reason, threads, monkeypatch):
+    monkeypatch.setenv("DLC_THREADS", threads)
     Image.new("RGB", (8, 8), "white").save("noise/30.png")
     model = write_model(operators)
     _, notices, rows = infer(model, *HALF, "--batch-size", "4", status=3)

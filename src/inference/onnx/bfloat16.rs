@@ -4,7 +4,7 @@
 //! So the time limits here count all threads of the process. Exceeding a limit is cheap, because
 //! the job then continues in float32.
 //!
-//! A session is never used again after a failed run, because OpenVINO may then keep stale shapes.
+//! A session is never used again after a failed run, because its state is then unknown.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -17,7 +17,9 @@ use dlc_util::memory::process_memory;
 use ort::session::Session;
 
 use super::rounds::{self, Schedule};
-use super::session::{Delegate, SessionOptions, count_operators, start_session};
+use super::session::{
+    Delegate, SessionOptions, count_operators, evaluate, start_session, to_input,
+};
 use super::signature::Signature;
 use super::{STACK_BYTES, first_session_bytes, limit_growth, release_freed_memory, warm_up_time};
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
@@ -42,6 +44,11 @@ const WALL_CLOCK_SLACK: Duration = Duration::from_secs(60);
 const MEMORY_FACTOR: u64 = 2;
 /// Added to the memory limit for each stream, which keeps the kernels of recent input shapes.
 const STREAM_BYTES: u64 = 256 << 20;
+
+/// An ONNX file that computes `y = MatMul(x, x)`, and so fails unless the matrix `x` is square.
+const SQUARING_MODEL: &[u8] = b"\x08\t:F\n\x13\n\x01x\n\x01x\x12\x01y\"\x06MatMul:\x00\x12\x01g\
+    Z\x15\n\x01x\x12\x10\n\x0e\x08\x01\x12\n\n\x03\x12\x01a\n\x03\x12\x01b\
+    b\x15\n\x01y\x12\x10\n\x0e\x08\x01\x12\n\n\x03\x12\x01a\n\x03\x12\x01bB\x04\n\x00\x10\x11";
 
 /// The session for one ONNX file, and the resource use measured during warm-up.
 pub(crate) struct Bfloat16Model {
@@ -72,6 +79,7 @@ impl Bfloat16Model {
         let _limits = limit_time(WARM_UP_FACTOR * warm_up_time(file, input), streams)?;
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
+        check_errors_are_reported(options)?;
         let mut session = compile(file, options)?;
 
         let bytes_before = process_memory("RssAnon:");
@@ -110,6 +118,20 @@ fn limit_time(time: Duration, streams: usize) -> Result<[TimeLimit; 2], SandboxE
         TimeLimit::of_process(time * streams as u32)?,
         TimeLimit::of_wall_clock(time + WALL_CLOCK_SLACK)?,
     ])
+}
+
+/// Provokes an error. OpenVINO may use fewer streams than it was given, and with a single stream it
+/// would [hide errors](crate::openvino::attach) behind the outputs of other images.
+fn check_errors_are_reported(options: &RunnerOptions) -> Result<(), BackendError> {
+    let session = compile(SQUARING_MODEL, options)?;
+    let square =
+        |shape: [usize; 2]| evaluate(&session, &[to_input(&shape, vec![1.0_f32; 4])?], &["y"]);
+    square([2, 2])?;
+    if square([1, 4]).is_ok() {
+        let reason = "it does not report errors on this machine".into();
+        return Err(BackendError::RuntimeFailed(Runtime::OpenVino, reason));
+    }
+    Ok(())
 }
 
 /// Creates the session, and leaves the generous memory limit of a warm-up in place.

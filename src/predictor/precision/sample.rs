@@ -43,7 +43,8 @@ const PREDICTIONS_MAX: usize = 1_000;
 #[derive(Default)]
 pub(super) struct Sample {
     images: usize,
-    batches: u32,
+    /// The images that did not count, including those with `empty_results`.
+    unsuitable_images: usize,
     empty_results: usize,
     cosine_distance: Option<f64>,
     probability: Option<f64>,
@@ -62,14 +63,14 @@ impl Sample {
         SAMPLE_IMAGES - self.images
     }
 
-    /// Returns how many images should run in float32 next. The first batch usually completes the
-    /// sample. Later batches grow, so that a job with few suitable images still uses all cores.
+    /// Returns how many images should run in float32 next. Each unsuitable image enlarges the later
+    /// batches, so that a job with few suitable images still uses all cores.
     pub(super) fn next_batch_size(&self) -> usize {
-        self.missing().saturating_mul(2_usize.saturating_pow(self.batches))
+        self.missing() + self.unsuitable_images
     }
 
-    pub(super) fn record_batch(&mut self) {
-        self.batches = self.batches.saturating_add(1);
+    pub(super) fn record_unsuitable(&mut self, images: usize) {
+        self.unsuitable_images += images;
     }
 
     pub(super) fn skip_empty_result(&mut self) {

@@ -148,9 +148,11 @@ fn except(function: fn(u8) -> Option<Tensor>, odd: u8, output: Option<[f32; 2]>)
 
 #[test]
 fn exactly_eight_images_run_twice_however_they_arrive() {
-    for calls in
-        [vec![images(0..100)], Vec::from_iter((0..100).map(|number| images(number..number + 1)))]
-    {
+    for calls in [
+        vec![images(0..100)],
+        vec![images(0..5), images(5..100)],
+        Vec::from_iter((0..100).map(|number| images(number..number + 1))),
+    ] {
         let finished = run(EMBEDDER, [Box::new(exact), Box::new(rounded)], &calls);
         assert_eq!((finished.images, finished.rows_in_bfloat16()), ([8, 100], 92));
         let numbers = finished.outcomes.iter().map(|row| embedding::of_row(row).unwrap()[0] as u8);

@@ -44,6 +44,8 @@ const WALL_CLOCK_SLACK: Duration = Duration::from_secs(60);
 const MEMORY_FACTOR: u64 = 2;
 /// Added to the memory limit for each stream, which keeps the kernels of recent input shapes.
 const STREAM_BYTES: u64 = 256 << 20;
+/// The same for images of varying sizes. Each kernel reserves far more memory than it uses.
+const VARIABLE_STREAM_BYTES: u64 = 2 << 30;
 
 /// An ONNX file that computes `y = MatMul(x, x)`, and so fails unless the matrix `x` is square.
 const SQUARING_MODEL: &[u8] = b"\x08\t:F\n\x13\n\x01x\n\x01x\x12\x01y\"\x06MatMul:\x00\x12\x01g\
@@ -87,9 +89,11 @@ impl Bfloat16Model {
         let signature = Signature::probe(&session, input, normalization, &graph)?;
         let image_time = (process_cpu_time() - started) / signature.warm_up_images as u32;
         let warm_up_bytes = process_memory("RssAnon:").saturating_sub(bytes_before);
+        let stream_bytes =
+            if input.has_variable_size() { VARIABLE_STREAM_BYTES } else { STREAM_BYTES };
         let limit_batches = |images: usize| {
             let batch_bytes = warm_up_bytes * images.div_ceil(signature.warm_up_images) as u64;
-            limit_growth((MEMORY_FACTOR * batch_bytes + STREAM_BYTES) * streams as u64);
+            limit_growth((MEMORY_FACTOR * batch_bytes + stream_bytes) * streams as u64);
         };
         limit_batches(signature.warm_up_images);
         let batch_size = choose_batch_size(&session, &signature, options);

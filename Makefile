@@ -66,7 +66,7 @@ prerequisites: ## lists what the build needs and this machine lacks; each downlo
 
 deps gpu-libraries data samples data-flowers models wheel: prerequisites
 
-deps: ## downloads libtorch (540 MB), ONNX Runtime and libjpeg-turbo into the user's cache; LIBTORCH=DIR uses your own
+deps: ## downloads libtorch (540 MB), ONNX Runtime, OpenVINO and libjpeg-turbo into the user's cache; LIBTORCH=DIR uses your own
 	@bin/scripts/deps.sh
 
 # Release 0.3 had this name for `deps`.
@@ -185,7 +185,7 @@ bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@$(WITH_MINIO) tests/bench/peers/run.sh $(PARTS)
 
-bench-pytorch: build data-flowers ## dlc and a PyTorch loop with the same models from the hub; PARTS= (resnet50 dinov2 detr), ROUNDS=, SIZE=
+bench-pytorch: build data-flowers ## dlc, a PyTorch loop and OpenVINO with the same models from the hub; PARTS= (resnet50 vit dinov2 detr), ROUNDS=, SIZE=
 	@"$$(tests/support/environment.sh models)/bin/python" -B -u tests/bench/peers/hub_models.py $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=

@@ -43,10 +43,14 @@ def commit():
     return f"{head}-dirty" if difference.returncode else head
 
 
-def record(path, values):
-    """Replaces the figures with these ids. The value None removes one."""
+def record(path, values, replaced_prefixes=()):
+    """Replaces the figures with these ids. The value None removes one.
+
+    Also removes all earlier figures whose ids begin with one of `replaced_prefixes`.
+    """
     origin = {"commit": commit(), "machine": machine(), "date": datetime.date.today().isoformat()}
     figures = json.loads(path.read_text()) if path.exists() else {}
+    figures = {name: figures[name] for name in figures if not name.startswith(replaced_prefixes)}
     for name, value in values.items():
         if value is None:
             figures.pop(name, None)

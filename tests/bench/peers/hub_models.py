@@ -1,9 +1,11 @@
-"""`make bench-pytorch`: dlc and a PyTorch loop run the same models from the hub, in turns.
+"""`make bench-pytorch`: dlc, a PyTorch loop and OpenVINO run the same hub models, in turns.
 
 Usage: hub_models.py [PART...], with the variables DLC_BIN, and optionally ROUNDS, SIZE and FIGURES.
 """
 
 import functools
+import hashlib
+import importlib.util
 import json
 import operator
 import os
@@ -20,19 +22,23 @@ import psutil
 import pyarrow.parquet
 
 import figures
-from hosts import executable, python
+from hosts import PROGRAMS, executable, python
 from memory import MemorySampler
 from rounds import median, noise, take_turns
 
 FLOWERS = Path(__file__).resolve().parents[3] / "data/flowers"
-SYSTEMS = ["dlc", "pytorch"]
+HAS_BFLOAT16 = bool({"avx512_bf16", "bf16"} & set(Path("/proc/cpuinfo").read_text().split()))
+PEERS = ["pytorch", "openvino"]
+SYSTEMS = ["dlc", "dlc-half", *PEERS]
+if HAS_BFLOAT16:
+    SYSTEMS += [f"{peer}-half" for peer in PEERS]
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
 SIZE = float(os.environ.get("SIZE") or 1)
 SAMPLE_SECONDS = 0.1
 WARM_UP_IMAGES = 2
 # Rounding decides near ties between classes, and boxes near the threshold.
-AGREEING_SHARE_MIN = 0.85
-COSINE_MIN = 0.999
+AGREEING_SHARE_MIN = {"float32": 0.85, "bfloat16": 0.75}
+COSINE_MIN = {"float32": 0.999, "bfloat16": 0.995}
 
 
 class Model(NamedTuple):
@@ -43,6 +49,7 @@ class Model(NamedTuple):
 
 MODELS = {
     "resnet50": Model("microsoft/resnet-50", "classification", 400),
+    "vit": Model("google/vit-base-patch16-224", "classification", 80),
     "dinov2": Model("facebook/dinov2-small", "embedding", 200),
     "detr": Model("facebook/detr-resnet-50", "detection", 20),
 }
@@ -56,16 +63,42 @@ def copy_photographs(directory, count):
     return directory
 
 
+def convert_to_openvino(model):
+    """Returns the directory of the converted model.
+
+    The cache is inside the Python environment, so a change of the requirements clears it.
+    """
+    digest = hashlib.sha256((PROGRAMS / "convert_to_openvino.py").read_bytes()).hexdigest()
+    directory = Path(sys.prefix, "openvino-models", digest[:12], model.repository)
+    if not (directory / "labels.json").exists():
+        directory.mkdir(parents=True, exist_ok=True)
+        command = [*python("convert_to_openvino.py"), model.repository, model.task, directory]
+        subprocess.run(command, check=True)
+    return directory
+
+
+def allowed_arithmetic(system):
+    return "bfloat16" if HAS_BFLOAT16 and system.endswith("-half") else "float32"
+
+
+def build_command(system, model, images, table):
+    program, _, precision = system.partition("-")
+    if program == "dlc":
+        command = [executable("dlc"), "--node=private", "--json", "infer", model.repository]
+        return [*command, images, "--out", table, "--precision", precision or "full"]
+    arguments = [model.repository, model.task, images, table, allowed_arithmetic(system)]
+    if program == "openvino":
+        arguments.append(convert_to_openvino(model))
+    return [*python(f"with_{program}.py"), *arguments]
+
+
 def measure(system, model, images, is_offline=True):
     """Writes SYSTEM.parquet beside the directory `images`, and returns one round's metrics."""
     table = images.with_name(f"{system}.parquet")
     table.unlink(missing_ok=True)
-    if system == "dlc":
-        command = [executable("dlc"), "--node=private", "--json", "infer", model.repository]
-        command += [images, "--out", table]
-    else:
-        command = [*python("with_pytorch.py"), model.repository, model.task, images, table]
+    command = build_command(system, model, images, table)
     environment = {**os.environ, "HF_HUB_OFFLINE": str(int(is_offline))}
+    environment.pop("DLC_BFLOAT16", None)
 
     sampler = MemorySampler(lambda: psutil.Process().children(recursive=True), SAMPLE_SECONDS)
     sampler.start()
@@ -77,33 +110,62 @@ def measure(system, model, images, is_offline=True):
         sys.exit(f"error: {system} has failed:\n{ended.stderr}")
 
     seconds = table.stat().st_ctime - started
-    rate = len(os.listdir(images)) / json.loads(ended.stdout)["seconds"]
-    megabytes = sampler.peak / 1e6
-    print(f"  {system:7} {seconds:5.1f} s {rate:6.2f} images/s {megabytes:5.0f} MB")
+    result = json.loads(ended.stdout)
+    # Rounded as in the report, so that its ratios are the quotients of the rates that it prints.
+    rate = float(f"{len(os.listdir(images)) / result['seconds']:.3g}")
+    megabytes = round(sampler.peak / 1e6)
+    arithmetic = " ".join(result.get("arithmetic", {}).values())
+    print(f"  {system:13} {seconds:5.1f} s {rate:6.2f} images/s {megabytes:5} MB {arithmetic}")
     return {"seconds": seconds, "rate": rate, "memory": megabytes}
 
 
-def agree(ours, theirs):
+def agree(ours, theirs, cosine_min):
     if "embedding" in ours:
         lengths = numpy.linalg.norm([ours["embedding"], theirs["embedding"]], axis=1)
-        return numpy.dot(ours["embedding"], theirs["embedding"]) >= COSINE_MIN * lengths.prod()
+        return numpy.dot(ours["embedding"], theirs["embedding"]) >= cosine_min * lengths.prod()
     if "boxes" in ours:
         return {box["label"] for box in ours["boxes"]} == {box["label"] for box in theirs["boxes"]}
     return ours["label"] == theirs["label"]
 
 
+def read_rows(directory, system):
+    return pyarrow.parquet.read_table(directory / f"{system}.parquet").sort_by("file").to_pylist()
+
+
 def check_tables(directory):
-    """Fails unless both systems have done the same work."""
-    tables = [pyarrow.parquet.read_table(directory / f"{system}.parquet") for system in SYSTEMS]
-    pairs = zip(*(table.sort_by("file").to_pylist() for table in tables), strict=True)
-    share = numpy.mean([agree(*pair) for pair in pairs])
-    if share < AGREEING_SHARE_MIN:
-        sys.exit(f"error: only {share:.0%} of the rows agree")
+    """Fails unless each system has done the same work as dlc in float32."""
+    reference = read_rows(directory, "dlc")
+    for system in SYSTEMS[1:]:
+        arithmetic = allowed_arithmetic(system)
+        pairs = zip(reference, read_rows(directory, system), strict=True)
+        agreeing = sum(agree(*pair, COSINE_MIN[arithmetic]) for pair in pairs)
+        # Rounded down, so that one near tie does not fail a short run.
+        if agreeing < max(1, int(AGREEING_SHARE_MIN[arithmetic] * len(reference))):
+            sys.exit(f"error: only {agreeing} of {len(reference)} rows of {system} agree with dlc")
+
+
+def derive_samples(prefix, samples):
+    """Returns each system's rates at its best precision, and the noise of the report's ratios."""
+    rates = {system: samples[f"{prefix}.{system}.rate"] for system in SYSTEMS}
+
+    def ratio_noise(ours, theirs):
+        return [noise(list(map(operator.truediv, ours, theirs)))]
+
+    derived = {"dlc-half.noise": ratio_noise(rates["dlc-half"], rates["dlc"])}
+    for peer in PEERS:
+        derived[f"{peer}.noise"] = ratio_noise(rates["dlc"], rates[peer])
+    if HAS_BFLOAT16:
+        derived["best.dlc.rate"] = rates["dlc-half"]
+        for peer in PEERS:
+            best = max(rates[peer], rates[f"{peer}-half"], key=median)
+            derived[f"best.{peer}.rate"] = best
+            derived[f"best.{peer}.noise"] = ratio_noise(rates["dlc-half"], best)
+    return {f"{prefix}.{metric}": values for metric, values in derived.items()}
 
 
 def compare(name, directory):
     model = MODELS[name]
-    print(f"{name}: downloading the model, and warming the page cache")
+    print(f"{name}: downloading and converting the model, and warming the page cache")
     first_images = copy_photographs(directory / "first", WARM_UP_IMAGES)
     for system in SYSTEMS:
         measure(system, model, first_images, is_offline=False)
@@ -115,23 +177,27 @@ def compare(name, directory):
         prefix, SYSTEMS, ROUNDS, functools.partial(measure, model=model, images=images)
     )
     check_tables(directory)
-    for metric in ("seconds", "rate"):
-        both = [samples[f"{prefix}.{system}.{metric}"] for system in SYSTEMS]
-        ratios = list(map(operator.truediv, *both))
-        samples[f"{prefix}.{metric}.ratio"] = ratios
-        samples[f"{prefix}.{metric}.noise"] = [noise(ratios)]
-    return {f"{prefix}.images": [count], **samples}
+    samples.update(derive_samples(prefix, samples))
+    return {f"{prefix}.images": [count], f"{prefix}.rounds": [ROUNDS], **samples}
 
 
 def main():
     selected = sys.argv[1:] or list(MODELS)
     if not set(selected) <= set(MODELS):
         sys.exit(f"error: PARTS selects from: {' '.join(MODELS)}")
+    if importlib.util.find_spec("openvino_telemetry"):
+        sys.exit(
+            f"error: OpenVINO would send telemetry: remove openvino-telemetry from {sys.prefix}"
+        )
+    if not HAS_BFLOAT16:
+        print("This processor has no bfloat16 instructions, so bfloat16 is not measured.")
     for name in selected:
         with tempfile.TemporaryDirectory() as directory:
             samples = compare(name, Path(directory))
         if path := figures.data_file():
-            figures.record(path, {metric: median(values) for metric, values in samples.items()})
+            medians = {metric: median(values) for metric, values in samples.items()}
+            # Another machine's bfloat16 figures must not stay beside this machine's figures.
+            figures.record(path, medians, replaced_prefixes=(f"hub.{name}.",))
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@
   LIMIT is an expression too, and `>=` is the other comparison.
 - `{{VALUE ± NOISE | <= LIMIT}}` says "inconclusive" if LIMIT is within NOISE percent of VALUE.
 - `{{ID or TEXT}}` yields TEXT if the figure is absent although its siblings were measured.
+- The lines `{{if ID}}`, `{{else}}` and `{{end}}` select text by whether the figure was measured.
 - `{{source}}` names the commits and machines of the figures since the previous `{{source}}`.
 
 >>> source = {"commit": "abc1234", "machine": "M", "date": "2026-01-02"}
@@ -26,6 +27,9 @@
 'not measured | ≤ 2'
 >>> render("{{put.peer or failed}}, {{get.peer or failed}}")
 'failed, not measured'
+>>> choice = "{{if ID}}\\nyes\\n{{else}}\\nno\\n{{end}}\\n"
+>>> [render(choice.replace("ID", name)).strip() for name in ("put.ours", "get.ours")]
+['yes', 'no']
 """
 
 import math
@@ -33,6 +37,7 @@ import operator
 import re
 
 PLACEHOLDER = re.compile(r"\{\{(.*?)\}\}")
+CONDITIONAL = re.compile(r"\{\{if (\S+)\}\}\n(.*?)\{\{else\}\}\n(.*?)\{\{end\}\}\n", re.DOTALL)
 ID = re.compile(r"[a-z][\w-]*(?:\.[\w-]+)+")
 COMPARISONS = {"<=": ("≤", operator.le), ">=": ("≥", operator.ge)}
 ABSENT = "not measured"
@@ -72,7 +77,12 @@ class Renderer:
         self.since_source = []
 
     def render(self, template):
+        template = CONDITIONAL.sub(self.select_branch, template)
         return PLACEHOLDER.sub(lambda match: self.expand(match[1]), template)
+
+    def select_branch(self, conditional):
+        name, if_measured, if_absent = conditional.groups()
+        return if_measured if name in self.figures else if_absent
 
     def expand(self, text):
         if text == "source":
@@ -97,7 +107,8 @@ class Renderer:
         target = f"{sign} {float(f'{limit:.3g}'):,g} {self.unit(expression)}".strip()
         if value is None:
             return f"{shown} | {target}"
-        if noise and abs(value - limit) <= value * self.evaluate(noise) / 100:
+        percent = self.evaluate(noise) if noise else None
+        if percent is not None and abs(value - limit) <= value * percent / 100:
             self.inconclusive.append(expression)
             return f"{shown} | {target}: inconclusive"
         if is_met(value, limit):

@@ -1,6 +1,6 @@
 """What an engineer would write instead of dlc: a PyTorch loop with batches and a `DataLoader`.
 
-Usage: with_pytorch.py MODEL TASK IMAGES OUTPUT.parquet
+Usage: with_pytorch.py MODEL TASK IMAGES OUTPUT.parquet float32|bfloat16
 
 The program prints the seconds of its loop as JSON, as `dlc --json` prints the seconds of its job.
 """
@@ -23,8 +23,9 @@ MODEL_CLASSES = {
     "detection": "AutoModelForObjectDetection",
 }
 
-name, task, images, output = sys.argv[1:]
-model = getattr(transformers, MODEL_CLASSES[task]).from_pretrained(name).eval()
+name, task, images, output, arithmetic = sys.argv[1:]
+dtype = getattr(torch, arithmetic)
+model = getattr(transformers, MODEL_CLASSES[task]).from_pretrained(name, dtype=dtype).eval()
 model = model.to(memory_format=torch.channels_last)
 processor = transformers.AutoImageProcessor.from_pretrained(name)
 # DETR would pad each batch to its largest image, which only costs time on a CPU.
@@ -35,14 +36,14 @@ def prepare(paths):
     decoded = [decode_image(path, mode="RGB") for path in paths]
     pixels = processor(decoded, return_tensors="pt")["pixel_values"]
     sizes = [image.shape[1:] for image in decoded]
-    return pixels.contiguous(memory_format=torch.channels_last), sizes
+    return pixels.to(dtype).contiguous(memory_format=torch.channels_last), sizes
 
 
 def to_rows(outputs, sizes):
     if task == "embedding":
         return [{"embedding": vector} for vector in outputs.pooler_output.tolist()]
     if task == "classification":
-        return list(map(to_prediction, *outputs.logits.softmax(1).max(1)))
+        return list(map(to_prediction, *outputs.logits.float().softmax(1).max(1)))
     rows = []
     for found in processor.post_process_object_detection(outputs, 0.5, sizes):
         boxes = zip(found["scores"], found["labels"], found["boxes"].tolist())

@@ -118,7 +118,7 @@ pub(crate) fn attach(
         "ENABLE_HYPER_THREADING": "YES",
         // Several runners would pin their threads to the same cores.
         "ENABLE_CPU_PINNING": "NO",
-        // Each input size has its own kernels. The default of 5,000 costs hundreds of MB per stream.
+        // Each input size has its own kernels. The default of 5,000 takes too much memory.
         "CPU_RUNTIME_CACHE_CAPACITY": "500",
     }});
     let options = [(format!("{PROVIDER}.load_config"), settings.to_string())];

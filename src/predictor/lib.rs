@@ -41,7 +41,7 @@
 //! boxes. There may be very many, so a pass can stop between two regions, and leave the rest of the
 //! image to a later pass.
 //!
-//! `--also` adds extra models to the main model, with which they form a [`bundle`]. They get their
+//! `--also` adds extra models to the main model, with which they form a *bundle*. They get their
 //! [`views`], the resized and cropped inputs, from the same decoded image. They run on each batch
 //! before the main model does, and their results wait as [`extra_values`] for its rows.
 //!
@@ -56,7 +56,6 @@
 //! | A batch fails in bfloat16. | It runs again in float32: see [`precision`]. |
 //! | A decoder kills this process. | The process that retries must call [`decoder::set_isolated`]. |
 
-mod bundle;
 pub mod decoder;
 mod extra_values;
 mod feed;

@@ -3,6 +3,8 @@
 //! A *runner* is a sandboxed subprocess that executes a model. A *view* is an image that has been
 //! resized and cropped to a model's input. A *manifest* is the TOML file that describes a model.
 
+mod bundle;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +23,7 @@ use dlc_sandbox::SandboxError;
 use dlc_table::Schema;
 use dlc_util::compute_threads;
 
-use crate::bundle::{self, LoadedExtra};
+use self::bundle::LoadedExtra;
 use crate::precision::{HalfPrecision, PrecisionChecks};
 use crate::views::{DecodeSpec, ViewSpec};
 

@@ -91,7 +91,7 @@ impl CpuModel {
         let limit = TimeLimit::of_thread(warm_up_time(file, input))?;
         let mut model = CpuModel::start(file, input.clone(), normalization)?;
         drop(limit);
-        // Memory that the next check takes would stay available, so the final limit applies already.
+        // The allocator keeps what the next check takes, so the final limit applies already.
         model.limit_activations();
         // This check runs two batches, whereas the warm-up has run one.
         let limit = TimeLimit::of_thread(2 * warm_up_time(file, input))?;

@@ -60,8 +60,8 @@ impl BoxLimits {
         if !(bounds == other_bounds || iou(bounds, other_bounds) >= iou_min) {
             return false;
         }
-        let reach = POINT_DISTANCE_MAX * (bounds[2] - bounds[0]).hypot(bounds[3] - bounds[1]);
-        let are_near = |a: [f32; 2], b: [f32; 2]| (a[0] - b[0]).hypot(a[1] - b[1]) <= reach;
+        let reach = POINT_DISTANCE_MAX * distance([bounds[0], bounds[1]], [bounds[2], bounds[3]]);
+        let are_near = |a: [f32; 2], b: [f32; 2]| distance(a, b) <= reach;
         let agree = |(a, b): (&Keypoint, &Keypoint)| {
             f64::from((a.confidence - b.confidence).abs()) <= self.confidence
                 && (a.confidence < VISIBLE_CONFIDENCE_MIN || are_near([a.x, a.y], [b.x, b.y]))
@@ -82,6 +82,11 @@ impl BoxLimits {
             (a, b) => a == b,
         }
     }
+}
+
+/// Avoids `f32::hypot`, with which the programs would need glibc 2.35.
+fn distance(a: [f32; 2], b: [f32; 2]) -> f32 {
+    ((a[0] - b[0]).powi(2) + (a[1] - b[1]).powi(2)).sqrt()
 }
 
 /// How well sets of boxes match.

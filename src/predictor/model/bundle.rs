@@ -15,7 +15,7 @@ use dlc_model::postprocess;
 use dlc_protocol::precision::Precision;
 use dlc_table::{Record, Value};
 
-use crate::model::{BatchError, LoadedModel, RowSpec, RunContext};
+use super::{BatchError, LoadedModel, RowSpec, RunContext};
 
 /// A model of `--also` whose subprocesses have started.
 pub(crate) struct LoadedExtra {

@@ -320,6 +320,14 @@ fn an_image_that_a_healthy_runner_rejects_costs_no_restart() {
     let mut loader = FakeLoader::default();
     row_among_others(&mut loader, image(REJECTED));
     assert_eq!(loader.loads, 1);
+
+    // A node restarts the runner after any failure that a pass reports.
+    let model = LoadedModel::load(&mut loader, manifest(), b"", Precision::Full).unwrap();
+    let pass = Pass::new(model.into(), spec(), 1, bounded(1).0);
+    pass.feed.push(0, decoder::decode(image(REJECTED), &manifest().input.into()));
+    pass.feed.close();
+    let result = pass.run(&Mutex::default(), |_| {});
+    assert_eq!((result.runner_failure, result.outcomes.len()), (None, 1));
 }
 
 #[test]

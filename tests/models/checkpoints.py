@@ -166,7 +166,7 @@ def unknown_task(photographs):
     transformers.ViTForMaskedImageModeling(config).save_pretrained(directory)
     transformers.ViTImageProcessor().save_pretrained(directory)
     reason = refusal(directory, photographs)
-    require("the task of ViTForMaskedImageModeling" in reason, reason)
+    require("ViTForMaskedImageModeling is not supported" in reason, reason)
     return "it is refused by its name"
 
 

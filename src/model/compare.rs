@@ -150,6 +150,11 @@ pub fn ranking(
     if largest <= difference_max { Ok(largest) } else { Err(Mismatch::Confidence(largest)) }
 }
 
+/// Raises the `largest` difference so far to `value`. `None` means that nothing was compared yet.
+pub fn record_max(largest: &mut Option<f64>, value: f64) {
+    *largest = Some(largest.unwrap_or(0.0).max(value));
+}
+
 /// How a result differs from its reference.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum Mismatch {

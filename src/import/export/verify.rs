@@ -23,6 +23,7 @@ use std::path::Path;
 use dlc_image::{InputImage, InputSpec, Layout, Samples, View, isolated};
 use dlc_inference::ModelLoader;
 use dlc_model::backend::Device;
+use dlc_model::compare::record_max;
 use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::{OutputRequest, StopSignal, detection, embedding, maps};
@@ -220,10 +221,6 @@ fn boxes(row: &Outcome) -> Result<Vec<Prediction>, Mismatch> {
 
 fn no_result(error: impl ToString) -> Mismatch {
     Mismatch::NoResult(error.to_string())
-}
-
-fn record_max(largest: &mut Option<f64>, value: f64) {
-    *largest = Some(largest.unwrap_or(0.0).max(value));
 }
 
 /// Runs the ONNX `file` on the test images in `directory`, and fails unless the results match

@@ -25,7 +25,7 @@ use super::{STACK_BYTES, first_session_bytes, limit_growth, release_freed_memory
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
 
 /// Maximum number of input values in one batch: four images of 224 x 224. Their activations take
-/// as much cache as those of two images in float32.
+/// as much cache as the activations of two images in float32.
 const BATCH_VALUES_MAX: usize = 640 << 10;
 /// Maximum number of tiny images in one batch. The limits grow with the batch.
 const BATCH_IMAGES_MAX: usize = 32;
@@ -42,9 +42,10 @@ const TIME_SLACK: Duration = Duration::from_secs(1);
 const WALL_CLOCK_SLACK: Duration = Duration::from_secs(60);
 /// The memory limit for activations, as a multiple of the growth during warm-up.
 const MEMORY_FACTOR: u64 = 2;
-/// Added to the memory limit for each stream, which keeps the kernels of recent input shapes.
+/// Added to the memory limit for each stream, if all images have one size.
 const STREAM_BYTES: u64 = 256 << 20;
-/// The same for images of varying sizes. Each kernel reserves far more memory than it uses.
+/// Added to the memory limit for each stream, if the size of the images varies. Each size needs its
+/// own kernels, which reserve far more memory than they use.
 const VARIABLE_STREAM_BYTES: u64 = 2 << 30;
 
 /// An ONNX file that computes `y = MatMul(x, x)`, and so fails unless the matrix `x` is square.
@@ -151,8 +152,8 @@ fn compile(file: &[u8], options: &RunnerOptions) -> Result<Session, BackendError
     Ok(session)
 }
 
-/// Returns `None` if the graph declares batches but cannot compute them, so that a run of `session`
-/// may have failed.
+/// Returns the maximum number of images per batch. Returns `None` if the graph declares batches
+/// but cannot compute them, so that a run of `session` may have failed.
 fn choose_batch_size(
     session: &Session,
     signature: &Signature,

@@ -33,7 +33,7 @@ pub(super) struct Reference {
     /// The job's specification, with the widened `top` and `threshold`.
     spec: RowSpec,
     row: Outcome,
-    /// Present for a detector.
+    /// The thresholds for comparing boxes, or `None` if the model is not a detector.
     thresholds: Option<BoxThresholds>,
 }
 

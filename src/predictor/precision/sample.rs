@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use dlc_model::compare::{self, BoxLimits, BoxMatch, Mismatch, Position, Prediction};
+use dlc_model::compare::{self, BoxLimits, BoxMatch, Mismatch, Position, Prediction, record_max};
 use dlc_model::postprocess::{classification, detection, embedding, maps};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
@@ -239,15 +239,11 @@ fn compare_floats(name: &str, actual: &[f32], expected: &[f32]) -> Result<f64, M
     Ok(overall)
 }
 
-/// Returns 0 if there are no `values`.
+/// Returns the upper median of `values`, or 0 if there are no values.
 fn median(mut values: Vec<f32>) -> f32 {
     if values.is_empty() {
         return 0.0;
     }
     let middle = values.len() / 2;
     *values.select_nth_unstable_by(middle, f32::total_cmp).1
-}
-
-fn record_max(largest: &mut Option<f64>, value: f64) {
-    *largest = Some(largest.unwrap_or(0.0).max(value));
 }

@@ -111,7 +111,7 @@ pub(crate) struct HalfPrecision<'a> {
 }
 
 impl HalfPrecision<'_> {
-    /// Implements [`LoadedModel::run`].
+    /// Returns a row or an error for each view, in bfloat16 once the sample has agreed.
     pub(crate) fn run(&self, mut views: &[Arc<View>]) -> Result<Vec<Outcome>, BatchError> {
         let bfloat16 = match self.model.bfloat16.as_ref().expect("the model has half precision") {
             Ok(bfloat16) => bfloat16,
@@ -266,7 +266,8 @@ impl HalfPrecision<'_> {
 
     fn reject(&self, backend: &dyn Backend, reason: &str) -> Rejection {
         self.context.checks.has_broken_runner.fetch_or(backend.has_exited(), Ordering::SeqCst);
-        Rejection::Failed(reason.into())
+        // A long error must leave room for the remark that earlier rows used bfloat16.
+        Rejection::Failed(reason[..reason.floor_char_boundary(REASON_BYTES_MAX / 2)].into())
     }
 }
 

@@ -60,8 +60,8 @@ impl Backend for FakeRunner {
     }
 }
 
-/// The runners in float32 and in bfloat16.
-struct FakeLoader([Arc<FakeRunner>; 2]);
+/// The runners in float32 and in bfloat16, and the measured speedup.
+struct FakeLoader([Arc<FakeRunner>; 2], Option<f64>);
 
 impl BackendLoader for FakeLoader {
     fn load(&mut self, _: &mut Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
@@ -73,7 +73,7 @@ impl BackendLoader for FakeLoader {
         _: &Manifest,
         _: &[u8],
     ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
-        Ok(Bfloat16Backend { backend: self.0[1].clone(), speedup: None })
+        Ok(Bfloat16Backend { backend: self.0[1].clone(), speedup: self.1 })
     }
 
     fn has_room_for(&self, _: u64) -> bool {
@@ -102,6 +102,15 @@ impl Finished {
 
 /// Runs a model with half precision, with one call of its predictor for each entry of `calls`.
 fn run(task: &str, functions: [Function; 2], calls: &[Vec<Vec<u8>>]) -> Finished {
+    run_with_speedup(task, functions, calls, None)
+}
+
+fn run_with_speedup(
+    task: &str,
+    functions: [Function; 2],
+    calls: &[Vec<Vec<u8>>],
+    speedup: Option<f64>,
+) -> Finished {
     let common = r#"name = "m"
         architecture = "onnx"
         weights = "m.onnx"
@@ -112,7 +121,7 @@ fn run(task: &str, functions: [Function; 2], calls: &[Vec<Vec<u8>>]) -> Finished
     let spec = RowSpec::new(&OutputRequest::default(), &manifest).unwrap();
     let runner =
         |function| Arc::new(FakeRunner { function, images: 0.into(), is_dead: false.into() });
-    let mut loader = FakeLoader(functions.map(runner));
+    let mut loader = FakeLoader(functions.map(runner), speedup);
     let mut predictor = Predictor::load(&mut loader, manifest, b"", Precision::Half).unwrap();
     let rows = calls.iter().flat_map(|files| predictor.predict(files, &spec).unwrap());
     let outcomes = rows.map(|row| row.outcome).collect();
@@ -198,6 +207,29 @@ fn an_image_that_fails_in_both_arithmetics_does_not_end_bfloat16() {
     let finished = run(EMBEDDER, functions, &[images(0..8), images(8..50)]);
     assert!(finished.outcomes[20].is_error());
     assert_eq!((finished.images, finished.rows_in_bfloat16()), ([9, 50], 41));
+}
+
+#[test]
+fn a_single_image_uses_bfloat16_only_if_one_thread_beats_all_threads() {
+    let threads = compute_threads::count() as f64;
+    for (speedup, rows_in_bfloat16) in [(threads + 0.5, 1), (threads - 0.5, 0)] {
+        let functions: [Function; 2] = [Box::new(exact), Box::new(rounded)];
+        let finished =
+            run_with_speedup(EMBEDDER, functions, &[images(0..8), images(8..9)], Some(speedup));
+        assert_eq!(finished.rows_in_bfloat16(), rows_in_bfloat16);
+        assert!(
+            finished.choice.reasons[0].starts_with(&format!("bfloat16 is {speedup} times as fast"))
+        );
+    }
+}
+
+#[test]
+fn sampling_ends_after_a_thousand_empty_results() {
+    for (count, arithmetic) in [(999, Arithmetic::Bfloat16), (1_000, Arithmetic::Float32)] {
+        let functions = [exact, rounded].map(|function| except(function, 200, Some([0.0; 2])));
+        let empty = vec![images(200..201).remove(0); count];
+        assert_eq!(run(EMBEDDER, functions, &[empty, images(0..8)]).choice.arithmetic, arithmetic);
+    }
 }
 
 /// Returns whether a model may use bfloat16, if each image has these outputs of this `shape`.

@@ -5,7 +5,7 @@ cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
 CARGO=${CARGO:-cargo}
-DECODERS=${DECODER:-datagram handshake frame log snapshot manifest onnx command segment image exif labels tar list compressed parquet}
+DECODERS=${DECODER:-datagram handshake frame log snapshot manifest onnx command segment image exif labels tar list compressed parquet pickle}
 SECONDS_EACH=${SECONDS_EACH:-600}
 
 # SanitizerCoverage instrumentation, which guides libFuzzer's mutations.

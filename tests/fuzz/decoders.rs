@@ -30,7 +30,7 @@ use image::{DynamicImage, ImageFormat};
 use test_support::bombs;
 
 use crate::limits::Limits;
-use crate::{exif, shard_bombs, shards};
+use crate::{exif, shard_bombs, shards, weights};
 
 const MIB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ impl Decoder {
     }
 }
 
-pub const DECODERS: [Decoder; 16] = [
+pub const DECODERS: [Decoder; 17] = [
     Decoder::new("datagram", datagram, MIB),
     Decoder::new("handshake", handshake, MIB),
     Decoder { seeds: frame_seeds, ..Decoder::new("frame", frame, 32 * MIB) },
@@ -135,6 +135,11 @@ pub const DECODERS: [Decoder; 16] = [
         seeds: shards::parquet_seeds,
         bombs: shard_bombs::parquet_files,
         ..Decoder::new("parquet", shards::parquet, usize::MAX)
+    },
+    Decoder {
+        seeds: weights::seeds,
+        bombs: weights::bombs,
+        ..Decoder::new("pickle", weights::pickle, 32 * MIB)
     },
 ];
 

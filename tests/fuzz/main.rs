@@ -9,6 +9,7 @@ mod exif;
 mod limits;
 mod shard_bombs;
 mod shards;
+mod weights;
 
 use std::path::Path;
 use std::sync::LazyLock;

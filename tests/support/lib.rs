@@ -4,6 +4,7 @@
 mod attackers;
 pub mod bombs;
 mod browser;
+pub mod checkpoints;
 mod cluster;
 pub mod detectors;
 pub mod digits;

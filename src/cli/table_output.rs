@@ -160,11 +160,12 @@ impl TableOutput {
         let sink = MeasuredSink { sink, bytes: 0, footer_bytes: 0 };
         let mut table = TableWriter::new(sink, layout, &rows.model);
         let bar = progress::files(summary.rows, "writing");
-        for row in bar.wrap_iter(rows) {
+        for row in bar.wrap_iter(&mut rows) {
             interruptible.check().map_err(ClientError::from)?;
             table.write_row(&row?).map_err(unwrap_error)?;
         }
         table.record_labels(&summary.labels);
+        table.record_model(rows.model_record(&summary.spec));
         table.describe_coverage(summary.skipped, summary.is_complete);
         let rows = table.row_count();
         let MeasuredSink { sink, bytes, footer_bytes } = table.finish().map_err(unwrap_error)?;

@@ -83,14 +83,18 @@ impl PreparedJob {
             parts.model = registry::identify(client, model)?;
         }
         // Classification with default options needs no manifest, so such a job is accepted even
-        // while the model's files cannot be read.
+        // while the model's files cannot be read. Its Parquet files then record no model.
         let is_ordinary = labels.is_none()
             && *request == OutputRequest::default()
             && !matches!(model.model.origin, ModelOrigin::Composite(_));
+        let manifest = registry::read_manifest(client, model);
+        if let Ok(manifest) = &manifest {
+            spec.model_record = Some(registry::describe_first(model, manifest).into());
+        }
         if is_ordinary && model.model.task == OutputKind::Classification {
             return Ok(PreparedJob { spec, zero_shot: None, unshared: None });
         }
-        let manifest = registry::read_manifest(client, model)?;
+        let manifest = manifest?;
         let (output, zero_shot) = choose_rows(&model.model.origin, &manifest, request, labels)?;
         if let SinkSpec::Parts(parts) = &mut spec.sink {
             parts.embedding_length = embedding::declared_length(&output, &manifest);

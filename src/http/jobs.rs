@@ -423,16 +423,17 @@ impl Table<'_> {
 
     /// Writes all rows, and returns the output. After an error, the table is incomplete.
     pub(crate) fn write<W: Write>(self, output: W) -> io::Result<W> {
-        let JobResults { summary, rows } = self.results;
+        let JobResults { summary, mut rows } = self.results;
         let job = summary.job;
         let mut table = TableWriter::new(output, self.layout, &rows.model);
         table.record_labels(&summary.labels);
         table.describe_coverage(summary.skipped, summary.is_complete);
-        for row in rows {
+        for row in &mut rows {
             let row = row.inspect_err(|error| log::warn!("cannot send job {job}'s table: {error}"));
             let row = row.map_err(io::Error::other)?;
             table.write_row(&row)?;
         }
+        table.record_model(rows.model_record(&summary.spec));
         table.finish()
     }
 }

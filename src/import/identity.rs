@@ -60,6 +60,14 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     ModelIdentity { aspects, ..manifest.source.clone() }
 }
 
+/// Returns one digest of the aspects of a model, or of the first model of a chain or a bundle. It
+/// leaves out the decoder, which is no part of the model. `weights` is as for [`of_model`].
+pub fn digest_of_first(manifest: &Manifest, weights: Digest) -> String {
+    let mut aspects = of_model(manifest, weights).aspects;
+    aspects.retain(|name, _| name != "decoder" && !name.contains(" for --"));
+    digest_of(&aspects)
+}
+
 /// Combines the identifying digests of a `detector` and of the `second` model that `--each-box`
 /// runs on its boxes, for [`Manifest::source`].
 pub fn of_chain(mut detector: ModelIdentity, second: ModelIdentity) -> ModelIdentity {

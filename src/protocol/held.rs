@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::accuracy::Accuracy;
 use crate::job::OutputSpec;
-use crate::model::ModelKey;
+use crate::model::{ModelKey, ModelRecord};
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, RunId};
 use crate::results::{LoggedPart, PartKind, Row, count_errors};
@@ -92,6 +92,8 @@ pub struct HoldOrder {
 pub struct PartFormat {
     /// The model that has computed the rows.
     pub model: ModelKey,
+    /// What the files record about the job's first model.
+    pub model_record: Option<Box<ModelRecord>>,
     /// The columns of the rows.
     pub output: OutputSpec,
     /// The further metadata that Parquet files need if the job has `--out DIR/`.

@@ -8,8 +8,9 @@ use std::num::NonZero;
 use serde::{Deserialize, Serialize};
 
 use crate::kept::KeptColumn;
-use crate::model::{FileRef, ModelKey, OutputKind};
+use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
+use crate::stored::since;
 use crate::types::{Digest, FileName};
 
 /// A job runs at most this many models with `--also`, in addition to its main model.
@@ -45,6 +46,10 @@ pub struct JobSpec {
     /// Whether the job was submitted to release 0.2. A node refuses a data directory that still
     /// has the results of such a job.
     pub is_from_v2: bool,
+    /// What the job's Parquet files record about its first model. It is `None` for a job of release
+    /// 0.3, and if the client could not read the model's manifest.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub model_record: Option<Box<ModelRecord>>,
 }
 
 /// Identifies a submission that its sender may repeat.
@@ -212,6 +217,7 @@ impl JobSpec {
             idempotency_key: None,
             limit: None,
             is_from_v2: false,
+            model_record: None,
         }
     }
 

@@ -56,6 +56,48 @@ pub struct ModelIdentity {
     pub also_commits: BTreeMap<String, HubCommit>,
 }
 
+/// What a Parquet file of results records about the first model of the job that has computed its
+/// rows. The file's metadata has the record as JSON, under the key `dlc.model`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelRecord {
+    /// Determines what `name` and `revision` mean.
+    pub kind: RecordKind,
+    /// The model's repository, its directory, or a name for display.
+    pub name: String,
+    /// The model's commit, or a digest.
+    pub revision: String,
+    /// A digest of the model's [`ModelIdentity`], which is equal for all copies of the model.
+    pub identity: String,
+}
+
+impl ModelRecord {
+    /// The maximum size of the texts of a record together, in bytes. A path has at most 4 KiB.
+    const TEXT_BYTES_MAX: usize = 8 << 10;
+
+    /// Returns whether both records stand for one model, possibly at different paths or commits.
+    pub fn is_same_model(&self, other: &ModelRecord) -> bool {
+        self.identity == other.identity
+    }
+
+    /// Returns whether the record is small enough that dlc could have written it.
+    pub fn is_plausible(&self) -> bool {
+        self.name.len() + self.revision.len() + self.identity.len() <= Self::TEXT_BYTES_MAX
+    }
+}
+
+/// Where the model of a [`ModelRecord`] can be found again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RecordKind {
+    /// On Hugging Face. The name is `OWNER/NAME`, and the revision is a commit.
+    Hub,
+    /// In a checkpoint with a text tower. The name is the absolute path of its directory, and the
+    /// revision is the digest of its files.
+    Checkpoint,
+    /// The record does not say. The name is only for display, and the revision is the identity.
+    Other,
+}
+
 /// The place of a model among the models of one job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ModelSlot {

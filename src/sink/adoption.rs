@@ -159,7 +159,12 @@ fn write_deferred(
     // The part with the error rows is written last. A new writer that finds it considers this work
     // done, and would not write the deferred rows.
     if !errors.is_empty() {
-        editor.publish(name, editor.orders.columns.clone(), &errors)?;
+        editor.publish(
+            name,
+            editor.orders.columns.clone(),
+            editor.own_model().as_ref(),
+            &errors,
+        )?;
     }
     Ok(())
 }

@@ -10,6 +10,7 @@
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
+use dlc_protocol::model::ModelRecord;
 use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns};
 use dlc_protocol::results::Row;
 use dlc_protocol::stored::Stored as _;
@@ -131,19 +132,37 @@ impl Editor<'_> {
         }
     }
 
-    /// Queues the writing of `rows` as a Parquet part that is newer than all other parts.
-    pub(crate) fn append(&mut self, rows: &[Row]) -> Result<(), WriteError> {
+    /// Returns the record of the job's own model.
+    pub(crate) fn own_model(&self) -> Option<ModelRecord> {
+        self.orders.spec.model_record.as_deref().cloned()
+    }
+
+    /// Returns the record that the rows of the Parquet file `name` keep when they are written
+    /// again. If the job has the same model, its record is used, because the model may have moved.
+    pub(crate) fn model_of(&self, name: PartName) -> Option<ModelRecord> {
+        let recorded = self.destination.table.part(name).index.model_record.clone()?;
+        Some(self.own_model().filter(|own| own.is_same_model(&recorded)).unwrap_or(recorded))
+    }
+
+    /// Queues the writing of `rows`, which `model` has computed, as a Parquet part that is newer
+    /// than all other parts.
+    pub(crate) fn append(
+        &mut self,
+        model: Option<&ModelRecord>,
+        rows: &[Row],
+    ) -> Result<(), WriteError> {
         let sequence = self.destination.next_sequence();
         let lease = &self.destination.lease;
         let name = PartName { epoch: lease.epoch, sequence, tag: lease.record.settings.tag() };
-        self.publish(name, self.orders.columns.clone(), rows)
+        self.publish(name, self.orders.columns.clone(), model, rows)
     }
 
-    /// Replaces the rows of a Parquet file, and deletes it if there are none.
+    /// Replaces the rows of a Parquet file with `rows` of the same model, and deletes the file if
+    /// there are none.
     pub(crate) fn rewrite(&mut self, name: PartName, rows: &[Row]) -> Result<(), WriteError> {
         // A deletion would succeed even if this writer had lost its lease, and its successor may
         // need the old rows. So the part is first overwritten, which fails without the lease.
-        self.publish(name, self.columns(), rows)?;
+        self.publish(name, self.columns(), self.model_of(name).as_ref(), rows)?;
         if rows.is_empty() {
             self.delete(name);
         }
@@ -172,7 +191,7 @@ impl Editor<'_> {
             return Ok(());
         }
         let columns = self.destination.table.part(name).index.columns.clone();
-        let (_, content) = self.encode(columns, results)?;
+        let (_, content) = self.encode(columns, self.model_of(name).as_ref(), results)?;
         let lease = &mut self.destination.lease;
         let epoch = lease.record.first_epoch;
         let removed = &mut lease.record.removed;
@@ -188,14 +207,15 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Encodes `rows`, and queues their writing as the Parquet file `name`.
+    /// Encodes `rows`, which `model` has computed, and queues their writing as the Parquet file `name`.
     pub(crate) fn publish(
         &mut self,
         name: PartName,
         columns: SourceColumns,
+        model: Option<&ModelRecord>,
         rows: &[Row],
     ) -> Result<(), WriteError> {
-        let (index, content) = self.encode(columns, rows)?;
+        let (index, content) = self.encode(columns, model, rows)?;
         self.destination.insert(PartFile { name, bytes: content.len() as u64 }, index)?;
         self.destination.lease.publish(DestinationFile::Part(name), content);
         Ok(())
@@ -204,12 +224,14 @@ impl Editor<'_> {
     fn encode(
         &mut self,
         columns: SourceColumns,
+        model_record: Option<&ModelRecord>,
         rows: &[Row],
     ) -> Result<(PartIndex, Vec<u8>), WriteError> {
         let output = &self.output(&columns);
         let lengths = Lengths::of(self.environment.encoder(), output, rows);
         let embedding_length = self.destination.table.lengths().merge(lengths).common();
-        let layout = TableLayout { model: &self.orders.spec.model, output, embedding_length };
+        let model = &self.orders.spec.model;
+        let layout = TableLayout { model, model_record, output, embedding_length };
         let mut index = PartIndex::new(rows, columns, lengths);
         let content = index
             .encode_file(self.environment.encoder(), layout, rows)

@@ -6,7 +6,7 @@
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
-use dlc_protocol::model::ModelKey;
+use dlc_protocol::model::{ModelKey, ModelRecord};
 use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
@@ -96,8 +96,10 @@ pub struct Rename {
 /// The parameters that determine the Parquet schema and metadata of a part.
 #[derive(Clone, Copy)]
 pub struct TableLayout<'a> {
-    /// The model that has computed the rows.
+    /// The model of the job that writes the file.
     pub model: &'a ModelKey,
+    /// The model that has computed the rows, if it is known. It may be the model of an earlier job.
+    pub model_record: Option<&'a ModelRecord>,
     /// The columns of the rows.
     pub output: &'a OutputSpec,
     /// The length of the table's embeddings, if all have the same length.

@@ -10,6 +10,7 @@ use std::num::NonZero;
 use std::ops::Range;
 
 use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::ModelRecord;
 use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::{DECODER_VERSION, Outcome, RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_protocol::parts::{Identity, IdentityKind, SourceColumns, hash};
@@ -133,6 +134,10 @@ pub struct PartIndex {
     /// The ground-truth label of each row. Empty if no row has such a label.
     #[serde(deserialize_with = "per_row")]
     pub(crate) truths: Vec<Option<String>>,
+    /// The model that has computed all rows, or `None` if it is unknown, as for the rows of release
+    /// 0.3. See [`TableLayout::model_record`](crate::TableLayout::model_record).
+    #[serde(deserialize_with = "dlc_protocol::stored::since::<4, _, _>")]
+    pub(crate) model_record: Option<ModelRecord>,
 }
 
 /// The fields of a [`PartIndex`] before its lists with an element per row.
@@ -226,6 +231,7 @@ impl PartIndex {
         self.spans.iter().all(is_valid)
             && self.rows() <= ROWS_MAX
             && self.errors.is_plausible(ROWS_MAX)
+            && self.model_record.iter().all(ModelRecord::is_plausible)
             && self.columns.input.iter().all(|name| name.len() <= TEXT_MAX)
             && self.lengths.common().is_none_or(|length| length as usize <= RESULT_BYTES_MAX)
     }

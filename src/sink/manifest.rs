@@ -23,7 +23,7 @@ use crate::settings::Settings;
 use crate::table::Table;
 
 const FORMAT: &str = "dlc-parts";
-pub(crate) const VERSION: u32 = 3;
+pub(crate) const VERSION: u32 = 4;
 
 /// What a table writer reads of a manifest.
 #[derive(Deserialize)]

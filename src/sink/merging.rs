@@ -5,6 +5,7 @@
 //!
 //! The newest part of a group gets the rows of the whole group, and then the other parts are
 //! deleted. If the writer dies in between, the next writer prunes the older copies of the rows.
+//! A part records one model, so only the parts of the same model form a group.
 
 use std::collections::VecDeque;
 
@@ -14,7 +15,7 @@ use dlc_protocol::results::Row;
 
 use crate::destination::Editor;
 use crate::error::WriteError;
-use crate::table::Part;
+use crate::table::{Part, Table};
 
 /// The number of Parquet parts less than half full that a table may have per node before they are
 /// merged. Merging more often would rewrite the same rows in every run. It would also pass the rows
@@ -24,7 +25,7 @@ const SMALL_PARTS_PER_NODE: usize = 10;
 /// A pass that joins the small Parquet parts of a table into full parts.
 #[derive(Default)]
 pub(crate) struct Merging {
-    /// The small Parquet files that are not read yet, oldest first.
+    /// The small Parquet files that are not read yet, sorted by model and then oldest first.
     unread: VecDeque<PartName>,
     /// The Parquet files whose rows are in `rows`.
     group: Vec<PartName>,
@@ -47,6 +48,7 @@ impl Merging {
         if unread.len() <= SMALL_PARTS_PER_NODE * editor.orders.node_count.max(1) {
             unread.clear();
         }
+        unread.make_contiguous().sort_by_key(|name| model_identity(table, *name));
         Merging { unread, ..Merging::default() }
     }
 
@@ -54,13 +56,17 @@ impl Merging {
         self.unread.is_empty()
     }
 
-    /// Reads one small Parquet part. Writes the collected rows once they fill a part, or no part is
-    /// left.
+    /// Reads one small Parquet part. Writes the collected rows once they fill a part, or no part of
+    /// their model is left.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         let Some(name) = self.unread.pop_front() else { return Ok(()) };
         self.rows.extend(editor.read_rows(name)?);
         let bytes = self.rows.iter().map(|row| row.bytes() as u64).sum();
-        if !is_full(self.rows.len() as u64, bytes) && !self.is_done() {
+        let table = &editor.destination.table;
+        let model = model_identity(table, name);
+        let has_next =
+            self.unread.front().is_some_and(|next| model_identity(table, *next) == model);
+        if !is_full(self.rows.len() as u64, bytes) && has_next {
             self.group.push(name);
             return Ok(());
         }
@@ -70,4 +76,9 @@ impl Merging {
         }
         Ok(())
     }
+}
+
+/// Returns the identity of the model that the Parquet part `name` records, if any.
+fn model_identity(table: &Table, name: PartName) -> Option<&str> {
+    Some(&table.part(name).index.model_record.as_ref()?.identity)
 }

@@ -23,6 +23,7 @@
 use dlc_protocol::held::PartFormat;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
+use dlc_protocol::model::ModelRecord;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, PartFile, SourceColumns};
 use dlc_protocol::results::Row;
@@ -44,9 +45,11 @@ pub const PART_BYTES_MAX: u64 = 512 << 20;
 const INDEX_BYTES_MAX: usize = 128 << 20;
 /// The maximum size of an [`IndexStart`], whose column types take several times that in memory.
 const INDEX_START_BYTES_MAX: usize = 4 << 20;
-const MAGIC: [u8; 8] = *b"dlcpart3";
+const MAGIC: [u8; 8] = *b"dlcpart4";
 /// dlc's own magic number for a Parquet file in SDFS, which has a [`StoredIndex`].
 const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
+/// dlc's own magic number for a Parquet file of release 0.3, which records no model.
+const MAGIC_OF_0_3: [u8; 8] = *b"dlcpart3";
 /// dlc's own magic number for a Parquet file of release 0.2. Such a file stays as it is until its
 /// rows change.
 const MAGIC_OF_0_2: [u8; 8] = *b"dlcpart2";
@@ -82,7 +85,7 @@ impl Header {
     fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
-        if ![MAGIC, STORED_MAGIC, MAGIC_OF_0_2].contains(&header.magic) {
+        if ![MAGIC, STORED_MAGIC, MAGIC_OF_0_3, MAGIC_OF_0_2].contains(&header.magic) {
             return Err(DamagedPart::NoIndex);
         }
         // Anyone may have written the file, and these sizes decide how much of it is read.
@@ -142,11 +145,13 @@ pub fn encode_part(
     format: &PartFormat,
     rows: &[Row],
 ) -> Result<Vec<u8>, Cause> {
-    let PartFormat { model, output, table } = format;
+    let PartFormat { model, model_record, output, table } = format;
+    let model_record = model_record.as_deref();
     let Some(table) = table else {
         let mut rows = rows.to_vec();
         let index = encode(&StoredIndex::take_from(&mut rows));
-        let layout = TableLayout { model, output: &without_kept(output), embedding_length: None };
+        let output = &without_kept(output);
+        let layout = TableLayout { model, model_record, output, embedding_length: None };
         return encode_with_index(encoder, layout, STORED_MAGIC, &index, &rows);
     };
     // The schema declares the embedding length that these rows have in common. If the parts'
@@ -155,7 +160,7 @@ pub fn encode_part(
     let embedding_length =
         if lengths == Lengths::None { table.embedding_length } else { lengths.common() };
     let columns = SourceColumns { input: table.input_column.clone(), kept: output.kept.clone() };
-    let layout = TableLayout { model, output, embedding_length };
+    let layout = TableLayout { model, model_record, output, embedding_length };
     PartIndex::new(rows, columns, lengths).encode_file(encoder, layout, rows)
 }
 
@@ -177,6 +182,14 @@ pub fn decode_part<E: From<DamagedPart>>(
     }
     let index = header.parse_index(index)?;
     Ok(index.complete(decode_parquet(output, file)?)?)
+}
+
+/// Returns the model that has computed the rows of a Parquet part of a table, if it is known.
+///
+/// # Errors
+/// The header or the index of `file` is not as it was written.
+pub fn read_model_record(file: &[u8]) -> Result<Option<ModelRecord>, DamagedPart> {
+    Ok(PartIndex::of_head(head_of(file)?, file.len() as u64)?.model_record)
 }
 
 /// Returns the bytes up to the end of the index, of a `file` that [`encode_part`] has made.
@@ -281,6 +294,7 @@ impl PartIndex {
         rows: &[Row],
     ) -> Result<Vec<u8>, Cause> {
         self.declared_length = layout.embedding_length;
+        self.model_record = layout.model_record.cloned();
         encode_with_index(encoder, layout, MAGIC, &encode(self), rows)
     }
 }
@@ -304,6 +318,22 @@ mod tests {
             index_digest: Digest::of(&index).0,
         };
         [&b"PAR1"[..], &encode(&header), &index].concat()
+    }
+
+    #[test]
+    fn an_index_of_release_0_3_records_no_model() {
+        let mut index = encode(&PartIndex::default());
+        // The last byte is the field that release 0.4 has added.
+        index.pop();
+        let header = Header {
+            magic: MAGIC_OF_0_3,
+            file_bytes: FILE_BYTES,
+            rest_digest: [0; 32],
+            index_bytes: index.len() as u64,
+            index_digest: Digest::of(&index).0,
+        };
+        let head = [&b"PAR1"[..], &encode(&header), &index].concat();
+        assert_eq!(PartIndex::of_head(&head, FILE_BYTES).unwrap().model_record, None);
     }
 
     #[test]

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use dlc_protocol::held::is_full;
+use dlc_protocol::model::ModelRecord;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, Identity, PartName, RunSummary};
 use dlc_protocol::results::Row;
@@ -71,6 +72,8 @@ pub(crate) struct Reconciling {
     unread_paths: Vec<Row>,
     /// The rows that must be appended to the output table before the work of `stage` continues.
     unwritten: VecDeque<Row>,
+    /// The model that has computed the rows in `unwritten`, if it is known.
+    unwritten_model: Option<ModelRecord>,
     summary: RunSummary,
 }
 
@@ -86,6 +89,7 @@ impl Reconciling {
             carried: BTreeMap::new(),
             unread_paths: Vec::new(),
             unwritten: VecDeque::new(),
+            unwritten_model: None,
             summary: RunSummary {
                 computed: completion.rows,
                 unchanged: completion.unchanged,
@@ -98,7 +102,7 @@ impl Reconciling {
     /// nothing is left to do.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<Option<RunSummary>, WriteError> {
         if !self.unwritten.is_empty() {
-            editor.append(&take_part(&mut self.unwritten))?;
+            editor.append(self.unwritten_model.as_ref(), &take_part(&mut self.unwritten))?;
             return Ok(None);
         }
         let parts = &editor.destination.table.parts;
@@ -136,6 +140,7 @@ impl Reconciling {
                 self.summary.stale.merge(&unclaimed.stale);
                 // Only now is it known which unread paths have kept no result, and need error rows.
                 self.unwritten.extend(unclaimed.error_rows());
+                self.unwritten_model = editor.own_model();
                 self.summary.computed += self.unwritten.len() as u64;
                 self.stage = Stage::Tidying(None);
             }
@@ -239,6 +244,7 @@ impl Reconciling {
         if serials.all(|serials| self.carried.range(serials.clone()).next().is_none()) {
             return Ok(());
         }
+        self.unwritten_model = editor.model_of(name);
         for source in editor.read_rows(name)? {
             let old = identity_of(&source);
             for deferred in self.carried.remove(&old.serial()).unwrap_or_default() {

@@ -3,11 +3,12 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::model::ModelKey;
+use dlc_protocol::model::{ModelKey, ModelRecord};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::results::Row;
 
 use crate::cells::Cells;
+use crate::footer::MODEL_KEY;
 use crate::parquet_encoder::ParquetEncoder;
 use crate::schema::{ColumnType, Schema};
 use crate::text::{self, JsonRow};
@@ -203,6 +204,16 @@ impl<W: Write> TableWriter<W> {
     pub fn record_labels(&mut self, labels: &[String]) {
         if let Encoder::Parquet(encoder) = &mut self.encoder {
             encoder.annotate("dlc.labels", serde_json::Value::from(labels));
+        }
+    }
+
+    /// Records the model that has computed all rows, if it is known, as the JSON object `dlc.model`
+    /// in the metadata of a Parquet file. The text formats have no place for that object.
+    pub fn record_model(&mut self, model: Option<&ModelRecord>) {
+        if let Encoder::Parquet(encoder) = &mut self.encoder
+            && let Some(model) = model
+        {
+            encoder.annotate(MODEL_KEY, serde_json::json!(model));
         }
     }
 

@@ -89,9 +89,9 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     let inner = dlc(home, &infer("photos", "photos/table/inner/", &[])).output().unwrap();
     assert!(text(&inner.stderr).contains("inside the table"), "{inner:?}");
     let manifest = fs::read_to_string(table.join("_manifest.json")).unwrap();
-    let later = manifest.replace(r#""version": 3"#, r#""version": 4"#);
+    let later = manifest.replace(r#""version": 4"#, r#""version": 5"#);
     fs::write(table.join("_manifest.json"), later).unwrap();
-    assert!(run(&[], 1).contains("its manifest has version 4"));
+    assert!(run(&[], 1).contains("its manifest has version 5"));
     fs::write(table.join("_manifest.json"), manifest).unwrap();
     fs::write(table.join("notes.txt"), "mine").unwrap();
     assert!(run(&[], 1).contains("contains notes.txt"));

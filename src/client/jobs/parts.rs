@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 use dlc_model::postprocess::{self, OutputRequest};
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{OutputSpec, SinkSpec};
-use dlc_protocol::model::{HubCommit, ModelSlot};
+use dlc_protocol::model::{HubCommit, ModelRecord, ModelSlot};
 use dlc_protocol::parts::{PartFile, PartsSummary, TableChange};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
-use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, decode_part};
+use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, decode_part, read_model_record};
 use dlc_table::decode_parquet;
 
 use super::POLL_PERIOD_MIN;
@@ -91,6 +91,27 @@ pub(super) struct Parts {
     nodes: VecDeque<Client>,
     /// The Parquet files that have not been read yet, oldest first.
     pub(super) files: VecDeque<PartFile>,
+    pub(super) models: PartModels,
+}
+
+/// The models that have computed the Parquet files that were read so far.
+pub(super) enum PartModels {
+    Unread,
+    /// All files have one model. The record is from the file that was read last.
+    One(ModelRecord),
+    MixedOrUnknown,
+}
+
+impl PartModels {
+    fn add(&mut self, record: Option<ModelRecord>) {
+        *self = match (&*self, record) {
+            (PartModels::Unread, Some(record)) => PartModels::One(record),
+            (PartModels::One(earlier), Some(record)) if earlier.is_same_model(&record) => {
+                PartModels::One(record)
+            }
+            _ => PartModels::MixedOrUnknown,
+        };
+    }
 }
 
 impl Parts {
@@ -105,7 +126,13 @@ impl Parts {
         let addresses = find_writers(client, root)?;
         let connect = |addr| Client::new(addr, client.keyring().clone());
         let nodes = addresses.into_iter().map(connect).collect();
-        let mut parts = Parts { job, root: root.into(), nodes, files: VecDeque::new() };
+        let mut parts = Parts {
+            job,
+            root: root.into(),
+            nodes,
+            files: VecDeque::new(),
+            models: PartModels::Unread,
+        };
         let files = parts.ask_any(|node| {
             let files =
                 ask!(node.request(ConnectionRequest::ListParts(root.into())), Reply::Parts)?;
@@ -129,6 +156,8 @@ impl Parts {
         if content.len() as u64 != part.bytes {
             return Err(PartError::Replaced { job, root }.into());
         }
+        // `decode` reports a damaged index.
+        self.models.add(read_model_record(&content).unwrap_or_default());
         decode(&format!("{root}/{}", part.name), content, output)
     }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use dlc_model::postprocess::{self, embedding};
 use dlc_protocol::client::{NodeRequest, ReadRequest, Reply};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::ModelKey;
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::model::{ModelKey, ModelRecord};
 use dlc_protocol::results::{FileLocation, Row, RowSpan};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
@@ -19,7 +19,7 @@ use dlc_table::Schema;
 use super::error::ResultsError;
 use super::last_rows::{LastRows, RowLimit};
 use super::merge::Merge;
-use super::parts::{Parts, decode};
+use super::parts::{PartModels, Parts, decode};
 use crate::failover::Failover;
 use crate::{Client, ClientError, ask, transfer};
 
@@ -123,6 +123,16 @@ impl<'a> Rows<'a> {
             }
         }
         Ok(schema)
+    }
+
+    /// Returns the model that has computed all rows that were read, given the `spec` of their job.
+    /// Returns `None` if that model is unknown, or if the job's table mixes models.
+    pub fn model_record<'s>(&'s self, spec: &'s JobSpec) -> Option<&'s ModelRecord> {
+        match self.table.as_ref().map(|table| &table.models) {
+            None | Some(PartModels::Unread) => spec.model_record.as_deref(),
+            Some(PartModels::One(model)) => Some(model),
+            Some(PartModels::MixedOrUnknown) => None,
+        }
     }
 
     /// Returns whether the job had ended and stored all its rows when they were opened.

@@ -3,9 +3,9 @@
 //! model.
 
 use dlc_import::{ImportError, identity};
-use dlc_model::manifest::Architecture;
+use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::model::ModelIdentity;
+use dlc_protocol::model::{ModelIdentity, ModelOrigin, ModelRecord, RecordKind};
 
 use crate::{Client, ClientError, transfer};
 
@@ -32,4 +32,43 @@ pub fn identify(
         })?;
     }
     Ok(identity::of_model(&manifest, published.weights.blob.digest))
+}
+
+/// Returns what Parquet files record about a model in the cluster, which has this `manifest`. Of a
+/// composite model, they record only the first model.
+pub(crate) fn describe_first(published: &PublishedModel, manifest: &Manifest) -> ModelRecord {
+    let identity = identity::digest_of_first(manifest, published.weights.blob.digest);
+    let (name, origin) = match &manifest.bundle {
+        Some(bundle) => (bundle.first_name.as_str(), &bundle.first_origin),
+        None => (published.model.name.as_str(), &published.model.origin),
+    };
+    let commit = manifest.source.commit.as_ref();
+    // A model that `dlc.Model.save` has written has no checkpoint, and so an empty revision.
+    let encoder = manifest.text_encoder.as_ref().filter(|encoder| !encoder.revision.is_empty());
+    let (kind, name, revision) = match origin {
+        // The repository alone would not lead to the file of `OWNER/NAME:PATH.onnx`.
+        ModelOrigin::Hub(name)
+            if let Some(hub) = commit
+                && !name.contains(':') =>
+        {
+            (RecordKind::Hub, hub.repository.as_str(), &hub.commit)
+        }
+        // A chain keeps the commit of its detector, but not the origin.
+        ModelOrigin::Composite(_) if let Some(hub) = commit => {
+            (RecordKind::Hub, hub.repository.as_str(), &hub.commit)
+        }
+        ModelOrigin::Checkpoint(path) if let Some(encoder) = encoder => {
+            (RecordKind::Checkpoint, path.as_str(), &encoder.revision)
+        }
+        ModelOrigin::Hub(name) | ModelOrigin::Checkpoint(name) | ModelOrigin::OnnxFile(name) => {
+            (RecordKind::Other, name.as_str(), &identity)
+        }
+        ModelOrigin::Composite(command) => {
+            (RecordKind::Other, command.split(' ').next().unwrap_or(name), &identity)
+        }
+        ModelOrigin::ModelDirectory | ModelOrigin::LinearProbe { .. } => {
+            (RecordKind::Other, name, &identity)
+        }
+    };
+    ModelRecord { kind, name: name.into(), revision: revision.clone(), identity }
 }

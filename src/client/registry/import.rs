@@ -76,7 +76,13 @@ fn publish_under_free_name(
                 break;
             };
             if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
-                return Ok(existing.clone());
+                let mut existing = existing.clone();
+                // The checkpoint may have moved since it was published, and the job must find its
+                // text tower at the path that the user has named now.
+                if matches!(origin, ModelOrigin::Checkpoint(_)) {
+                    existing.model.origin = origin;
+                }
+                return Ok(existing);
             }
             // The same weights from the same origin have a new manifest, so the files beside them,
             // such as the labels, have changed. Replace the model, unless this job's options chose

@@ -43,6 +43,7 @@ use dlc_protocol::types::{ModelName, NameError};
 use dlc_util::terminal;
 
 pub use self::composite::JobModels;
+pub(crate) use self::identify::describe_first;
 pub use self::identify::identify;
 pub use self::local::LocalModelError;
 pub use self::preload::{NotLoaded, preload};

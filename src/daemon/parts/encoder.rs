@@ -32,6 +32,7 @@ impl Encoder for PartEncoder {
         if let Some(labels) = &self.labels {
             table.record_labels(labels);
         }
+        table.record_model(layout.model_record);
         for row in rows {
             self.cancellation.check()?;
             table.write_row(row)?;

@@ -174,7 +174,12 @@ impl Job {
             input_column: listing.and_then(|listing| listing.source.selection.column.clone()),
             embedding_length: parts.embedding_length,
         });
-        PartFormat { model: self.spec.model.clone(), output: self.spec.output.clone(), table }
+        PartFormat {
+            model: self.spec.model.clone(),
+            model_record: self.spec.model_record.clone(),
+            output: self.spec.output.clone(),
+            table,
+        }
     }
 
     /// Returns the SDFS file that names the classes of the job's first model.

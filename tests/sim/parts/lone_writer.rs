@@ -134,14 +134,14 @@ impl Coordinator {
     }
 
     fn part_order(&self, sequence: u32, area: StagingArea) -> PartOrder {
-        let JobSpec { model, output, .. } = self.orders.spec.clone();
+        let JobSpec { model, model_record, output, .. } = self.orders.spec.clone();
         PartOrder {
             job: JobId(0),
             id: BlobId { term: Term(self.orders.generation.into()), counter: sequence.into() },
             name: FileName::for_job_results(JobId(0)),
             inputs: Vec::new(),
             errors: Vec::new(),
-            format: PartFormat { model, output, table: Some(TableFormat::default()) },
+            format: PartFormat { model, model_record, output, table: Some(TableFormat::default()) },
             labels: None,
             target: PartTarget::Destination(area),
             is_cancelled: false,

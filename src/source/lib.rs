@@ -10,6 +10,7 @@
 //! | [`Downloader`] | the images at the URLs of a list |
 //! | [`Labels`] | their ground-truth labels |
 //! | [`Writable`] | the directories and buckets to which a node's owner lets it write tables |
+//! | [`RecordedModel`] | the model that the Parquet files of a table of results record |
 //! | [`http`], [`Backoff`] | the settings and retries of HTTP, also for the model hub |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
 //!
@@ -54,6 +55,7 @@ mod shares;
 mod source;
 mod store;
 mod table_kind;
+mod table_model;
 mod threads;
 mod web;
 pub mod witnesses;
@@ -76,6 +78,7 @@ pub use self::shares::Shares;
 pub use self::source::Source;
 pub use self::store::{Entries, Entry, EntryKind, RootId, Skip, Store};
 pub use self::table_kind::TableKind;
+pub use self::table_model::{RecordedModel, TableModelError, is_table, model_of_table};
 pub use self::threads::{IoThreads, Operation};
 pub use self::web::{Body, Downloader, WebError};
 pub use self::writable::Writable;

@@ -10,6 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use dlc_client::{Client, registry};
 use dlc_protocol::model::ModelIdentity;
+use dlc_source::RecordedModel;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -497,4 +498,38 @@ fn no_installer_starts_in_the_working_directory() {
     expect_refusal(command.env_remove("DLC_PYTHON").env("PATH", fixture.path("")), "cannot run");
     let log = fs::read_to_string(fixture.path("python.log")).unwrap();
     assert!(log.lines().all(|directory| directory.contains("/cache/dlc/export/")), "{log}");
+}
+
+#[test]
+fn a_table_leads_back_to_its_checkpoint_or_its_commit() {
+    let fixture = Fixture::new("image_embeds");
+    let embeddings = json!({"embeddings": [[1, 0, 0, 0], [0, 0, 0, 1]], "scale": 4, "bias": -2});
+    fixture.write("prepared/embeddings.json", embeddings.to_string());
+    fixture.write("hub/COMMIT", "a".repeat(40));
+    let hub = serve_hub(fixture.path("hub"));
+    let record = |model: &str, options: &[&str]| {
+        let mut infer = fixture.command(&["infer", model, "bars", "--out", "rows.parquet"], &hub);
+        let output = infer.args(options).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let table = fixture.path("rows.parquet");
+        let recorded = dlc_source::model_of_table(table.to_str().unwrap()).unwrap();
+        fs::remove_file(table).unwrap();
+        recorded
+    };
+    let expected = RecordedModel::Hub { repository: "some/bars".into(), commit: "a".repeat(40) };
+    assert_eq!(record("some/bars", &[]), expected);
+    // This is the name under which the model is published.
+    assert_eq!(record("bars", &[]), expected);
+    assert_eq!(record("some/bars", &["--labels", "left, right", "--embeddings"]), expected);
+    assert_eq!(record("some/bars", &["--also", "local=hub/some/bars"]), expected);
+
+    fixture.write_checkpoint("local", json!({}));
+    let local = record("hub/some/local", &[]);
+    let RecordedModel::Checkpoint { path, digest } = local.clone() else { panic!("{local:?}") };
+    assert_eq!(Path::new(&path), fixture.path("hub/some/local").canonicalize().unwrap());
+    assert_eq!(record("local", &["--also", "remote=some/bars"]), local);
+    // The cluster still has the model under its old path.
+    fs::rename(&path, fixture.path("hub/local")).unwrap();
+    let path = path.replace("hub/some/local", "hub/local");
+    assert_eq!(record("./hub/local", &[]), RecordedModel::Checkpoint { path, digest });
 }

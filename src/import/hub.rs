@@ -1,5 +1,6 @@
 //! Downloads files from the Hugging Face Hub, with the user's [`settings`] for it.
 
+pub(crate) mod address;
 mod cache;
 mod digest;
 mod download;
@@ -33,6 +34,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub struct Repository<'a> {
     owner: &'a str,
     name: &'a str,
+    /// A branch, a tag or a commit. If it comes from a web address, its slashes may be escaped.
     revision: &'a str,
     file: Option<&'a str>,
     mode: Mode,
@@ -53,7 +55,7 @@ impl fmt::Display for Repository<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.id())?;
         if self.revision != "main" {
-            write!(f, "@{}", self.revision)?;
+            write!(f, "@{}", self.plain_revision())?;
         }
         self.file.map_or(Ok(()), |file| write!(f, ":{file}"))
     }
@@ -89,6 +91,10 @@ impl<'a> Repository<'a> {
         self.name
     }
 
+    fn plain_revision(&self) -> String {
+        self.revision.replace(address::ESCAPED_SLASH, "/")
+    }
+
     /// Returns the same repository at another revision.
     pub fn at(self, revision: &'a str) -> Repository<'a> {
         Repository { revision, ..self }
@@ -98,8 +104,9 @@ impl<'a> Repository<'a> {
     /// ask the hub. Offline, a file that is not on this machine looks like a file that the
     /// repository lacks.
     pub(crate) fn offline_files(&self) -> Option<Vec<String>> {
-        let list =
-            || CachedSnapshot::find(&self.id(), self.revision).map(|snapshot| snapshot.list());
+        let list = || {
+            CachedSnapshot::find(&self.id(), &self.plain_revision()).map(|snapshot| snapshot.list())
+        };
         self.is_offline().then(|| list().unwrap_or_default())
     }
 
@@ -121,7 +128,7 @@ impl<'a> Repository<'a> {
     /// Returns the commit of the revision in the cache of the Hugging Face libraries, if that cache
     /// has the model's weights and its preprocessing.
     pub(crate) fn complete_cached_commit(&self) -> Option<String> {
-        let snapshot = CachedSnapshot::find(&self.id(), self.revision)?;
+        let snapshot = CachedSnapshot::find(&self.id(), &self.plain_revision())?;
         self.cached_commit().filter(|_| snapshot.has_preprocessing(self.file))
     }
 
@@ -176,7 +183,7 @@ impl<'a> Repository<'a> {
     /// Returns the revision's commit according to the cache of the Hugging Face libraries, if that
     /// cache has the model's weights.
     fn cached_commit(&self) -> Option<String> {
-        let snapshot = CachedSnapshot::find(&self.id(), self.revision)?;
+        let snapshot = CachedSnapshot::find(&self.id(), &self.plain_revision())?;
         let has_weights = match self.file {
             Some(name) => snapshot.has(name),
             None => snapshot.has_model(),
@@ -215,7 +222,7 @@ impl<'a> Repository<'a> {
             return Err(HubError::UnsafeName(file.into()));
         }
         let Repository { owner, name, revision, .. } = self;
-        let revision = revision.replace('/', "%2F");
+        let revision = revision.replace('/', address::ESCAPED_SLASH);
         let url = format!("{}/{owner}/{name}/resolve/{revision}/{file}", settings::endpoint());
         Url::parse(&url).or(Err(HubError::InvalidSettings))
     }

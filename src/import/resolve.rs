@@ -14,6 +14,7 @@ use crate::commits::Snapshot;
 use crate::directory::ReadError;
 use crate::export::{self, DirectoryModel, ExportError, onnx_download};
 use crate::file_names::{has_model, is_onnx_path};
+use crate::hub::address::{self, AddressError};
 use crate::hub::{DownloadError, HubError, Repository};
 use crate::identity;
 use crate::prepare::{PrepareError, PreparedModel, prepare};
@@ -79,6 +80,7 @@ pub fn resolve(name: &str, request: &OutputRequest) -> Result<Option<ImportedMod
     if let Some(repository) = hub_repository(name) {
         return resolve_snapshot(&Snapshot::newest(repository)?, request).map(Some);
     }
+    check_address(name)?;
     if is_onnx_path(name) {
         return resolve_file(path, name, request).map(Some);
     }
@@ -96,12 +98,29 @@ pub fn resolve(name: &str, request: &OutputRequest) -> Result<Option<ImportedMod
     Ok(None)
 }
 
-/// Returns the repository on Hugging Face that `name` stands for. A local path takes precedence.
+/// Returns the repository on Hugging Face that `name` stands for, as `OWNER/NAME` or as a web
+/// address. A local path takes precedence.
 pub fn hub_repository(name: &str) -> Option<Repository<'_>> {
+    if let Some(parsed) = address::parse(name) {
+        return parsed.ok().filter(|_| !Path::new(name).exists());
+    }
     let repository = Repository::parse(name)?;
     // `DIR/NAME.onnx` looks like `OWNER/NAME`, but counts as a local path even if it is missing.
     let is_local = Path::new(name).exists() || is_onnx_path(name) && repository.file().is_none();
     (!is_local).then_some(repository)
+}
+
+/// Explains why [`hub_repository`] finds no repository at a web address on Hugging Face.
+///
+/// # Errors
+/// `name` is such an address, but of a dataset or of another page that is not a model.
+pub fn check_address(name: &str) -> Result<(), ImportError> {
+    match address::parse(name) {
+        Some(Err(cause)) if !Path::new(name).exists() => {
+            Err(ImportError::Address { address: name.into(), cause })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Imports the model in a Hugging Face repository, at a commit that the caller has chosen. See
@@ -245,6 +264,14 @@ pub enum ImportError {
         onnx = .0.with_extension("onnx").display()
     )]
     PyTorchFile(PathBuf),
+    /// The user has named a page on Hugging Face that is not a model.
+    #[error("{address} {cause}")]
+    Address {
+        /// The web address, as the user gave it.
+        address: String,
+        /// What the page is instead.
+        cause: AddressError,
+    },
     /// A user's ONNX file, or one of its companion files, is unusable.
     #[error("cannot import {model}: {cause}")]
     Onnx {

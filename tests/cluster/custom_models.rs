@@ -4,6 +4,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, channel};
 
 use image::{Rgb, RgbImage};
 use test_support::onnx::columns;
@@ -251,14 +252,21 @@ fn check_that_retraining_asks(cluster: &Cluster) {
 /// the owner `cut` are truncated, those from `huge` claim to be 30 GB, and `gated` refuses all.
 /// The files `COMMIT` and `FILE.head` override the commit, and the status and headers of FILE.
 pub fn serve_hub(directory: PathBuf) -> String {
+    serve_recording_hub(directory).0
+}
+
+/// Serves a hub like [`serve_hub`]. Also returns the first line of each request.
+pub fn serve_recording_hub(directory: PathBuf) -> (String, Receiver<String>) {
     const COMMIT: &str = "0123456789012345678901234567890123456789";
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
+    let (sender, requests) = channel();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let request: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let path = request[0].split(' ').nth(1).unwrap().to_string();
+            let _ = sender.send(request[0].clone());
             let read = |name: &str| std::fs::read_to_string(directory.join(name));
             let commit = read("COMMIT").unwrap_or(COMMIT.into());
             let file = path[1..].replace(&commit, "main").replace("/resolve/main", "");
@@ -277,7 +285,7 @@ pub fn serve_hub(directory: PathBuf) -> String {
             let _ = stream.write_all(&[head.as_bytes(), &body].concat());
         }
     });
-    format!("http://{addr}")
+    (format!("http://{addr}"), requests)
 }
 
 #[test]

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use test_support::onnx::{file, graph, integer, integers, node, value};
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
 
-use crate::custom_models::{draw_bars, serve_hub};
+use crate::custom_models::{draw_bars, serve_hub, serve_recording_hub};
 use crate::dashboard::start;
 use crate::http_jobs::call;
 
@@ -404,7 +404,9 @@ fn a_table_keeps_its_commit_until_the_model_may_change() {
     for (newest, options, recorded) in [("a", &[][..], "a"), ("b", &[], "a"), ("b", &change, "b")] {
         fixture.write("hub/COMMIT", newest.repeat(40));
         fixture.write("hub/some/bars/model.safetensors", newest);
-        let mut infer = fixture.command(&["infer", "some/bars", "bars", "--out", "table/"], &hub);
+        // A web address keeps the table's commit, as the name does.
+        let model = if newest == recorded { "some/bars" } else { "hf.co/some/bars/tree/main" };
+        let mut infer = fixture.command(&["infer", model, "bars", "--out", "table/"], &hub);
         let output = infer.args(options).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let has_notice = String::from_utf8_lossy(&output.stderr).contains("has a newer commit");
@@ -532,4 +534,28 @@ fn a_table_leads_back_to_its_checkpoint_or_its_commit() {
     fs::rename(&path, fixture.path("hub/local")).unwrap();
     let path = path.replace("hub/some/local", "hub/local");
     assert_eq!(record("./hub/local", &[]), RecordedModel::Checkpoint { path, digest });
+}
+
+#[test]
+fn a_web_address_is_the_same_model_as_its_name() {
+    let fixture = Fixture::new("logits");
+    let (hub, requests) = serve_recording_hub(fixture.path("hub"));
+    expect_bars(&mut fixture.infer("some/bars", &hub));
+    requests.try_iter().for_each(drop);
+    let models = fixture.cluster.json("n1", &["models"])["models"].take();
+    for address in ["https://huggingface.co/some/bars/?library=timm", "hf.co/some/bars/tree/main"] {
+        expect_bars(&mut fixture.infer(address, &hub));
+        let shown = fixture.command(&["models", "show", address], &hub).output().unwrap();
+        assert!(shown.status.success(), "{shown:?}");
+        // Each of the two commands only asks for the newest commit.
+        let expected = ["HEAD /some/bars/resolve/main/config.json HTTP/1.1"; 2];
+        assert_eq!(Vec::from_iter(requests.try_iter()), expected);
+    }
+    let later = fixture.cluster.json("n1", &["models"])["models"].take();
+    assert_eq!(later.as_array().unwrap().len(), models.as_array().unwrap().len());
+    assert_eq!(fixture.calls().len(), 1);
+
+    let dataset = "https://huggingface.co/datasets/some/bars";
+    expect_refusal(&mut fixture.infer(dataset, &hub), "is the address of a dataset");
+    assert_eq!(requests.try_iter().count(), 0);
 }

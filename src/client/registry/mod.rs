@@ -106,9 +106,10 @@ pub fn find_pinned(
     recorded: Option<&HubCommit>,
 ) -> Result<PublishedModel, ClientError> {
     if let Some(repository) = dlc_import::hub_repository(name) {
-        // The name may have the form `REPOSITORY:FILE`.
-        let without_file = name.split(':').next().unwrap_or_default();
-        let recorded = recorded.filter(|recorded| recorded.repository == without_file);
+        // `OWNER/NAME@main` asks for the newest commit, but the address of the main branch does not.
+        let has_revision = name.contains('@') || repository.to_string().contains('@');
+        let recorded =
+            recorded.filter(|recorded| !has_revision && recorded.repository == repository.id());
         return match recorded.and_then(|recorded| Snapshot::recorded(repository, &recorded.commit))
         {
             Some(snapshot) => commits::find_snapshot(client, &snapshot, request),

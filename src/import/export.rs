@@ -172,6 +172,9 @@ pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryM
     }
     // There is no checkpoint to export, but the directory may have a ready ONNX file.
     if let Err(refusal) = checked {
+        if matches!(refusal, ExportError::UnsupportedFamily { .. }) {
+            return Err(refusal);
+        }
         let file = ONNX_FILES.into_iter().find(|file| directory.has(file)).ok_or(refusal)?;
         directory.resolve(file).map_err(ExportError::file(file))?;
         return Ok(DirectoryModel::Onnx(path.join(file)));

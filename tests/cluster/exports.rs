@@ -559,3 +559,31 @@ fn a_web_address_is_the_same_model_as_its_name() {
     expect_refusal(&mut fixture.infer(dataset, &hub), "is the address of a dataset");
     assert_eq!(requests.try_iter().count(), 0);
 }
+
+#[test]
+fn a_model_that_needs_a_prompt_is_refused_before_its_weights_are_downloaded() {
+    let fixture = Fixture::new("logits");
+    fixture.write_checkpoint("sam", json!({"model_type": "sam2", "architectures": ["Sam2Model"]}));
+    fixture.write_checkpoint("blip", json!({"model_type": "blip"}));
+    fixture.write_checkpoint("both", json!({"model_type": "owlv2"}));
+    fixture.write("hub/some/both/onnx/model.onnx", "graph");
+    fixture.write("hub/some/onnx/config.json", r#"{"model_type": "grounding-dino"}"#);
+    fixture.write("hub/some/onnx/model.onnx", "graph");
+    let (hub, requests) = serve_recording_hub(fixture.path("hub"));
+    for (model, expected, downloads) in [
+        ("some/sam", "`sam2` needs a prompt", 4),
+        ("some/blip", "`blip` generates text", 4),
+        ("some/both", "`owlv2` needs a text", 4),
+        ("some/onnx", "`grounding-dino` needs a text", 1),
+        ("hub/some/sam", "choose a model for semantic segmentation", 0),
+        ("hub/some/both", "choose a detector", 0),
+        ("hub/some/onnx", "choose a detector", 0),
+    ] {
+        let messages = expect_refusal(&mut fixture.infer(model, &hub), expected);
+        assert_eq!(messages.lines().count(), 1, "{messages}");
+        let gets = Vec::from_iter(requests.try_iter().filter(|line| line.starts_with("GET")));
+        assert!(gets.iter().all(|line| line.contains("config.json ")), "{gets:?}");
+        assert_eq!(gets.len(), downloads, "{gets:?}");
+    }
+    assert!(fixture.calls().is_empty());
+}

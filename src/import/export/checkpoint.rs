@@ -26,7 +26,7 @@ use super::cache::Entry;
 use super::error::{ExportError, invalid};
 use crate::commits::Snapshot;
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
-use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
+use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES};
 use crate::hub::{Downloads, Repository};
 
 const TOKENIZER_FILES: [&str; 9] = [
@@ -206,6 +206,7 @@ fn add_files(
 /// Returns the library, such as transformers or timm, that has saved the checkpoint in `directory`.
 /// Fails if there is no checkpoint, or its configuration rules out an export.
 pub(super) fn check_directory(directory: &ModelDirectory) -> Result<Library, ExportError> {
+    library::check_family(directory)?;
     let library = Library::detect(|name| Ok(directory.has(name)))?.ok_or(ExportError::NoModel)?;
     library.check_configuration(directory)?;
     companions::check(directory).map(|()| library)
@@ -213,16 +214,17 @@ pub(super) fn check_directory(directory: &ModelDirectory) -> Result<Library, Exp
 
 /// Returns whether a repository has a checkpoint that the exporter may support, without downloading
 /// its weights. An unsupported checkpoint is an error, unless the repository has an ONNX file to
-/// use instead.
+/// use instead. A family of models that needs a prompt or a text is always an error.
 pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError> {
-    let Some(library) = Library::detect(|name| Ok(repository.has(name)?))? else {
-        return Ok(false);
-    };
+    let library = Library::detect(|name| Ok(repository.has(name)?))?;
     let directory = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
     let downloads = &mut Downloads::new(repository);
-    fetch(downloads, library.configuration_files(), directory.path(), CONFIG_BYTES_MAX)?;
-    fetch(downloads, companions::names(), directory.path(), CONFIG_BYTES_MAX)?;
+    let names = library.map_or(vec![CONFIG_FILES[0]], Library::configuration_files);
+    fetch(downloads, names, directory.path(), CONFIG_BYTES_MAX)?;
     let files = open_directory(directory.path())?;
+    library::check_family(&files)?;
+    let Some(library) = library else { return Ok(false) };
+    fetch(downloads, companions::names(), directory.path(), CONFIG_BYTES_MAX)?;
     match library.check_configuration(&files).and_then(|()| companions::check(&files)) {
         Err(_) if repository.find_onnx_file()?.is_some() => Ok(false),
         checked => checked.map(|()| true),
@@ -305,6 +307,8 @@ fn download_files(repository: Repository) -> Result<Entry, ExportError> {
         let library = Library::detect(has)?.ok_or(ExportError::NoModel)?;
         let downloads = &mut Downloads::new(repository);
         fetch(downloads, library.configuration_files(), directory, CONFIG_BYTES_MAX)?;
+        // The base model of an adapter has not been checked yet.
+        library::check_family(&open_directory(directory)?)?;
         let weights = weights_files(library, has)?;
         fetch(downloads, &weights, directory, FILE_BYTES_MAX)?;
         let names = further_files(&open_directory(directory)?, &weights)?;

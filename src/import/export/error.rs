@@ -52,6 +52,19 @@ pub enum ExportError {
          detection, semantic segmentation or depth"
     )]
     UnsupportedTask(String),
+    /// The model belongs to a family that needs more than an image, or that generates text.
+    #[error(
+        "its type `{model_type}` {reason}, but dlc runs only models that turn an image alone into \
+         labels, embeddings, boxes or masks: choose {alternative}"
+    )]
+    UnsupportedFamily {
+        /// The value of `model_type` in `config.json`.
+        model_type: String,
+        /// What the family needs or does, as a predicate of a sentence.
+        reason: &'static str,
+        /// The most similar kind of model that dlc runs.
+        alternative: &'static str,
+    },
     /// The checkpoint has the tags of a WD tagger.
     #[error(
         "its selected_tags.csv marks a WD tagger, which takes BGR on a white square and needs a \

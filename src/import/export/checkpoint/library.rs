@@ -15,6 +15,47 @@ use crate::file_names::{
 const MASK_CLASSIFIERS: [&str; 2] =
     ["MaskFormerForInstanceSegmentation", "Mask2FormerForUniversalSegmentation"];
 
+/// Families of models that dlc cannot run for one reason.
+struct UnsupportedFamilies {
+    /// The values of `model_type`, without the suffixes of versions and variants.
+    types: &'static [&'static str],
+    reason: &'static str,
+    alternative: &'static str,
+}
+
+const UNSUPPORTED_FAMILIES: [UnsupportedFamilies; 3] = [
+    UnsupportedFamilies {
+        types: &["sam", "edgetam", "seggpt", "clipseg"],
+        reason: "needs a prompt with each image, such as a point or a box",
+        alternative: "a model for semantic segmentation, such as \
+                      nvidia/segformer-b0-finetuned-ade-512-512",
+    },
+    UnsupportedFamilies {
+        types: &["owlvit", "owlv2", "grounding-dino", "mm-grounding-dino", "omdet-turbo"],
+        reason: "needs a text that names the objects to find",
+        alternative: "a detector with fixed classes, such as facebook/detr-resnet-50",
+    },
+    UnsupportedFamilies {
+        types: &[
+            "blip",
+            "instructblip",
+            "instructblipvideo",
+            "florence",
+            "git",
+            "idefics",
+            "kosmos",
+            "llava",
+            "paligemma",
+            "pix2struct",
+            "vilt",
+            "vision-encoder-decoder",
+        ],
+        reason: "generates text, or needs a text with each image",
+        alternative: "a CLIP or SigLIP model, such as google/siglip-base-patch16-224, for \
+                      embeddings or with --labels",
+    },
+];
+
 /// A kind of checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Library {
@@ -108,6 +149,28 @@ pub(super) fn has_text_tower(directory: &ModelDirectory) -> Result<bool, ExportE
     Ok(has_text_config || directory.has(OPEN_CLIP_CONFIG))
 }
 
+/// Fails if the `config.json` in `directory` names a family of models that needs a prompt or a text,
+/// or that generates text. An ONNX file of such a model is of no use either.
+pub(super) fn check_family(directory: &ModelDirectory) -> Result<(), ExportError> {
+    // Whoever needs the other settings reports an invalid file.
+    let config = read_json(directory, CONFIG_FILES[0]).unwrap_or_default();
+    let model_type = config["model_type"].as_str().unwrap_or_default();
+    for UnsupportedFamilies { types, reason, alternative } in UNSUPPORTED_FAMILIES {
+        if types.iter().any(|family| is_in_family(model_type, family)) {
+            let model_type = model_type.into();
+            return Err(ExportError::UnsupportedFamily { model_type, reason, alternative });
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `model_type` is `family`, or a version or a variant of it, such as `sam2_video`.
+/// An image encoder that was saved alone, such as `sam_vision_model`, needs no prompt.
+fn is_in_family(model_type: &str, family: &str) -> bool {
+    let Some(suffix) = model_type.strip_prefix(family) else { return false };
+    !suffix.starts_with(char::is_alphabetic) && !suffix.ends_with("_model")
+}
+
 fn check_transformers(
     read: impl Fn(&'static str) -> Result<Value, ExportError>,
 ) -> Result<(), ExportError> {
@@ -165,6 +228,24 @@ pub(crate) fn read_json(directory: &ModelDirectory, name: &str) -> Result<Value,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_family_is_refused_by_its_model_type() {
+        let is_refused = |model_type: &str| {
+            let directory = tempfile::tempdir().unwrap();
+            let config = serde_json::json!({ "model_type": model_type }).to_string();
+            std::fs::write(directory.path().join("config.json"), config).unwrap();
+            check_family(&ModelDirectory::new(directory.path()).unwrap()).is_err()
+        };
+        for model_type in
+            ["sam", "sam_hq", "sam2_video", "sam3", "blip", "blip-2", "owlv2", "grounding-dino"]
+        {
+            assert!(is_refused(model_type), "{model_type}");
+        }
+        for model_type in ["", "clip", "dinov2", "vit", "samba", "blip_vision_model"] {
+            assert!(!is_refused(model_type), "{model_type}");
+        }
+    }
 
     #[test]
     fn the_task_is_the_end_of_the_class_name() {

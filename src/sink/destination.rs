@@ -207,7 +207,7 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Encodes `rows`, which `model` has computed, and queues their writing as the Parquet file `name`.
+    /// Encodes the `rows` of `model`, and queues their writing as the Parquet file `name`.
     pub(crate) fn publish(
         &mut self,
         name: PartName,

@@ -122,7 +122,10 @@ enum ReadError {
     Root(#[from] RootError),
     #[error("{0}: {1}")]
     File(RelativePath, SourceError),
-    #[error("{0:?} is not a Parquet file, or its footer exceeds {mib} MiB", mib = FOOTER_BYTES_MAX >> 20)]
+    #[error(
+        "{0:?} is not a Parquet file, or its footer exceeds {mebibytes} MiB",
+        mebibytes = FOOTER_BYTES_MAX >> 20
+    )]
     Footer(RelativePath),
     #[error("the key `dlc.model` in the metadata of {0:?} is invalid")]
     Record(RelativePath),

@@ -109,7 +109,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Skips a value. Each value has at least one byte, so a forged length cannot cause a long loop.
+    /// Skips a value. Each value has at least one byte, so a forged length ends early.
     fn skip(&mut self, kind: u8, depth: usize) -> Option<()> {
         if depth > DEPTH_MAX {
             return None;

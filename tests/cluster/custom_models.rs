@@ -249,7 +249,7 @@ fn check_that_retraining_asks(cluster: &Cluster) {
 }
 
 /// Serves the repositories in `directory` like huggingface.co, and returns the URL. Downloads from
-/// the owner `cut` are truncated, those from `huge` claim to be 30 GB, and `gated` refuses all.
+/// the owner `cut` are truncated, models from `huge` claim 30 GB, and `gated` refuses all.
 /// The files `COMMIT` and `FILE.head` override the commit, and the status and headers of FILE.
 pub fn serve_hub(directory: PathBuf) -> String {
     serve_recording_hub(directory).0
@@ -277,7 +277,8 @@ pub fn serve_recording_hub(directory: PathBuf) -> (String, Receiver<String>) {
                 Err(_) => ("404 Not Found", Vec::new()),
             };
             let length = body.len() + usize::from(path.starts_with("/cut") && !body.is_empty());
-            let length = if path.starts_with("/huge") { 30 << 30 } else { length };
+            let is_huge = path.starts_with("/huge") && path.ends_with(".onnx");
+            let length = if is_huge { 30 << 30 } else { length };
             let head = format!(
                 "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nX-Repo-Commit: {commit}\r\n\
                  Connection: close\r\n\r\n"

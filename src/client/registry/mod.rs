@@ -106,7 +106,7 @@ pub fn find_pinned(
     recorded: Option<&HubCommit>,
 ) -> Result<PublishedModel, ClientError> {
     if let Some(repository) = dlc_import::hub_repository(name) {
-        // `OWNER/NAME@main` asks for the newest commit, but the address of the main branch does not.
+        // `OWNER/NAME@main` asks for the newest commit. The main branch's web address does not.
         let has_revision = name.contains('@') || repository.to_string().contains('@');
         let recorded =
             recorded.filter(|recorded| !has_revision && recorded.repository == repository.id());

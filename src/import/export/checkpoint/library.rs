@@ -149,8 +149,8 @@ pub(super) fn has_text_tower(directory: &ModelDirectory) -> Result<bool, ExportE
     Ok(has_text_config || directory.has(OPEN_CLIP_CONFIG))
 }
 
-/// Fails if the `config.json` in `directory` names a family of models that needs a prompt or a text,
-/// or that generates text. An ONNX file of such a model is of no use either.
+/// Fails if the `config.json` in `directory` names a family of models that needs a prompt or a
+/// text, or that generates text. An ONNX file of such a model is of no use either.
 pub(super) fn check_family(directory: &ModelDirectory) -> Result<(), ExportError> {
     // Whoever needs the other settings reports an invalid file.
     let config = read_json(directory, CONFIG_FILES[0]).unwrap_or_default();

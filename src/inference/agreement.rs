@@ -2,13 +2,14 @@
 //!
 //! Each result comes from a *runner*, a sandboxed process that runs the model on one device.
 
-use dlc_image::{InputImage, Layout, Plan, Samples};
+use dlc_image::{InputImage, Layout, Samples};
 use dlc_model::backend::{BackendError, GpuError};
 use dlc_model::manifest::{InputSpec, Manifest};
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_protocol::model::OutputKind;
 
 use crate::runner::Runner;
+use crate::test_size::test_size;
 
 /// The largest accepted relative error between a GPU's output and the CPU's. Half precision stays
 /// below it, and a wrong kernel does not.
@@ -41,7 +42,7 @@ pub(crate) fn check(
 
 /// Returns a synthetic image with gradients and edges, and a different pattern in each channel.
 pub(crate) fn test_image(input: &InputSpec) -> InputImage<'static> {
-    let (width, height) = Plan::new(input, (input.width, input.height)).tensor_size();
+    let (width, height) = test_size(input);
     let pixel = |index: u32| {
         let x = index % width * 255 / width;
         let y = index / width * 255 / height;

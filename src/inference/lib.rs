@@ -25,6 +25,7 @@ mod openvino;
 mod raw_runner;
 pub mod runner;
 mod runner_pool;
+mod test_size;
 mod warm_up;
 mod workloads;
 

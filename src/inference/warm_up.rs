@@ -3,7 +3,7 @@
 //! The manifest describes the model's input, outputs and task. A *runner* is the sandboxed process
 //! that runs the model.
 
-use dlc_image::{Geometry, InputImage, Plan};
+use dlc_image::{Geometry, InputImage};
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::manifest::{Activation, InputSpec, Manifest};
 use dlc_model::postprocess::{OutputRequest, StopSignal, maps, postprocessor, resolve};
@@ -16,6 +16,7 @@ use dlc_protocol::types::Rng;
 use crate::agreement::test_image;
 use crate::health_check::HealthCheck;
 use crate::runner::Runner;
+use crate::test_size::test_size;
 
 /// Checks that the model gives a result for a blank image. Also finds out whether outputs without a
 /// declared activation hold logits or probabilities, and records that in `manifest`.
@@ -99,7 +100,7 @@ fn is_distribution(tensors: &NamedTensors, name: &str) -> bool {
 }
 
 fn image(input: &InputSpec, value: impl FnMut() -> f32) -> InputImage<'static> {
-    let (width, height) = Plan::new(input, (input.width, input.height)).tensor_size();
+    let (width, height) = test_size(input);
     let length = (input.channels * height * width) as usize;
     let values = std::iter::repeat_with(value).take(length).collect();
     InputTensor { height, width, values }.into()

@@ -23,6 +23,7 @@ use super::session::{
 use super::signature::Signature;
 use super::{STACK_BYTES, first_session_bytes, limit_growth, release_freed_memory, warm_up_time};
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
+use crate::test_size::growth;
 
 /// Maximum number of input values in one batch: four images of 224 x 224. Their activations take
 /// as much cache as the activations of two images in float32.
@@ -60,7 +61,8 @@ pub(crate) struct Bfloat16Model {
     readiness: Readiness,
     /// Maximum number of images in one session run.
     batch_size: usize,
-    /// CPU time per image during warm-up, including the compilation that each new shape needs.
+    /// CPU time for the largest image, as the warm-up predicts it. That includes the compilation
+    /// that each new shape needs.
     image_time: Duration,
     /// The first error of a run, which all later requests get too.
     failure: OnceLock<BackendError>,
@@ -90,6 +92,9 @@ impl Bfloat16Model {
         let signature = Signature::probe(&session, input, normalization, &graph)?;
         let image_time = (process_cpu_time() - started) / signature.warm_up_images as u32;
         let warm_up_bytes = process_memory("RssAnon:").saturating_sub(bytes_before);
+        // The limits must allow for the largest input.
+        let image_time = image_time.mul_f64(growth(input));
+        let warm_up_bytes = (warm_up_bytes as f64 * growth(input)) as u64;
         let stream_bytes =
             if input.has_variable_size() { VARIABLE_STREAM_BYTES } else { STREAM_BYTES };
         let limit_batches = |images: usize| {

@@ -22,6 +22,7 @@ use super::{
     STACK_BYTES, TEST_MODEL, first_session_bytes, limit_growth, release_freed_memory, warm_up_time,
 };
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
+use crate::test_size::growth;
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
 const MEMORY_SLACK: u64 = 256 << 20;
@@ -105,7 +106,8 @@ impl CpuModel {
     }
 
     fn limit_activations(&self) {
-        limit_growth(MEMORY_FACTOR * self.activation_bytes() + MEMORY_SLACK);
+        let largest = (self.activation_bytes() as f64 * growth(&self.input)) as u64;
+        limit_growth(MEMORY_FACTOR * largest + MEMORY_SLACK);
     }
 
     /// Creates the first session, and measures the time and memory of its warm-up.
@@ -182,7 +184,8 @@ impl CpuModel {
         names: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
         let count = self.signature.fixed_batch.unwrap_or(images.len());
-        let time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
+        let image_time = self.image_time.mul_f64(growth(&self.input));
+        let time = TIME_SLACK + TIME_FACTOR * count as u32 * image_time;
         let _limit = TimeLimit::of_thread(time)?;
         self.signature.batch(images)?.run(session, names)
     }

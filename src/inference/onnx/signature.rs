@@ -14,6 +14,7 @@ use ort::value::DynValue;
 
 use super::session::{check_input, evaluate, takes_levels, to_input};
 use crate::agreement::test_image;
+use crate::test_size::test_size;
 
 /// The maximum number of input values in a batch, which take 4 GiB. It guards against a graph that
 /// declares a huge fixed batch size.
@@ -48,7 +49,7 @@ pub(super) struct Batch {
 }
 
 impl Signature {
-    /// Finds a graph's signature by running `session` on noise images of the largest size, which
+    /// Finds a graph's signature by running `session` on noise images of the [`test_size`], which
     /// also warms it up. A graph with a dynamic batch size gets two images if it can take them.
     pub(super) fn probe(
         session: &Session,
@@ -86,16 +87,17 @@ impl Signature {
         Ok(signature)
     }
 
-    /// Returns a batch of `count` copies of a noise image, of the largest size that `input` allows.
+    /// Returns a batch of `count` copies of a noise image.
     pub(super) fn noise(&self, input: &InputSpec, count: usize) -> Result<Batch, BackendError> {
         if count.saturating_mul(input.len()) > VALUES_MAX {
             return Err(BackendError::BatchOutOfMemory);
         }
         let mut rng = Rng::new(2);
         // Noise from -2 to 2, which is about the range of normalized pixels.
-        let values = (0..input.len()).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
-        let image =
-            InputImage::from(InputTensor { height: input.height, width: input.width, values });
+        let (width, height) = test_size(input);
+        let length = input.channels * height * width;
+        let values = (0..length).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
+        let image = InputImage::from(InputTensor { height, width, values });
         self.batch(&vec![image.borrowed(); count])
     }
 

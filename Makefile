@@ -87,8 +87,8 @@ data-flowers: ## like `data`, for the flowers only; fails if they cannot be down
 models: ## downloads ResNet-50 (100 MB) from the Hugging Face hub if possible, and verifies models/
 	@models/fetch.sh
 
-graphs: build ## exports and verifies the graphs that `dlc` ships, which models/graphs.txt lists; ONLY=REGEX
-	@PYTHONPATH=src/python tests/models/python.sh -m dlc_export.shipping models/graphs.txt models/graphs.tar.gz $(DLC_BIN)/dlc
+graphs: build ## exports and verifies the graphs that `dlc` ships, which models/graphs.toml lists; ONLY=REGEX
+	@PYTHONPATH=src/python tests/models/python.sh -m dlc_export.shipping models/graphs.toml models/graphs.tar.gz $(DLC_BIN)/dlc
 
 # The tests on real processes often wait, so many run at once, and those of Python beside them.
 test extended-test cluster-test: export RUST_TEST_THREADS = $(shell echo $$((4 * $$(nproc 2>/dev/null || echo 1))))
@@ -122,7 +122,7 @@ rerun-test: build ## changes datasets at random between runs of `infer --out DIR
 reader-test: build ## writes random datasets with pyarrow, Polars, csv and tarfile, and checks what `infer` reads; MINUTES=30
 	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/readers
 
-model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped architectures wrong-crop reproducible from-torch checkpoints workloads exporters yolo-outputs yolo maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
+model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped shipped-exports shipped-settings architectures wrong-crop reproducible from-torch checkpoints workloads exporters yolo-outputs yolo maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
 	@tests/models/run.sh $(PARTS)
 
 engine-test: build ## runs dlc.Predictor in the real Ray, Daft and Spark, and their examples; ARGS=

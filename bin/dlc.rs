@@ -166,6 +166,9 @@ fn main() -> ExitCode {
     {
         return fail(1, Internal, &format!("cannot handle signals: {error}"));
     }
+    if let Command::EmbedText(texts) = command {
+        return finish(texts.run(), arguments.json);
+    }
     // `models pack` needs no node if all of its models come from local files or Hugging Face.
     if let Command::Models { action: Some(ModelsCommand::Pack(pack)) } = command
         && let Some(result) = pack.pack_imported()
@@ -359,8 +362,8 @@ fn connect(
              command without the cluster"
         ),
         (None, Err(error @ KeyError::Missing(_))) => bail!(
-            "no node is running on this machine. `infer --out FILE`, `models` and `train NAME \
-             FOLDER` work without one, but the other commands need a cluster: {error}"
+            "no node is running on this machine. `infer --out FILE`, `embed-text`, `models` and \
+             `train NAME FOLDER` work without one, but the other commands need a cluster: {error}"
         ),
         (_, Err(error)) => Err(error.into()),
         (None, Ok(_)) => bail!(

@@ -1,29 +1,28 @@
 """Finds the images that best match a text, in a table of embeddings.
 
-    dlc infer google/siglip-base-patch16-224 photos --normalize --out embeddings/
+    dlc infer google/siglip-base-patch16-224 photos --out embeddings/
     python search_table.py embeddings/ "a field of sunflowers"
 
-The images are embedded once. A search runs only the text encoder of the same model.
+The images are embedded once. The table records its model, whose text tower embeds each search.
 """
 
 import sys
 
 import numpy
-import torch
 from pandas import read_parquet
-from transformers import AutoModel, AutoTokenizer
 
-MODEL = "google/siglip-base-patch16-224"
+import dlc
+
 table, text = sys.argv[1:]
-
-# SigLIP was trained on texts in lower case, padded to 64 tokens.
-tokenizer = AutoTokenizer.from_pretrained(MODEL)
-tokens = tokenizer([text.lower()], padding="max_length", max_length=64, truncation=True)
-encoder = AutoModel.from_pretrained(MODEL).text_model
-query = encoder(torch.tensor(tokens["input_ids"])).pooler_output[0].detach().numpy()
+try:
+    # SigLIP 2 was trained on lower case. The other models convert a text themselves.
+    query = dlc.embed_text(table, text.lower())
+except dlc.DlcError as error:
+    sys.exit(str(error))
 
 rows = read_parquet(table)
 rows = rows[rows["error"].isna()].copy()
-rows["similarity"] = numpy.stack(rows["embedding"]) @ query / numpy.linalg.norm(query)
+embeddings = numpy.stack(rows["embedding"])
+rows["similarity"] = embeddings @ query / numpy.linalg.norm(embeddings, axis=1)
 for row in rows.nlargest(5, "similarity").itertuples():
     print(f"{row.similarity:.3f}  {row.file}")

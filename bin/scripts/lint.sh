@@ -27,6 +27,8 @@ check_json_readers() {
         src/import/export/{cache,confinement,shipped}.rs src/inference src/node/stored_refusal.rs
         src/protocol/json.rs src/image/isolated.rs src/sandbox/lib.rs
         src/source/shards/text_list/json.rs '*tests*'
+        # This parses only in a sandbox, which limits its memory.
+        src/tokenizer
     )
     ! git grep -nE 'serde_json::(from_(slice|str|reader)|Deserializer)' -- \
         'bin/*.rs' 'src/*.rs' "${exempt[@]/#/:!}" ||

@@ -9,6 +9,7 @@ use clap::{CommandFactory as _, Parser};
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::arguments::{dataset, positive};
+use crate::embed_text::EmbedTextArguments;
 use crate::infer::{InferArguments, UsageError};
 use crate::predictor::PackArguments;
 use crate::{mistakes, retired};
@@ -44,7 +45,11 @@ pub enum Command {
         #[arg(long, value_name = "BACKBONE", requires = "folder")]
         model: Option<String>,
     },
-    /// List a cluster's models, show a model's settings, or remove one
+    /// Embed texts with CLIP or SigLIP, to search a table of images
+    #[command(name = "embed-text")]
+    #[command(after_help = "Example: embed-text embeddings/ \"a field of sunflowers\"")]
+    EmbedText(EmbedTextArguments),
+    /// List the models, show a model's settings, or remove one
     #[command(after_help = "Example: models remove pets")]
     Models {
         /// Without a subcommand, lists the models.
@@ -269,7 +274,11 @@ impl Command {
 
     /// Returns whether the command has `--verbose`.
     pub fn is_verbose(&self) -> bool {
-        matches!(self, Command::Infer(infer) if infer.verbose)
+        match self {
+            Command::Infer(infer) => infer.verbose,
+            Command::EmbedText(texts) => texts.is_verbose(),
+            _ => false,
+        }
     }
 
     /// Returns whether the command is `infer` without `--out`, which needs a running cluster.

@@ -10,6 +10,7 @@ pub mod command;
 pub mod console;
 mod dashboard;
 mod datasets;
+mod embed_text;
 pub(crate) mod error;
 mod evaluate;
 mod files;

@@ -15,11 +15,17 @@ use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
 use serde_json::json;
 
-use crate::{CommandError, CommandOutput, command_output, tables};
+use crate::{CommandError, CommandOutput, NodeKind, command_output, tables};
 
 /// The models that `train` without arguments stores in the cluster. Other models are stored there
 /// on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
+
+/// The text below the list of the models that need no Python.
+const LEGEND: &str = "\
+These models need no Python. Neither do their fine-tuned copies, nor ONNX files such as YOLO's.
+A model for texts takes --labels and `embed-text`. An expected model, such as CLIP, was tested only
+with random weights, and not with its real files. Other models are exported with PyTorch.";
 
 /// Publishes trained models, and has every node load them: the model that `only` names, or LeNet
 /// and ResNet-50 if it is `None`. A model whose files are missing is skipped, as long as another
@@ -75,8 +81,11 @@ fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, Clie
 }
 
 /// `models`: lists the cluster's models, and the linear probes that this user has trained and saved
-/// locally, but that the cluster lacks.
-pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
+/// locally, but that the cluster lacks. Without a cluster, it lists the models that need no Python.
+pub(crate) fn list(client: &mut Client, node: NodeKind) -> Result<CommandOutput, CommandError> {
+    if node == NodeKind::Temporary {
+        return list_without_cluster();
+    }
     let models = published(client)?;
     let rows = models.iter().map(|entry| {
         let labels = Some(entry.model.labels).filter(|labels| *labels > 0);
@@ -108,6 +117,29 @@ pub(crate) fn list(client: &mut Client) -> Result<CommandOutput, CommandError> {
         })
     });
     command_output(table, json!({ "models": json.collect::<Vec<_>>() }))
+}
+
+/// Lists the built-in models, this user's linear probes, and the models that need no Python.
+fn list_without_cluster() -> Result<CommandOutput, CommandError> {
+    let classifier = |name: &str, status| (name.into(), OutputKind::Classification, false, status);
+    let mut models = Vec::from(DEFAULT_MODELS.map(|name| classifier(name, "built in")));
+    for name in saved_probes::names() {
+        models.push(classifier(name.as_str(), "trained by you"));
+    }
+    for model in dlc_import::shipped_models() {
+        let status = if model.is_tested { "tested" } else { "expected" };
+        models.push((model.repository, model.task, model.has_text_tower, status));
+    }
+    let mut rows = Vec::new();
+    let mut available = Vec::new();
+    for (name, task, embeds_texts, status) in models {
+        available
+            .push(json!({ "name": name, "task": task, "texts": embeds_texts, "status": status }));
+        let texts = if embeds_texts { "yes" } else { "" };
+        rows.push(vec![name, task.to_string(), texts.into(), status.into()]);
+    }
+    let table = tables::table(&["Name", "Task", "Texts", "Status"], rows);
+    command_output(format!("{table}\n{LEGEND}"), json!({ "models": [], "available": available }))
 }
 
 /// `models show`: prints the TOML manifest that describes a model. Stores the model in the cluster

@@ -71,8 +71,9 @@ pub fn run(
             train_probe(client, name, folder, model.as_deref(), caller)
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
+        Command::EmbedText(arguments) => arguments.run(),
         Command::Models { action } => match action {
-            None => models::list(client),
+            None => models::list(client, caller.node),
             Some(ModelsCommand::Show { name }) => models::show(client, name),
             Some(ModelsCommand::Remove { name }) => models::remove(client, name),
             Some(ModelsCommand::Pack(arguments)) => arguments.pack_published(client),

@@ -183,7 +183,7 @@ fn check_second_model(request: &OutputRequest, manifest: &Manifest) -> Result<()
 }
 
 /// Builds the zero-shot head (a linear layer on the image's embedding) that scores `labels` as
-/// transformers does. Labels that are not cached are embedded in a Python subprocess.
+/// transformers does. Labels that are not cached are embedded with the checkpoint's text tower.
 fn embed_labels(
     origin: &ModelOrigin,
     manifest: &Manifest,

@@ -75,8 +75,8 @@ enum JobsError {
     #[error("below must be a number from 0 to 1")]
     InvalidBelow,
     #[error(
-        "labels are embedded in Python, which the server never starts: submit the job with `dlc \
-         infer --labels`"
+        "labels need the model's checkpoint and perhaps Python, which the server never starts: \
+         submit the job with `dlc infer --labels`"
     )]
     LabelsNeedPython,
     #[error("model {0:?} is not published: publish it with `dlc models show`, and use its name")]

@@ -1,4 +1,5 @@
-//! Exports a checkpoint to ONNX on its first use, and verifies the export.
+//! Turns a checkpoint into an ONNX model on its first use. If no shipped graph fits the checkpoint,
+//! it is exported, and the export is verified.
 //!
 //! The exporter itself is the Python package in `src/python/dlc_export`. It runs in a sandbox on a
 //! local directory, measures the preprocessing, and describes the model. `dlc.Model` runs the same
@@ -14,7 +15,7 @@
 //! | [`environment`] | creates an environment if no interpreter has the packages |
 //! | [`description`] | turns what the exporter has measured into a manifest |
 //! | [`verify`], [`compare`] | compares dlc with the original pipeline from file to row, within fixed limits |
-//! | [`labels`] | embeds zero-shot labels with the model's text tower |
+//! | [`text`] | embeds texts and zero-shot labels with the model's text tower |
 //! | [`onnx_download`] | downloads the ONNX file of a repository that has nothing to export |
 //! | [`cache`] | caches all of these results, and survives interruptions |
 //!
@@ -28,10 +29,10 @@ mod confinement;
 mod description;
 mod environment;
 mod error;
-pub(crate) mod labels;
 pub(crate) mod onnx_download;
 mod python;
 mod shipped;
+pub(crate) mod text;
 mod verify;
 
 use std::fs;
@@ -52,6 +53,7 @@ pub(crate) use self::cache::record_use;
 use self::checkpoint::Checkpoint;
 use self::description::Description;
 pub use self::error::ExportError;
+pub use self::shipped::{ShippedModel, shipped_models};
 use crate::file_names::{MODULE_FILE, ONNX_FILES};
 use crate::hub::Repository;
 use crate::identity;
@@ -65,8 +67,10 @@ const EXPORT_STEPS: usize = 5;
 pub(crate) fn last_commit(repository: Repository) -> Option<String> {
     let commit = fs::read_to_string(last_commit_file(repository).ok()?).ok()?;
     let is_exported = Export::of_commit(repository, &commit).ok()?.entry.is_complete();
-    let is_exported = is_exported && repository.file().is_none();
-    (is_exported || onnx_download::is_cached(repository.at(&commit))).then_some(commit)
+    let pinned = repository.at(&commit);
+    let is_cached =
+        repository.file().is_none() && (is_exported || checkpoint::is_downloaded(pinned));
+    (is_cached || onnx_download::is_cached(pinned)).then_some(commit)
 }
 
 /// Records the commit that `repository` has resolved to, for [`last_commit`]. Errors are ignored,
@@ -107,6 +111,8 @@ pub(crate) fn of_repository(
     // cache.
     let export = Export::of_commit(repository, commit);
     let is_cached = export.as_ref().is_ok_and(|export| export.entry.is_complete());
+    // `embed-text` downloads a checkpoint without exporting it.
+    let is_cached = is_cached || checkpoint::is_downloaded(pinned);
     if !is_cached && !checkpoint::is_exportable(pinned).map_err(blame_download)? {
         return Ok(None);
     }
@@ -180,7 +186,8 @@ pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryM
         return Ok(DirectoryModel::Onnx(path.join(file)));
     }
     let checkpoint = Checkpoint::open(path)?;
-    let export = Export::new(display_name, &name, &checkpoint.digest)?;
+    let digest = checkpoint.digest().expect("a local checkpoint has a digest");
+    let export = Export::new(display_name, &name, digest)?;
     export.entry.ensure(|out| export.create(&checkpoint, out).map(drop))?;
     Ok(DirectoryModel::Exported(export.read()?.into()))
 }
@@ -297,12 +304,12 @@ impl Export {
         &self,
         checkpoint: &Checkpoint,
     ) -> Result<Option<VerifiedModel>, ExportError> {
-        let Some((graph, tensors)) = shipped::find(checkpoint)? else { return Ok(None) };
+        let Some(shipped) = shipped::find(checkpoint)? else { return Ok(None) };
         Ok(Some(VerifiedModel {
-            model: graph.bind(&tensors, &self.file(), &self.revision)?,
-            verdict: graph.describe_verification(self.commit.as_ref()),
-            preprocessing: graph.description.brief().into(),
-            differs_from_python: graph.description.differs_from_python(),
+            model: shipped.bind(&self.file(), &self.revision)?,
+            verdict: shipped.describe_verification(self.commit.as_ref()),
+            preprocessing: shipped.description().brief().into(),
+            differs_from_python: shipped.description().differs_from_python(),
             is_new: true,
         }))
     }

@@ -50,12 +50,12 @@ mod ultralytics;
 
 pub use self::commits::{RefreshError, Snapshot};
 pub use self::directory::{ReadError, read_onnx_file};
-pub use self::export::{ExportError, check_description};
+pub use self::export::{ExportError, ShippedModel, check_description, shipped_models};
 pub use self::file_names::{ONNX_FILES, has_model, is_onnx_path};
 pub use self::hub::address::AddressError;
 pub use self::hub::{DownloadError, HubError, Repository};
 pub use self::prepare::PrepareError;
 pub use self::resolve::{
-    ImportError, ImportedModel, check_address, hub_repository, resolve, resolve_snapshot,
+    ImportError, ImportedModel, embed_texts, hub_repository, resolve, resolve_snapshot,
     zero_shot_head,
 };

@@ -114,7 +114,7 @@ pub fn hub_repository(name: &str) -> Option<Repository<'_>> {
 ///
 /// # Errors
 /// `name` is such an address, but of a dataset or of another page that is not a model.
-pub fn check_address(name: &str) -> Result<(), ImportError> {
+fn check_address(name: &str) -> Result<(), ImportError> {
     match address::parse(name) {
         Some(Err(cause)) if !Path::new(name).exists() => {
             Err(ImportError::Address { address: name.into(), cause })
@@ -234,18 +234,47 @@ fn read_onnx(path: &Path, request: &OutputRequest) -> Result<PreparedModel, Prep
 /// embeddings of an exported CLIP or SigLIP model.
 ///
 /// # Errors
-/// The labels' embeddings are not cached, and the checkpoint is unavailable or Python fails.
+/// The labels' embeddings are not cached, and the checkpoint is unavailable or its text tower
+/// fails.
 pub fn zero_shot_head(
     origin: &ModelOrigin,
     encoder: &TextEncoder,
     labels: &[String],
 ) -> Result<LinearHead, ImportError> {
-    export::labels::head(origin, &encoder.revision, labels).map_err(|cause| {
-        match ImportError::export(&origin.to_string(), cause) {
-            ImportError::Export { model, cause } => ImportError::EmbedLabels { model, cause },
-            error => error,
+    export::text::head(origin, &encoder.revision, labels)
+        .map_err(|cause| ImportError::embed(&origin.to_string(), cause))
+}
+
+/// Returns a unit vector for each text, from the text tower of the repository or the directory
+/// `name`. The texts get no prompt. If there is a `digest`, the directory must still have it.
+///
+/// The calling program must start with [`dlc_inference::run_if_sandboxed`].
+///
+/// # Errors
+/// The model is missing, has changed, has no text tower, or cannot be run.
+pub fn embed_texts(
+    name: &str,
+    digest: Option<&str>,
+    texts: &[String],
+) -> Result<Vec<Vec<f32>>, ImportError> {
+    let failed = |cause| ImportError::embed(name, cause);
+    let Some(repository) = hub_repository(name) else {
+        check_address(name)?;
+        if digest.is_none() && !Path::new(name).is_dir() {
+            return Err(ImportError::NoCheckpoint(name.into()));
         }
-    })
+        let path = std::path::absolute(name).map_err(|error| ImportError::io(name, error))?;
+        return export::text::of_directory(&path, digest, texts).map_err(failed);
+    };
+    if repository.file().is_some() {
+        return Err(failed(ExportError::NoTextTower));
+    }
+    let snapshot = Snapshot::newest(repository)?;
+    // Without a commit, nothing would show that a cached download is current.
+    let commit = snapshot.commit.as_ref().ok_or_else(|| repository.missing_model())?;
+    let embeddings = export::text::of_repository(snapshot.pinned(), texts).map_err(failed)?;
+    export::record_commit(repository, commit);
+    Ok(embeddings)
 }
 
 /// Why a model cannot be imported.
@@ -264,6 +293,12 @@ pub enum ImportError {
         onnx = .0.with_extension("onnx").display()
     )]
     PyTorchFile(PathBuf),
+    /// The model for texts is neither on Hugging Face nor in a directory.
+    #[error(
+        "{0} is neither a table, nor a repository on Hugging Face, nor a directory with a model: \
+         name a CLIP or SigLIP model, such as google/siglip2-base-patch16-224"
+    )]
+    NoCheckpoint(String),
     /// The user has named a page on Hugging Face that is not a model.
     #[error("{address} {cause}")]
     Address {
@@ -288,9 +323,9 @@ pub enum ImportError {
         /// The underlying error.
         cause: ExportError,
     },
-    /// The text tower of an exported model cannot be run.
-    #[error("cannot embed the labels with {model}: {cause}")]
-    EmbedLabels {
+    /// The text tower of a model cannot be run.
+    #[error("cannot embed texts with {model}: {cause}")]
+    Embed {
         /// The directory or repository.
         model: String,
         /// The underlying error.
@@ -311,6 +346,13 @@ impl ImportError {
 
     fn io(model: &str, cause: io::Error) -> ImportError {
         ImportError::onnx(model, ReadError::File(cause.into()))
+    }
+
+    fn embed(model: &str, cause: ExportError) -> ImportError {
+        match ImportError::export(model, cause) {
+            ImportError::Export { model, cause } => ImportError::Embed { model, cause },
+            error => error,
+        }
     }
 
     fn export(model: &str, cause: ExportError) -> ImportError {

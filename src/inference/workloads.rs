@@ -11,6 +11,7 @@
 //! | `exporter` | | | none |
 //! | `gpu-probe` | a request for the names of the GPUs | | none |
 //! | `cuda-init` | | | none |
+//! | `tokenizer` | a tokenizer's files, and texts | | fixed |
 //! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
 //! | `decode` | an image file to decode and crop | the same | fixed |
 //!
@@ -57,6 +58,7 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, gpu::cuda::INIT_WORKLOAD] => {
             gpu::cuda::list().map(drop).map_err(io::Error::other)
         }
+        [SANDBOX_FLAG, dlc_tokenizer::WORKLOAD] => dlc_tokenizer::serve(),
         [SANDBOX_FLAG, heif::WORKLOAD] => serve_heif(),
         [SANDBOX_FLAG, isolated::WORKLOAD] => serve_decoder(),
         _ => return,

@@ -17,7 +17,7 @@ mod fingerprint;
 mod node;
 mod numbers;
 mod prologue;
-mod protobuf;
+pub mod protobuf;
 mod schema;
 
 use std::borrow::Cow;

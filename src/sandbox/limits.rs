@@ -10,7 +10,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::SandboxError;
 
-const MEMORY_POLL_PERIOD: Duration = Duration::from_millis(100);
+/// The shortest and the longest pause between two looks at the resident memory.
+const MEMORY_POLL_PERIOD_MIN: Duration = Duration::from_millis(5);
+const MEMORY_POLL_PERIOD_MAX: Duration = Duration::from_millis(100);
+/// How fast a thread can fill new memory, in bytes per second.
+const GROWTH_RATE_MAX: f64 = 8e9;
 
 /// Limits this process's data segment (`RLIMIT_DATA`) to its current size plus `headroom` bytes.
 /// `None` resets it to the hard limit.
@@ -33,8 +37,10 @@ pub fn limit_resident_memory(headroom: Option<u64>) -> Result<(), SandboxError> 
     let Some(headroom) = headroom else { return Ok(()) };
     let limit = headroom.saturating_add(process_memory("RssAnon:"));
     let watch = move || {
-        while process_memory("RssAnon:") <= limit {
-            std::thread::sleep(MEMORY_POLL_PERIOD);
+        while let Some(left) = limit.checked_sub(process_memory("RssAnon:")) {
+            // Look again before the process can have used what is left.
+            let pause = Duration::from_secs_f64(left as f64 / GROWTH_RATE_MAX);
+            std::thread::sleep(pause.clamp(MEMORY_POLL_PERIOD_MIN, MEMORY_POLL_PERIOD_MAX));
         }
         std::process::abort()
     };

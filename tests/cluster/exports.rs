@@ -286,7 +286,7 @@ fn the_exporter_gets_the_files_that_each_library_would_load() {
         ("bars/pytorch_model.bin", "unused"),
         ("pickle/config.json", r#"{"architecture": "resnet18"}"#),
         ("pickle/pytorch_model.bin.index.json", &index),
-        ("pickle/part-1.bin", ""),
+        ("pickle/part-1.bin", "a pickle of PyTorch 1.5"),
         ("pickle/training_args.bin", ""),
         ("clip/open_clip_config.json", "{}"),
         ("clip/open_clip_model.safetensors", ""),

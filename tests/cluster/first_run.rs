@@ -71,7 +71,7 @@ fn a_popular_model_needs_no_python_and_a_second_run_prints_one_line() {
         return skipped("Hugging Face is unreachable");
     }
     let expected = "\
-downloaded facebook/dinov2-small (SIZE), which was verified against transformers in advance
+downloaded facebook/dinov2-small (SIZE), which was verified against transformers in advance, with its real weights
 images are resized to 256 pixels (bicubic), and cropped to 224
 embeddings/ has 4 rows: 4 computed in TIME (RATE), SIZE";
     assert_eq!((status, &printed[..]), (0, expected));

@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 import comparison
 from architectures import DETR, LABELS, VIT, classifier, detector, randomize
 from comparison import Refused, compare_embeddings, infer, require
-from shipped import edit
+from dlc_export.shipping.entries import edit
 from torch_modules import apply, compare_scores
 
 OPEN_CLIP = {

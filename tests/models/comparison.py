@@ -146,10 +146,14 @@ def check_zero_shot(model, photographs):
 
 
 def check_detector(model, photographs):
-    """Checks that each confident box of dlc is among the original's boxes, and vice versa."""
     rows, images = infer(model, photographs, "--threshold", 0)
+    return compare_boxes(rows, originals.detect(model, images))
+
+
+def compare_boxes(rows, originals_boxes):
+    """Checks that each confident box of dlc is among the original's boxes, and vice versa."""
     distances = []
-    for row, expected in zip(rows, originals.detect(model, images)):
+    for row, expected in zip(rows, originals_boxes):
         require(len(row["boxes"]) == len(expected), f"{row['file']} has another number of boxes")
         for boxes, others in [(row["boxes"], expected), (expected, row["boxes"])]:
             boxes = sorted(boxes, key=lambda box: -box["confidence"])

@@ -3,7 +3,9 @@
 | part | checks |
 |---|---|
 | `hub` | six real models, by name and from an empty cache, on 20 photographs |
-| `shipped` | the graphs that need no Python, also fine-tuned, and against their exports |
+| `shipped` | the graphs that need no Python: with real or random weights, and as older files |
+| `shipped-exports` | fine-tuned copies of those models, against their exports |
+| `shipped-settings` | CASES changes of one setting per model, from SEED |
 | `architectures` | small models with random weights; rewrites their table in the reference |
 | `wrong-crop` | that both the verification and this test notice a wrong crop |
 | `reproducible` | that two exports of one checkpoint are equal byte for byte |
@@ -198,7 +200,19 @@ def judge_all(cases, *arguments):
 def test_shipped():
     import shipped
 
-    judge_all(shipped.list_cases(), photographs(5))
+    judge_all(shipped.list_cases(), photographs(3))
+
+
+def test_shipped_exports():
+    import shipped_exports
+
+    judge_all(shipped_exports.list_cases(), photographs(5))
+
+
+def test_shipped_settings():
+    import shipped_settings
+
+    judge_all(shipped_settings.list_cases(), photographs(3))
 
 
 def test_checkpoints():
@@ -280,6 +294,8 @@ def test_preprocessing():
 PARTS = {
     "hub": test_hub,
     "shipped": test_shipped,
+    "shipped-exports": test_shipped_exports,
+    "shipped-settings": test_shipped_settings,
     "architectures": test_architectures,
     "wrong-crop": test_wrong_crop,
     "reproducible": test_reproducible,

@@ -44,12 +44,46 @@ def classify_with_timm(source, images):
 @torch.no_grad()
 def embed(name, images):
     processor = transformers.AutoImageProcessor.from_pretrained(name)
-    model, loading = transformers.AutoModel.from_pretrained(name, output_loading_info=True)
+    model, loading = transformers.AutoModel.from_pretrained(
+        name, dtype=torch.float32, output_loading_info=True
+    )
     run = getattr(model, "get_image_features", model)
     outputs = [run(**processor(images=image, return_tensors="pt")) for image in images]
     if any(key.startswith("pooler.") for key in loading["missing_keys"]):
         return [output.last_hidden_state[0, 0].tolist() for output in outputs]
     return [output.pooler_output.flatten().tolist() for output in outputs]
+
+
+@torch.no_grad()
+def embed_texts(name, texts):
+    """Returns a unit vector per text, for CLIP or SigLIP."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+    model = transformers.AutoModel.from_pretrained(name, dtype=torch.float32)
+    is_siglip = model.config.model_type == "siglip"
+    padding = {"padding": "max_length", "max_length": 64} if is_siglip else {"padding": True}
+    tokens = tokenizer(texts, truncation=True, return_tensors="pt", **padding)
+    return torch.nn.functional.normalize(model.get_text_features(**tokens).pooler_output).tolist()
+
+
+def segment(model, images):
+    """Returns the class of each pixel."""
+    processor = transformers.AutoImageProcessor.from_pretrained(model)
+    model = transformers.AutoModelForSemanticSegmentation.from_pretrained(model)
+    masks = []
+    for image in images:
+        with torch.no_grad():
+            outputs = model(**processor(images=image, return_tensors="pt"))
+        masks += processor.post_process_semantic_segmentation(outputs, [image.size[::-1]])
+    return [mask.numpy() for mask in masks]
+
+
+@torch.no_grad()
+def estimate_depth(model, images):
+    """Returns each depth map at the model's own resolution."""
+    processor = transformers.AutoImageProcessor.from_pretrained(model)
+    model = transformers.AutoModelForDepthEstimation.from_pretrained(model)
+    outputs = (model(**processor(images=image, return_tensors="pt")) for image in images)
+    return [output.predicted_depth[0].numpy() for output in outputs]
 
 
 def detect(model, images):

@@ -1,183 +1,204 @@
-"""Compares the graphs that `dlc` ships with their libraries, and with the exporter's graphs."""
+"""Compares the graphs that `dlc` ships with their libraries, for a user who has no Python."""
 
+import itertools
 import json
 import os
 import shutil
-import statistics
-import time
+import subprocess
 from functools import partial
 from pathlib import Path
 from unittest import mock
 
 import numpy as np
-import onnxruntime
 import safetensors.torch
-import timm
+import tokens
 import torch
 import transformers
 
 import comparison
-from comparison import Refused, Wrong, require
+import maps
+import originals
+from comparison import require
+from dlc_export.shipping import entries
 
-LIST = Path(__file__).resolve().parents[2] / "models/graphs.txt"
-LABELS = ["cat", "dog", "bird"]
-TIMED_ROUNDS = 15
+ROOT = Path(__file__).resolve().parents[2]
+ENTRIES = entries.read_list(ROOT / "models/graphs.toml")
+# `make graphs` has used other seeds, and other numbers of classes.
+SEED = 2
+CLASSES = 12
+# A random model gives all images similar results. So dlc's error must be at most this fraction of
+# the distance between the results of two inputs.
+RELATIVE_ERROR_MAX = 0.05
+TEXTS = ["a daisy", "Two T-shirts/tops, ½ price! 🌻", "roses " * 100]
+# One model of each family is also saved in other ways.
+FAMILIES = [
+    "openai/clip-vit-base-patch32",
+    "google/siglip-base-patch16-224",
+    "facebook/dinov2-small",
+    "facebook/dinov3-vitb16-pretrain-lvd1689m",
+    "google/vit-base-patch16-224",
+    "microsoft/resnet-50",
+    "facebook/convnext-tiny-224",
+    "timm/mobilenetv3_small_100.lamb_in1k",
+    "facebook/detr-resnet-50",
+    "microsoft/table-transformer-structure-recognition",
+    "PekingU/rtdetr_r50vd_coco_o365",
+    "nvidia/segformer-b0-finetuned-ade-512-512",
+    "depth-anything/Depth-Anything-V2-Small-hf",
+]
+
+
+def find_entry(repository):
+    return next(entry for entry in ENTRIES if entry.repository == repository)
 
 
 def without_python():
-    return mock.patch.dict(os.environ, DLC_PYTHON="false")
+    return mock.patch.dict(os.environ, PATH="/nonexistent", DLC_PYTHON="")
 
 
-def choose_check(repository, head):
-    if repository.startswith("timm/"):
-        return comparison.check_timm
-    if head.endswith("ObjectDetection"):
-        return comparison.check_detector
-    return comparison.check_classifier if "For" in head else comparison.check_embedding
+def find_task(model):
+    """Returns the end of the name of the class of `model`, such as `ObjectDetection`."""
+    config, _ = transformers.PreTrainedConfig.get_config_dict(model)
+    if "architecture" in config:
+        return "timm"
+    if "text_config" in config:
+        return "text"
+    return config["architectures"][0].partition("For")[2]
 
 
-def find_class(repository):
-    if repository.startswith("timm/"):
-        return ""
-    return (transformers.AutoConfig.from_pretrained(repository).architectures or ["AutoModel"])[0]
+def fresh_directory(name):
+    """Returns the path of a directory that does not exist."""
+    shutil.rmtree(name, ignore_errors=True)
+    return Path(name).absolute()
 
 
-def check_original(repository, photographs):
-    with without_python():
-        return choose_check(repository, find_class(repository))(repository, photographs)
-
-
-@torch.no_grad()
-def perturb(model):
-    """Changes every weight, as training does, to expose a graph that keeps an original weight."""
-    for tensor in model.state_dict().values():
-        if tensor.is_floating_point():
-            tensor.mul_(1 + 0.02 * torch.randn_like(tensor))
-
-
-def save_fine_tuned(repository, head, labels=LABELS, **settings):
-    """Returns the directory of a copy with other weights, classes and settings for training."""
-    torch.manual_seed(0)
-    directory = Path("fine-tuned").absolute()
-    shutil.rmtree(directory, ignore_errors=True)
-    if repository.startswith("timm/"):
-        model = timm.create_model(f"hf-hub:{repository}", pretrained=True, num_classes=len(labels))
-        perturb(model)
-        config = {"label_names": labels, **settings}
-        timm.models.save_for_hf(model, directory, model_config=config, safe_serialization=True)
-        return directory
-    config = transformers.AutoConfig.from_pretrained(repository, **settings)
-    config.id2label = dict(enumerate(labels))
-    config.label2id = {label: index for index, label in enumerate(labels)}
-    for part in [config, getattr(config, "vision_config", config)]:
-        part.update({name: 0.3 for name in part.to_dict() if "drop" in name})
-    model_class = getattr(transformers, head)
-    model = model_class.from_pretrained(repository, config=config, ignore_mismatched_sizes=True)
-    perturb(model)
-    model.save_pretrained(directory)
-    transformers.AutoImageProcessor.from_pretrained(repository).save_pretrained(directory)
+def save_random(entry):
+    directory = fresh_directory("random")
+    entry.save_random(directory, SEED, CLASSES)
+    if find_task(directory) == "text":
+        if "siglip" in entry.repository:
+            name = entry.repository if entry.commit else "google/siglip-base-patch16-224"
+            transformers.AutoTokenizer.from_pretrained(name).save_pretrained(directory)
+        else:
+            tokens.build_clip_tokenizer().save_pretrained(directory)
     return directory
 
 
-def edit(path, **settings):
-    path.write_text(json.dumps({**json.loads(path.read_text()), **settings}))
-
-
-def check_both_routes(directory, photographs):
-    """Checks that the shipped graph and the exported graph of a checkpoint can each continue the
-    other's table. Returns the two ONNX files."""
+def run(model, photographs):
+    """Returns the rows of dlc without Python, their images, and the embeddings of `TEXTS`."""
+    # Each export has a copy of the weights.
     shutil.rmtree("cache/dlc/export/exports", ignore_errors=True)
-    exported = directory.with_name("exported")
-    for path in [exported, "table", "growing"]:
-        shutil.rmtree(path, ignore_errors=True)
-    shutil.copytree(directory, exported)
-    # No shipped graph knows this setting, and the identity of a model leaves it out.
-    edit(exported / "config.json", _unknown=True)
-    require_exporter(exported, photographs)
-    os.mkdir("growing")
-    for count, model in enumerate([directory, exported, directory]):
-        shutil.copy(sorted(photographs.iterdir())[count], "growing")
-        python = {"DLC_PYTHON": "false"} if model == directory else {}
-        output = comparison.dlc("--json", "infer", model, "growing", "-o", "table/", **python)
-        require(json.loads(output)["unchanged"] == count, "the table was not continued")
-    exports = Path("cache/dlc/export/exports")
-    return [next(exports.glob(f"*/{model.name}.onnx")) for model in [directory, exported]]
-
-
-def compare_graphs(files):
-    """Compares the outputs for noise, and reports the ratio of the CPU times of both graphs."""
-    options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads = 1
-    sessions = [onnxruntime.InferenceSession(file, options) for file in files]
-    [pixels] = sessions[0].get_inputs()
-    shape = [size if isinstance(size, int) else 400 for size in pixels.shape[1:]]
-    feed = {pixels.name: np.random.default_rng(0).normal(size=[1, *shape]).astype("float32")}
-    for shipped, exported in zip(*(session.run(None, feed) for session in sessions)):
-        error = np.linalg.norm(shipped - exported) / np.linalg.norm(exported)
-        require(error < 1e-3, f"the two graphs differ by {error:.2g}")
-    ratios = []
-    for _ in range(TIMED_ROUNDS):
-        times = []
-        for session in sessions:
-            start = time.thread_time()
-            session.run(None, feed)
-            times.append(time.thread_time() - start)
-        ratios.append(times[0] / times[1])
-    return f"{statistics.median(ratios):.3f} times the export's time"
-
-
-def check_fine_tuned(repository, head, photographs):
-    head = head or find_class(repository)
-    directory = save_fine_tuned(repository, head)
+    task = find_task(model)
+    options = {
+        "timm": ["--top", CLASSES],
+        "ImageClassification": ["--top", CLASSES],
+        "ObjectDetection": ["--threshold", 0],
+    }
     with without_python():
-        agreement = choose_check(repository, head)(str(directory), photographs)
-    return f"{agreement}, {compare_graphs(check_both_routes(directory, photographs))}"
+        rows, images = comparison.infer(model, photographs, "--full-decode", *options.get(task, []))
+        printed = comparison.dlc("--json", "embed-text", model, *TEXTS) if task == "text" else "{}"
+    return rows, images, json.loads(printed).get("embeddings")
 
 
-def check_task(labels, problem_type, photographs):
-    """Checks that the shipped and the exported graph get the same task, labels and activation.
-    Otherwise they could not continue the same table."""
-    directory = save_fine_tuned("timm/resnet18.a1_in1k", "", labels, problem_type=problem_type)
-    return compare_graphs(check_both_routes(directory, photographs))
+def compare_vectors(actual, expected):
+    actual, expected = np.array(actual), np.array(expected)
+    require(actual.shape == expected.shape, f"the shape is {actual.shape}")
+    distance = min(np.linalg.norm(a - b) for a, b in itertools.combinations(expected, 2))
+    error = np.linalg.norm(actual - expected, axis=1).max() / distance
+    verdict = f"within {error:.2%} of the distance between two inputs"
+    require(error <= RELATIVE_ERROR_MAX, verdict)
+    return verdict
 
 
-def require_exporter(directory, photographs):
-    try:
-        comparison.infer(directory, photographs, DLC_PYTHON="false")
-    except Refused as refusal:
-        require("the exporter failed" in str(refusal), str(refusal))
+def compare_classes(rows, expected):
+    actual = [[entry["confidence"] for entry in row["top"]] for row in rows]
+    labels = [[entry["label"] for entry in row["top"]] for row in rows]
+    # A label that the library does not know gets a confidence that no row can have.
+    wanted = [[scores.get(label, -1) for label in top] for top, scores in zip(labels, expected)]
+    return compare_vectors(actual, wanted)
+
+
+def compare(model, rows, images, texts):
+    """Compares a result of `run` with the library's."""
+    model = str(model)
+    task = find_task(model)
+    if task == "timm":
+        prefix = "local-dir:" if os.path.isdir(model) else "hf-hub:"
+        return compare_classes(rows, originals.classify_with_timm(prefix + model, images))
+    if task == "ImageClassification":
+        return compare_classes(rows, originals.classify(model, images))
+    if task == "ObjectDetection":
+        return comparison.compare_boxes(rows, originals.detect(model, images))
+    if task == "SemanticSegmentation":
+        return maps.compare_masks(rows, originals.segment(model, images))
+    if task == "DepthEstimation":
+        return maps.compare_depths(rows, originals.estimate_depth(model, images))
+    verdict = compare_vectors([row["embedding"] for row in rows], originals.embed(model, images))
+    if texts:
+        verdict += f", texts {compare_vectors(texts, originals.embed_texts(model, TEXTS))}"
+    return verdict
+
+
+def check_original(entry, photographs):
+    verdict = compare(entry.repository, *run(entry.repository, photographs))
+    if find_task(entry.repository) == "text":
+        with without_python():
+            verdict += f", {comparison.check_zero_shot(entry.repository, photographs)}"
+    return verdict
+
+
+def check_random(entry, photographs):
+    directory = save_random(entry)
+    result = run(directory, photographs)
+    verdict = compare(directory, *result)
+    if entry.repository in FAMILIES and not entry.added_head:
+        for copy in save_copies(entry, directory):
+            rows, _, texts = run(copy, photographs)
+            require((rows, texts) == (result[0], result[2]), f"{copy.name} gives other rows")
+            verdict += f"; the same from {copy.name}"
+    return verdict
+
+
+def save_copies(entry, directory):
+    """Yields directories with the same model: from transformers 4, and as a pickle."""
+    earlier = fresh_directory("transformers-4")
+    pickled = fresh_directory("pickle")
+    if entry.is_timm:
+        shutil.copytree(directory, pickled, ignore=shutil.ignore_patterns("*.safetensors"))
+        weights = safetensors.torch.load_file(directory / "model.safetensors")
+        torch.save(weights, pickled / "pytorch_model.bin")
     else:
-        raise Wrong(f"{directory} has got a shipped graph")
+        settings = fresh_directory("settings")
+        entry.write_settings(settings)
+        environment = [ROOT / "tests/support/environment.sh", "transformers4"]
+        python = Path(subprocess.check_output(environment, text=True).strip(), "bin/python")
+        script = ROOT / "tests/models/save_with_transformers_4.py"
+        subprocess.run([python, "-B", script, settings, directory, earlier, pickled], check=True)
+        yield earlier
+    yield pickled
 
 
-def add_tensor(path):
-    tensors = {name: tensor.clone() for name, tensor in safetensors.torch.load_file(path).items()}
-    safetensors.torch.save_file({**tensors, "extra": torch.zeros(1)}, path)
-
-
-def check_changes(photographs):
-    for name, change in [
-        ("config.json", partial(edit, hidden_act="relu")),
-        ("preprocessor_config.json", partial(edit, resample=2)),
-        ("model.safetensors", add_tensor),
-    ]:
-        directory = save_fine_tuned("facebook/dinov2-small", "Dinov2Model")
-        change(directory / name)
-        require_exporter(directory, photographs)
-    return "each change leads to the exporter"
+def check_narrow_pickle(dtype, photographs):
+    """Checks a pickle with 16 bits per weight, transposed matrices, and one storage for all."""
+    directory = save_random(find_entry("facebook/dinov2-small"))
+    weights = safetensors.torch.load_file(directory / "model.safetensors")
+    storage = torch.empty(sum(tensor.numel() for tensor in weights.values()), dtype=dtype)
+    parts = storage.split([tensor.numel() for tensor in weights.values()])
+    for (name, tensor), part in zip(weights.items(), parts):
+        view = part.view(tensor.shape[::-1]).permute(*reversed(range(tensor.ndim)))
+        weights[name] = view.copy_(tensor)
+    os.remove(directory / "model.safetensors")
+    torch.save(weights, directory / "pytorch_model.bin")
+    return compare(directory, *run(directory, photographs))
 
 
 def list_cases():
-    cases = {
-        "changes": check_changes,
-        "multi-label": partial(check_task, LABELS, "multi_label_classification"),
-        "regression": partial(check_task, ["score"], None),
-    }
-    for line in LIST.read_text().splitlines():
-        if line and not line.startswith("#"):
-            repository = line.partition("@")[0]
-            head = line.partition(" ")[2]
-            cases[f"original {repository}"] = partial(check_original, repository)
-            name = f"fine-tuned {repository} {head}".strip()
-            cases[name] = partial(check_fine_tuned, repository, head)
+    cases = {}
+    for dtype in [torch.float16, torch.bfloat16]:
+        cases[f"pickle in {dtype}"] = partial(check_narrow_pickle, dtype)
+    for entry in ENTRIES:
+        if entry.commit and not entry.added_head:
+            cases[f"real {entry.name}"] = partial(check_original, entry)
+        if not entry.commit or entry.added_head or entry.repository in FAMILIES:
+            cases[f"random {entry.name}"] = partial(check_random, entry)
     return cases

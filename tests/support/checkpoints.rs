@@ -163,3 +163,23 @@ pub fn bombs() -> Vec<(&'static str, Vec<u8>)> {
         ("many small dicts", pickle(&b"}\x8c\0Ns".repeat(500_000))),
     ]
 }
+
+/// Writes a safetensors file whose tensors have these names, types and shapes, and only zeros. The
+/// file is sparse.
+pub fn write_zeros(path: &std::path::Path, tensors: &[(String, &str, Vec<u64>)]) {
+    let mut header = serde_json::Map::new();
+    let mut start = 0;
+    for (name, dtype, shape) in tensors {
+        let bits: u64 = dtype.trim_start_matches(char::is_alphabetic).parse().expect("a width");
+        let end = start + shape.iter().product::<u64>() * bits / 8;
+        let entry =
+            serde_json::json!({"dtype": dtype, "shape": shape, "data_offsets": [start, end]});
+        header.insert(name.clone(), entry);
+        start = end;
+    }
+    let header = serde_json::to_vec(&header).expect("plain values serialize to JSON");
+    let head = [&(header.len() as u64).to_le_bytes()[..], &header].concat();
+    std::fs::write(path, &head).expect("the file is writable");
+    let file = std::fs::File::options().write(true).open(path).expect("the file is writable");
+    file.set_len(head.len() as u64 + start).expect("the file can be extended");
+}

@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
-# Usage: environment.sh data|models|keras|img2dataset
+# Usage: environment.sh data|models|transformers4|keras|img2dataset
 # Prints the directory of a Python environment with reference libraries, and installs it if necessary.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-# It borrows the exporter's packages, which have 2 GB.
-models_environment() {
+# borrowing_environment NAME REQUIREMENTS: it borrows the exporter's packages, which have 2 GB.
+borrowing_environment() {
     local exporter site stamp venv
-    venv=$(cached model-tests) || exit 1
+    venv=$(cached "$1") || exit 1
     take_lock "$venv.lock"
     exporter=$(tests/models/python.sh -c 'import sys; print(sys.executable)')
-    stamp=$(echo "$exporter" && cat tests/models/requirements.txt)
+    stamp=$(echo "$exporter" && cat "$2")
     if [ "$(cat "$venv/installed" 2>/dev/null)" != "$stamp" ]; then
         "$exporter" -m venv --clear "$venv"
         site='import sysconfig; print(sysconfig.get_path("purelib"))'
         "$exporter" -c "$site" >"$("$venv/bin/python" -c "$site")/exporter.pth"
-        install_requirements "$venv" tests/models/requirements.txt >&2
+        install_requirements "$venv" "$2" >&2
         echo "$stamp" >"$venv/installed"
     fi
     echo "$venv"
@@ -24,8 +24,9 @@ models_environment() {
 
 case $1 in
 data) python_environment python-tests tests/python/requirements.txt ;;
-models) models_environment ;;
+models) borrowing_environment model-tests tests/models/requirements.txt ;;
+transformers4) borrowing_environment transformers4 tests/models/transformers4-requirements.txt ;;
 keras) python_environment keras tests/models/keras-requirements.txt ;;
 img2dataset) python_environment img2dataset tests/bench/peers/img2dataset-requirements.txt ;;
-*) fail "there is no environment $1" "Choose data, models, keras or img2dataset." ;;
+*) fail "there is no environment $1" "Choose data, models, transformers4, keras or img2dataset." ;;
 esac

@@ -6,27 +6,27 @@
 mod companions;
 mod identity;
 mod library;
-pub(super) mod tensors;
 mod towers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::symlink;
+use std::io::{self, Read as _};
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use dlc_model::onnx::FILE_BYTES_MAX;
 use dlc_util::{dirs, terminal};
+use dlc_weights::{Tensors, WeightsError, list_pickle, list_safetensors};
+use tempfile::TempDir;
 
 use self::library::Library;
 pub(super) use self::library::read_json;
-use self::tensors::Tensors;
 use self::towers::Tower;
 use super::cache::Entry;
 use super::error::{ExportError, invalid};
 use crate::commits::Snapshot;
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
-use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES};
+use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES, OPEN_CLIP_CONFIG};
 use crate::hub::{Downloads, Repository};
 
 const TOKENIZER_FILES: [&str; 9] = [
@@ -40,6 +40,9 @@ const TOKENIZER_FILES: [&str; 9] = [
     "vocab.txt",
     "merges.txt",
 ];
+/// The files of [`TOKENIZER_FILES`] that can hold a vocabulary.
+const VOCABULARIES: [&str; 5] =
+    ["tokenizer.json", "vocab.json", "vocab.txt", "spiece.model", "tokenizer.model"];
 /// The maximum number of tensors that are listed for matching against the ONNX graphs that ship
 /// with dlc, which all have far fewer.
 const LISTED_TENSORS_MAX: usize = 10_000;
@@ -56,23 +59,31 @@ pub(super) struct Checkpoint {
     /// The other models, such as a text tower or a backbone, whose configuration the checkpoint
     /// needs.
     towers: Vec<Tower>,
-    /// A digest of the files when the checkpoint was opened. It serves as the revision of a local
-    /// directory.
-    pub(super) digest: String,
+    /// A digest of the files when a local directory was opened, which serves as its revision. A
+    /// download has none, because the cache has checked its files, and nobody else writes them.
+    digest: Option<String>,
+    /// The state of the files before they were hashed.
+    stamps: Vec<Option<Stamp>>,
 }
 
 impl Checkpoint {
     /// Finds, checks and hashes the files in the untrusted directory `path`.
     pub(super) fn open(path: &Path) -> Result<Checkpoint, ExportError> {
-        Checkpoint::with_base(path, |name| {
+        let checkpoint = Checkpoint::with_base(path, |name| {
             // PEFT records the base model's path relative to the working directory of the training,
             // which is often the checkpoint's parent.
             let mut candidates = [PathBuf::from(name), path.with_file_name(name)].into_iter();
             candidates.find(|base| base.is_dir())
-        })
+        })?;
+        Ok(Checkpoint { digest: Some(digest(&checkpoint.files)?), ..checkpoint })
     }
 
-    /// Finds, checks and hashes the files of a downloaded checkpoint. Unlike [`Checkpoint::open`],
+    /// Opens the checkpoint of a commit, and downloads it if necessary.
+    pub(super) fn download(repository: Repository) -> Result<Checkpoint, ExportError> {
+        Checkpoint::open_downloaded(download(repository)?.path())
+    }
+
+    /// Finds and checks the files of a downloaded checkpoint. Unlike [`Checkpoint::open`],
     /// it does not let the checkpoint name a local directory as its base model.
     pub(super) fn open_downloaded(path: &Path) -> Result<Checkpoint, ExportError> {
         Checkpoint::with_base(path, |_| None)
@@ -96,7 +107,12 @@ impl Checkpoint {
             files.retain(|name, _| !is_adapter(name));
         }
         add_files(&mut files, &directory, library)?;
-        Ok(Checkpoint { digest: digest(&files)?, directory, files, towers })
+        Ok(Checkpoint { digest: None, stamps: read_stamps(&files), directory, files, towers })
+    }
+
+    /// Returns the digest of a local directory's files, or `None` for a download.
+    pub(super) fn digest(&self) -> Option<&str> {
+        self.digest.as_deref()
     }
 
     /// Returns the size of all files together.
@@ -105,20 +121,74 @@ impl Checkpoint {
     }
 
     /// Lists the checkpoint's tensors. Returns `None` if the checkpoint must be left to Python,
-    /// because it has an adapter, a pickle, two tensors of one name, or very many tensors.
+    /// because it has an adapter, an unusual pickle, two tensors of one name, or very many tensors.
     pub(super) fn list_tensors(&self) -> Result<Option<Tensors>, ExportError> {
-        if self.files.keys().any(|name| is_adapter(name) || name.ends_with(".bin")) {
+        if self.files.keys().any(|name| is_adapter(name)) {
             return Ok(None);
         }
         let mut all = Tensors::new();
-        for (file, path) in self.files.iter().filter(|(name, _)| name.ends_with(".safetensors")) {
-            for (name, tensor) in tensors::list(path).map_err(|cause| invalid(file, cause))? {
+        for (file, path) in &self.files {
+            let listed = match file.rsplit('.').next() {
+                Some("safetensors") => list_safetensors(path),
+                Some("bin") => list_pickle(path),
+                _ => continue,
+            };
+            if let Err(WeightsError::Unsupported(reason)) = listed {
+                terminal::detail(&format!("only PyTorch can read {file}, because {reason}"));
+                return Ok(None);
+            }
+            for (name, tensor) in listed.map_err(|cause| invalid(file, cause))? {
                 if all.insert(name, tensor).is_some() || all.len() > LISTED_TENSORS_MAX {
                     return Ok(None);
                 }
             }
         }
         Ok(Some(all))
+    }
+
+    /// Fails if a pickle is a bomb, or is damaged, which could hide a bomb. The exporter has no
+    /// limit on its memory.
+    pub(super) fn check_pickles(&self) -> Result<(), ExportError> {
+        for (file, path) in self.files.iter().filter(|(name, _)| name.ends_with(".bin")) {
+            match list_pickle(path) {
+                Ok(_) | Err(WeightsError::Unsupported(_)) => {}
+                Err(error) => return Err(invalid(file, error)),
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_text_tower(&self) -> Result<bool, ExportError> {
+        // An adapter gets its tokenizer, and perhaps its configuration, from its base model.
+        Ok(library::has_text_tower(&self.directory)? || self.has_vocabulary())
+    }
+
+    /// Returns whether the model's text tower lacks its vocabulary. transformers would then build a
+    /// tokenizer to which every word is unknown. open_clip brings its own vocabulary.
+    pub(super) fn lacks_vocabulary(&self) -> Result<bool, ExportError> {
+        let is_open_clip = self.files.contains_key(OPEN_CLIP_CONFIG);
+        Ok(self.has_text_tower()? && !is_open_clip && !self.has_vocabulary())
+    }
+
+    fn has_vocabulary(&self) -> bool {
+        VOCABULARIES.iter().any(|name| self.files.contains_key(*name))
+    }
+
+    /// Reads the files that [`dlc_tokenizer`] may need.
+    pub(super) fn read_tokenizer(&self) -> Result<dlc_tokenizer::Files<'static>, ExportError> {
+        let mut files = dlc_tokenizer::Files::new();
+        let mut bytes_left = dlc_tokenizer::FILES_BYTES_MAX;
+        for name in dlc_tokenizer::FILES {
+            let Some(path) = self.files.get(name) else { continue };
+            let mut content = Vec::new();
+            let read = File::open(path)
+                .and_then(|file| file.take(bytes_left + 1).read_to_end(&mut content));
+            let bytes = read.map_err(ExportError::io(path))? as u64;
+            bytes_left =
+                bytes_left.checked_sub(bytes).ok_or_else(|| invalid(name, "it is too large"))?;
+            files.insert(name, content.into());
+        }
+        Ok(files)
     }
 
     /// Creates `directory` with a link to each file.
@@ -157,7 +227,7 @@ impl Checkpoint {
     /// Fails if the files have changed since they were opened, as when a training run saves again.
     /// The cache would otherwise store the new weights under the old digest.
     pub(super) fn check_unchanged(&self) -> Result<(), ExportError> {
-        if digest(&self.files)? != self.digest {
+        if read_stamps(&self.files) != self.stamps {
             return Err(ExportError::ChangedMeanwhile);
         }
         Ok(())
@@ -216,19 +286,43 @@ pub(super) fn check_directory(directory: &ModelDirectory) -> Result<Library, Exp
 /// its weights. An unsupported checkpoint is an error, unless the repository has an ONNX file to
 /// use instead. A family of models that needs a prompt or a text is always an error.
 pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError> {
-    let library = Library::detect(|name| Ok(repository.has(name)?))?;
-    let directory = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
-    let downloads = &mut Downloads::new(repository);
-    let names = library.map_or(vec![CONFIG_FILES[0]], Library::configuration_files);
-    fetch(downloads, names, directory.path(), CONFIG_BYTES_MAX)?;
+    let Some((library, directory)) = fetch_configuration(repository)? else { return Ok(false) };
+    fetch(
+        &mut Downloads::new(repository),
+        companions::names(),
+        directory.path(),
+        CONFIG_BYTES_MAX,
+    )?;
     let files = open_directory(directory.path())?;
-    library::check_family(&files)?;
-    let Some(library) = library else { return Ok(false) };
-    fetch(downloads, companions::names(), directory.path(), CONFIG_BYTES_MAX)?;
     match library.check_configuration(&files).and_then(|()| companions::check(&files)) {
         Err(_) if repository.find_onnx_file()?.is_some() => Ok(false),
         checked => checked.map(|()| true),
     }
+}
+
+/// Fails unless a repository has a model with a text tower, without downloading its weights.
+pub(super) fn check_text_tower(repository: Repository) -> Result<(), ExportError> {
+    if is_downloaded(repository) {
+        return Ok(());
+    }
+    let (library, directory) = fetch_configuration(repository)?.ok_or(ExportError::NoTextTower)?;
+    let files = open_directory(directory.path())?;
+    // Only the base of an adapter shows whether it has a text tower.
+    if library != Library::Peft && !library::has_text_tower(&files)? {
+        return Err(ExportError::NoTextTower);
+    }
+    library.check_configuration(&files)
+}
+
+/// Downloads the configuration of a repository's checkpoint, if it has a checkpoint. Fails for a
+/// family of models that needs a prompt or a text, even without a checkpoint.
+fn fetch_configuration(repository: Repository) -> Result<Option<(Library, TempDir)>, ExportError> {
+    let library = Library::detect(|name| Ok(repository.has(name)?))?;
+    let directory = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
+    let names = library.map_or(vec![CONFIG_FILES[0]], Library::configuration_files);
+    fetch(&mut Downloads::new(repository), names, directory.path(), CONFIG_BYTES_MAX)?;
+    library::check_family(&open_directory(directory.path())?)?;
+    Ok(library.map(|library| (library, directory)))
 }
 
 /// Returns the names of the model's weights file (or shard index) and of any adapter's weights
@@ -266,6 +360,28 @@ fn further_files(
     Ok(names)
 }
 
+/// What each write to a file changes, and each replacement of the file.
+#[derive(PartialEq)]
+struct Stamp {
+    inode: u64,
+    bytes: u64,
+    /// The time of the last change in seconds and nanoseconds, which no program can set back.
+    changed: (i64, i64),
+}
+
+/// Returns the stamp of each file, or `None` for a file that is gone.
+fn read_stamps(files: &BTreeMap<String, PathBuf>) -> Vec<Option<Stamp>> {
+    let read = |path: &PathBuf| {
+        let file = fs::metadata(path).ok()?;
+        Some(Stamp {
+            inode: file.ino(),
+            bytes: file.len(),
+            changed: (file.ctime(), file.ctime_nsec()),
+        })
+    };
+    files.values().map(read).collect()
+}
+
 fn digest(files: &BTreeMap<String, PathBuf>) -> Result<String, ExportError> {
     let mut listing = blake3::Hasher::new();
     for (name, path) in files {
@@ -292,11 +408,20 @@ pub(super) fn download(repository: Repository) -> Result<Entry, ExportError> {
     }
 }
 
-fn download_files(repository: Repository) -> Result<Entry, ExportError> {
+/// Returns whether the cache has the whole checkpoint of a commit.
+pub(super) fn is_downloaded(repository: Repository) -> bool {
+    download_entry(repository).is_ok_and(|entry| entry.is_complete())
+}
+
+fn download_entry(repository: Repository) -> Result<Entry, ExportError> {
     // The word "verified" in the key bypasses the entries of release 0.1, which did not check the
     // digests of downloads.
+    Entry::new("checkpoints", repository.name(), &[&repository.to_string(), "verified"])
+}
+
+fn download_files(repository: Repository) -> Result<Entry, ExportError> {
     let address = repository.to_string();
-    let mut entry = Entry::new("checkpoints", repository.name(), &[&address, "verified"])?;
+    let mut entry = download_entry(repository)?;
     // An offline copy may lack files, so it must not stand in for a later download.
     if let Some(files) = repository.offline_files().filter(|_| !entry.is_complete()) {
         entry = Entry::new("checkpoints", repository.name(), &[&address, &files.join("/")])?;

@@ -25,6 +25,7 @@ use crate::detectors::{self, DetectorSettings, Evidence};
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::exporters::ExportMetadata;
 use crate::prepare::{PrepareError, PreparedModel, check_size_input, imagenet_labels};
+use crate::preprocessor::Preprocessing;
 use crate::roles;
 use crate::tasks::{TaskError, UnclearTask, check_unsorted};
 
@@ -50,6 +51,9 @@ pub(super) struct Description {
     /// The part of the summary that the user sees at the model's first use. Absent in descriptions
     /// of release 0.2.
     brief: Option<String>,
+    /// Whether the preprocessing was read from a checkpoint's settings, instead of being measured.
+    #[serde(skip)]
+    is_derived: bool,
     #[serde(default)]
     form: InputForm,
     /// The graph's fixed batch size, or `None` if it accepts any size.
@@ -136,7 +140,25 @@ impl Description {
     /// this by making `brief` equal to `summary`, because only the full text says which images
     /// differ.
     pub(super) fn differs_from_python(&self) -> bool {
-        self.brief() == self.summary
+        !self.is_derived && self.brief() == self.summary
+    }
+
+    pub(super) fn input(&self) -> &InputSpec {
+        &self.input
+    }
+
+    /// Replaces the measured preprocessing of a shipped graph by a checkpoint's `own`.
+    pub(super) fn set_preprocessing(&mut self, own: Preprocessing) {
+        // The exporter's words are shorter, so they stay if they are true.
+        if (&own.input, &own.mean, &own.std) == (&self.input, &self.mean, &self.std) {
+            return;
+        }
+        self.input = own.input;
+        self.mean = own.mean;
+        self.std = own.std;
+        self.summary = own.description;
+        self.brief = None;
+        self.is_derived = true;
     }
 
     /// Reads Python's outputs for the test images, from which the meaning of each output is
@@ -179,7 +201,8 @@ impl Description {
         let source = if self.samples.is_empty() { "config.json" } else { DESCRIPTION_FILE };
         manifest.validate(source).map_err(PrepareError::from)?;
         let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
-        let note = format!("{} (measured). Its default task is {}", self.summary, manifest.task);
+        let method = if self.is_derived { "" } else { " (measured)" };
+        let note = format!("{}{method}. Its default task is {}", self.summary, manifest.task);
         Ok(PreparedModel {
             path: path.into(),
             file,

@@ -9,6 +9,7 @@ use dlc_inference::DeviceError;
 use dlc_model::backend::BackendError;
 use dlc_model::onnx::OnnxError;
 use dlc_protocol::failure::Failure;
+use dlc_tokenizer::TokenizerError;
 use dlc_util::cache::CacheError;
 use dlc_util::signals::Interrupted;
 
@@ -18,7 +19,7 @@ use crate::directory::ModelFileError;
 use crate::hub::{DownloadError, HubError};
 use crate::prepare::PrepareError;
 
-/// Why a model cannot be exported to ONNX, or cannot embed labels.
+/// Why a model cannot be exported to ONNX, or cannot embed texts.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     /// The checkpoint cannot be downloaded.
@@ -85,6 +86,20 @@ pub enum ExportError {
          processor beside it with `save_pretrained`"
     )]
     NoProcessor,
+    /// The model only takes images.
+    #[error(
+        "it has no text tower: choose a CLIP or SigLIP model, such as google/siglip2-base-patch16-224"
+    )]
+    NoTextTower,
+    /// The model has a text tower, but no vocabulary.
+    #[error("the model has no tokenizer: save its whole processor with `save_pretrained`")]
+    NoTokenizer,
+    /// A text is far longer than any text tower's input.
+    #[error("a text has more than {} MiB: shorten it", dlc_tokenizer::TEXT_BYTES_MAX >> 20)]
+    LongText,
+    /// The model's tokenizer is damaged or hostile.
+    #[error(transparent)]
+    Tokenizer(#[from] TokenizerError),
     /// A file of the checkpoint, or of the exporter, is unusable.
     #[error("{name} is invalid ({reason}): save the model again")]
     InvalidFile {

@@ -1,5 +1,5 @@
 //! Runs the exporter, a Python package that is embedded in this program. It converts a checkpoint
-//! to ONNX, or embeds zero-shot labels.
+//! to ONNX, or embeds texts.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};
@@ -36,7 +36,7 @@ macro_rules! embed {
 }
 
 /// The name and the text of each file of the package that its command line needs.
-const SOURCES: [(&str, &str); 26] = embed!(
+const SOURCES: [(&str, &str); 25] = embed!(
     "__init__.py",
     "__main__.py",
     "adapters.py",
@@ -61,8 +61,7 @@ const SOURCES: [(&str, &str); 26] = embed!(
     "preprocessing/summary.py",
     "preprocessing/values.py",
     "reference.py",
-    "test_images.py",
-    "zero_shot.py"
+    "test_images.py"
 );
 
 /// Returns a text that changes with each release, and with each change to the exporter.
@@ -76,7 +75,7 @@ pub(super) fn exporter_version() -> String {
 pub(super) enum Task {
     Check,
     Export,
-    EmbedLabels,
+    EmbedTexts,
 }
 
 impl Task {
@@ -84,7 +83,7 @@ impl Task {
         match self {
             Task::Check => "check",
             Task::Export => "export",
-            Task::EmbedLabels => "embed-labels",
+            Task::EmbedTexts => "embed-texts",
         }
     }
 }
@@ -97,6 +96,7 @@ pub(super) fn run(
     work: &Path,
     clock: &mut StepClock,
 ) -> Result<(), ExportError> {
+    checkpoint.check_pickles()?;
     let source = &work.join(CHECKPOINT_DIRECTORY);
     checkpoint.link_into(source).map_err(ExportError::io(source))?;
     unpack(&work.join(PACKAGE)).map_err(ExportError::io(work))?;

@@ -1,8 +1,8 @@
 //! Derives a model's image preprocessing (resize, crop, normalization) from exporter metadata.
 //!
-//! This is only for ONNX files that come without Python code, so that dlc cannot run the original
-//! preprocessing to observe it. A source is one place with settings, such as a JSON file, the ONNX
-//! metadata or a guess.
+//! This is for ONNX files, and for checkpoints that use a shipped graph. There dlc cannot run the
+//! original preprocessing to observe it. A source is one place with settings, such as a JSON file,
+//! the ONNX metadata or a guess.
 //!
 //! The setting names come from Hugging Face `transformers` and timm. A processor file that names
 //! its class, such as `ViTImageProcessor`, gives the same tensor as in `transformers`, or is
@@ -169,6 +169,13 @@ pub(crate) fn resolve_stated(
     shape: &[Option<u64>],
 ) -> Result<Preprocessing, InputError> {
     Preprocessing::resolve(&Sources { stated, assumed: &[], shape, prologue: Prologue::default() })
+}
+
+/// Returns whether two names, such as `ViTFeatureExtractor` and `ViTImageProcessorFast`, stand for
+/// the same known image processor class.
+pub(crate) fn is_same_class(first: &str, second: &str) -> bool {
+    let find = |name| classes::Class::find(name).map(|class| class.name);
+    find(first).is_some() && find(first) == find(second)
 }
 
 /// Returns the first of the `claims`, and fails unless all of them `agree` with each other.

@@ -1,6 +1,5 @@
 //! Embeds weights in an ONNX graph that declares them as inputs.
 
-use super::Chunks;
 use super::error::OnnxError;
 use super::protobuf::{Value, encode_header, encode_integer, field, fields, get_bytes, get_string};
 use super::schema::{data_type, graph_proto, model_proto, tensor_proto, value_info_proto};
@@ -24,32 +23,31 @@ pub fn bind_inputs<E: From<OnnxError>>(
     file: &[u8],
     mut read: impl FnMut(&str) -> Result<Option<FloatTensor>, E>,
 ) -> Result<Vec<u8>, E> {
+    let mut model = Vec::new();
+    for item in fields(file) {
+        let item = item?;
+        if item.number != model_proto::GRAPH {
+            model.extend(&file[item.start..item.end]);
+        }
+    }
+    // Each tensor is appended as soon as it is read, so that the weights are in memory only once.
+    let graph_start = model.len();
     let graph = get_bytes(file, model_proto::GRAPH)?;
-    let mut bound = Chunks::new();
     for item in fields(graph) {
         let item = item?;
         if let (graph_proto::INPUT, Value::Bytes(input)) = (item.number, item.value) {
             let name = get_string(input, value_info_proto::NAME)?;
             if let Some(tensor) = read(&name)? {
-                bound.push(encode_initializer_start(&name, &tensor).into());
-                bound.push(tensor.data.into());
+                model.extend(encode_initializer_start(&name, &tensor));
+                model.extend(tensor.data);
                 continue;
             }
         }
-        bound.push(graph[item.start..item.end].into());
+        model.extend(&graph[item.start..item.end]);
     }
-
-    let mut model = Chunks::new();
-    for item in fields(file) {
-        let item = item?;
-        if item.number != model_proto::GRAPH {
-            model.push(file[item.start..item.end].into());
-        }
-    }
-    let graph_bytes = bound.iter().map(|chunk| chunk.len()).sum();
-    model.push(encode_header(model_proto::GRAPH, graph_bytes).into());
-    model.extend(bound);
-    Ok(model.concat())
+    let header = encode_header(model_proto::GRAPH, model.len() - graph_start);
+    model.splice(graph_start..graph_start, header);
+    Ok(model)
 }
 
 /// Encodes everything of an initializer that precedes its data.

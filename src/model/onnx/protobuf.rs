@@ -96,7 +96,10 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 /// Returns the payloads of all non-varint fields with this number.
-pub(crate) fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, OnnxError> {
+///
+/// # Errors
+/// The message is malformed, or has more than a million such fields.
+pub fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, OnnxError> {
     let mut payloads = Vec::new();
     for field in fields(message) {
         let field = field?;
@@ -114,7 +117,10 @@ pub(crate) fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, On
 
 /// Returns the payload of the last non-varint field with this number. An absent field yields an
 /// empty slice, which parses as an empty message.
-pub(crate) fn get_bytes(message: &[u8], number: u64) -> Result<&[u8], OnnxError> {
+///
+/// # Errors
+/// As for [`get_repeated`].
+pub fn get_bytes(message: &[u8], number: u64) -> Result<&[u8], OnnxError> {
     Ok(get_repeated(message, number)?.pop().unwrap_or_default())
 }
 
@@ -124,7 +130,7 @@ pub(crate) fn get_string(message: &[u8], number: u64) -> Result<String, OnnxErro
 }
 
 /// Returns the last varint field with this number, as protobuf specifies for a duplicate.
-pub(crate) fn get_integer(message: &[u8], number: u64) -> Option<u64> {
+pub fn get_integer(message: &[u8], number: u64) -> Option<u64> {
     let values = fields(message).map_while(Result::ok).filter_map(|field| match field.value {
         Value::Varint(value) if field.number == number => Some(value),
         _ => None,

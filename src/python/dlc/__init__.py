@@ -35,6 +35,7 @@ from ._model import Model
 from ._options import Options
 from ._predictor import Predictor
 from ._summary import Summary
+from ._texts import embed_text
 
 __all__ = [
     "Cluster",
@@ -58,6 +59,7 @@ __all__ = [
     "UnavailableError",
     "UnsupportedModelError",
     "connect",
+    "embed_text",
     "infer",
     "infer_batches",
     "show",

@@ -16,7 +16,6 @@ user's own interpreter.
 | `reference` | runs the original on the `test_images`, and writes the model's description |
 | `convert` | writes the graph of a module |
 | `branches` | finds code whose trace would depend on the example image |
-| `zero_shot` | embeds labels with the text tower of a CLIP-like model |
 | `shipping` | writes the graphs without weights that `dlc` ships |
 
 The other half, which downloads, verifies and caches, is in src/import/export.rs.

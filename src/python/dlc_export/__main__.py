@@ -4,7 +4,7 @@
 |---|---|
 | `check` | fails unless this Python has the packages that MODEL needs |
 | `export` | writes model.onnx and the files that `reference.py` lists into OUT |
-| `embed-labels` | reads OUT/labels.json, and writes OUT/embeddings.json |
+| `embed-texts` | reads OUT/texts.json, and writes OUT/embeddings.json |
 
 Standard output has lines for the user: `step: TEXT`, and at the end possibly `refused: TEXT` or
 `failed: TEXT`. Whatever the libraries print goes to standard error, as do tracebacks.
@@ -21,6 +21,8 @@ from . import Refusal, adapters, summarize
 from .packages import check_packages, check_torch_for_pickles
 
 REMEDY = "install that, or unset DLC_PYTHON"
+# The number of texts that are embedded at once, which bounds the memory.
+TEXT_BATCH = 64
 
 
 def find_library(directory):
@@ -79,8 +81,9 @@ def run(command, directory, out, report):
     if command == "export":
         import_module(".convert", __package__).write(*loader.load(directory), out, report)
     else:
-        labels = json.loads((out / "labels.json").read_text("utf-8"))
-        (out / "embeddings.json").write_text(json.dumps(loader.embed_labels(directory, labels)))
+        texts = json.loads((out / "texts.json").read_text("utf-8"))
+        batches = [texts[start : start + TEXT_BATCH] for start in range(0, len(texts), TEXT_BATCH)]
+        (out / "embeddings.json").write_text(json.dumps(loader.embed_texts(directory, batches)))
 
 
 def find_refusal(error):

@@ -1,4 +1,4 @@
-"""Loads a directory that open_clip has saved: the image tower, and the text tower for labels."""
+"""Loads a directory that open_clip has saved: the image tower, and the text tower."""
 
 import json
 
@@ -8,7 +8,6 @@ import torch
 from . import Refusal, adapters
 from .convert import Graph
 from .pipeline import Pipeline
-from .zero_shot import batches_of_prompts
 
 
 def has_setting(config, name):
@@ -54,13 +53,13 @@ def embed(model, pixel_values):
 
 
 @torch.no_grad()
-def embed_labels(directory, labels):
-    """Returns one unit vector per label, with the `scale` and `bias` from cosines to logits."""
+def embed_texts(directory, batches):
+    """Returns one unit vector per text, with the `scale` and `bias` from cosines to logits."""
     model, _, _ = load_model(directory)
     tokenizer = open_clip.get_tokenizer(f"local-dir:{directory}")
     embeddings = []
-    for prompts in batches_of_prompts(labels):
-        embeddings += model.encode_text(tokenizer(prompts), normalize=True).tolist()
+    for batch in batches:
+        embeddings += model.encode_text(tokenizer(batch), normalize=True).tolist()
     bias = getattr(model, "logit_bias", None)
     scale = model.logit_scale.exp().item()
     return {"embeddings": embeddings, "scale": scale, "bias": 0.0 if bias is None else bias.item()}

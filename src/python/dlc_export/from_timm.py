@@ -60,9 +60,12 @@ def classify(model, pixel_values):
 def labels_of(model):
     if names := model.pretrained_cfg.get("label_names"):
         return to_labels(names)
-    classes = range(model.num_classes)
     subset = timm.data.infer_imagenet_subset(model)
     if subset is None:
-        return [str(index) for index in classes]
+        return [str(index) for index in range(model.num_classes)]
+    return imagenet_labels(subset)
+
+
+def imagenet_labels(subset):
     dataset = timm.data.ImageNetInfo(subset)
-    return [dataset.index_to_description(index) for index in classes]
+    return [dataset.index_to_description(index) for index in range(dataset.num_classes())]

@@ -2,6 +2,7 @@
 
 import inspect
 import json
+import math
 import re
 import tempfile
 from pathlib import Path
@@ -18,7 +19,6 @@ from . import Refusal, adapters
 from .convert import Graph
 from .outputs import to_labels
 from .pipeline import Pipeline, box_predictions, classifier_settings
-from .zero_shot import batches_of_prompts
 
 SUPPORTED = (
     "choose a model for image classification, embeddings, object detection, semantic segmentation "
@@ -29,7 +29,6 @@ UNUSED_PARAMETERS = ("num_batches_tracked", "mask_token")
 CLASS_TOKENS = ("cls_token", "class_embedding")
 # The post-processing of Mask2Former resizes its masks to this size, whatever the image's is.
 MASK2FORMER_SIZE = (384, 384)
-VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "spiece.model", "tokenizer.model")
 
 
 def load(directory):
@@ -313,26 +312,24 @@ def embed(model, pixel_values, has_pooler=True):
 
 
 @torch.no_grad()
-def embed_labels(directory, labels):
-    """Returns one unit vector per label, and the `scale` and `bias` that map cosines to logits."""
-    # Without a vocabulary, transformers builds a tokenizer to which every word is unknown.
-    if not any((directory / name).exists() for name in VOCABULARIES):
-        raise Refusal("the model has no tokenizer: save its whole processor with `save_pretrained`")
+def embed_texts(directory, batches):
+    """Returns one unit vector per text, and the `scale` and `bias` that map cosines to logits."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
     model, _, _ = load_model(directory)
-    padding = {"padding": True, "truncation": True}
+    if text_activation(model) is None:
+        raise Refusal(f"{type(model).__name__} does not embed texts: choose a CLIP or SigLIP model")
+    positions = getattr(model.config.text_config, "max_position_embeddings", math.inf)
+    length = min(tokenizer.model_max_length, positions)
+    padding = {"padding": True, "truncation": True, "max_length": length}
     if "siglip" in model.config.model_type:
-        # SigLIP was trained on lower case, padded to a fixed length. The tokenizer of SigLIP 2 is
-        # case-sensitive nevertheless.
-        labels = [label.lower() for label in labels]
-        length = min(64, model.config.text_config.max_position_embeddings)
-        padding.update(padding="max_length", max_length=length)
+        # SigLIP was trained on texts that are padded to a fixed length.
+        padding.update(padding="max_length", max_length=min(64, positions))
     image = load_processor(directory)(images=Image.new("RGB", (64, 64)), return_tensors="pt")
     scale = model.logit_scale.exp().item()
     bias = model.logit_bias.item() if hasattr(model, "logit_bias") else 0.0
     embeddings = []
-    for prompts in batches_of_prompts(labels):
-        outputs = model(**tokenizer(prompts, return_tensors="pt", **padding), **image)
+    for batch in batches:
+        outputs = model(**tokenizer(batch, return_tensors="pt", **padding), **image)
         texts = torch.nn.functional.normalize(outputs.text_embeds)
         check_logits(model, image, scale * texts, bias, outputs.logits_per_image)
         embeddings += texts.tolist()

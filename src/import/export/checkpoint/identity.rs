@@ -12,7 +12,7 @@ use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::model::ModelIdentity;
 use serde_json::{Value, json};
 
-use super::{Checkpoint, TOKENIZER_FILES, hash, is_adapter, tensors};
+use super::{Checkpoint, TOKENIZER_FILES, hash, is_adapter};
 use crate::export::ExportError;
 use crate::file_names::{CONFIG_FILES, OPEN_CLIP_CONFIG};
 use crate::identity::digest_of;
@@ -92,9 +92,9 @@ fn hash_items(name: &str, path: &Path) -> io::Result<Vec<(String, String)>> {
 
 fn hash_tensors(path: &Path) -> io::Result<Vec<(String, String)>> {
     let mut digests = Vec::new();
-    for (name, tensor) in tensors::list(path)? {
+    for (name, tensor) in dlc_weights::list_safetensors(path).map_err(io::Error::other)? {
         let data = hash(tensor.open()?)?;
-        digests.push((name, digest_of(&(&tensor.dtype, &tensor.shape, data))));
+        digests.push((name, digest_of(&(tensor.dtype(), tensor.shape(), data))));
     }
     Ok(digests)
 }

@@ -146,7 +146,9 @@ pub(super) fn first_of(
 pub(super) fn has_text_tower(directory: &ModelDirectory) -> Result<bool, ExportError> {
     let config = read_json(directory, CONFIG_FILES[0])?;
     let has_text_config = !config["text_config"].is_null() || !config["text_config_dict"].is_null();
-    Ok(has_text_config || directory.has(OPEN_CLIP_CONFIG))
+    // The defaults of these two have a text tower.
+    let is_known = config["model_type"] == "clip" || config["model_type"] == "siglip";
+    Ok(has_text_config || is_known || directory.has(OPEN_CLIP_CONFIG))
 }
 
 /// Fails if the `config.json` in `directory` names a family of models that needs a prompt or a

@@ -1,20 +1,19 @@
-//! Reads the labels and the task of a checkpoint. Fine-tuning may change both. This is for
-//! checkpoints that skip the Python exporter, because their ONNX graph ships with dlc.
+//! Reads the labels and the task of a checkpoint that uses a shipped graph. Fine-tuning may change
+//! both.
 //!
 //! The results must equal the exporter's, which come from `labels_of` and `classifier_settings` in
 //! `dlc_export`. Each function returns `None` for anything unusual, which leaves it to the
 //! exporter.
 
-use std::fmt;
-
 use dlc_model::manifest::Activation;
 use dlc_protocol::model::OutputKind;
-use serde::Deserialize;
 use serde_json::Value;
 
+use super::Library;
+use super::tensors::Size;
 use crate::export::description::Description;
 
-/// The output that has the scores, in classifiers and in detectors.
+/// The output that has the scores, in each model with classes.
 const SCORES_OUTPUT: &str = "logits";
 /// The default number of classes in transformers, for which it saves no labels unless they were
 /// named.
@@ -23,42 +22,24 @@ const DEFAULT_CLASSES: u64 = 2;
 /// ImageNet-21k.
 const LARGER_IMAGENETS: [u64; 5] = [11_221, 11_821, 21_841, 21_842, 21_843];
 
-/// The library whose code a graph was exported from.
-#[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Library {
-    Transformers,
-    Timm,
-}
-
-impl fmt::Display for Library {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Library::Transformers => "transformers",
-            Library::Timm => "timm",
-        })
-    }
-}
-
-/// Sets the labels and the task of `description` from the checkpoint's `config`. `scores` is the
-/// number of logits of the model's head. Returns `None` if the configuration is unusual, so that
-/// the Python exporter must handle the checkpoint.
+/// Sets the labels and the task of `description` from the checkpoint's `config`. Its head has this
+/// many `classes`, and outputs scores of the shape `scores`. Returns `None` if the configuration is
+/// unusual, so that the exporter must handle the checkpoint.
 pub(super) fn adopt(
     description: &mut Description,
-    library: Library,
+    library: &Library,
     config: &Value,
-    scores: u64,
+    classes: u64,
+    scores: &[Size],
 ) -> Option<()> {
-    let is_detector = description.task == Some(OutputKind::Detection);
-    // The last score of DETR stands for "no object".
-    let classes = if is_detector { scores - 1 } else { scores };
     description.labels = match library {
-        Library::Transformers => read_transformers_labels(config, classes)?,
+        Library::Transformers { .. } => read_transformers_labels(config, classes)?,
         Library::Timm => read_timm_labels(config, classes, &description.labels)?,
     };
     let output = description.outputs.iter_mut().find(|output| output.name == SCORES_OUTPUT)?;
-    *output.shape.as_mut()?.last_mut()? = scores as i64;
-    if is_detector {
+    output.shape = Some(scores.iter().map(|size| size.with_classes(classes) as i64).collect());
+    // Only a classifier's task depends on its configuration.
+    if matches!(description.task, Some(OutputKind::Detection | OutputKind::Segmentation)) {
         return Some(());
     }
     let task = choose_task(&config["problem_type"], classes)?;

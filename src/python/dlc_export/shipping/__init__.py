@@ -2,9 +2,12 @@
 
 | module | purpose |
 |---|---|
-| `__main__` | exports and verifies each listed model, and writes the archive |
+| `__main__` | exports and verifies each entry of models/graphs.toml, and writes the archive |
+| `entries` | reads that list, and saves checkpoints of an entry with real or random weights |
+| `text_tower` | exports the text tower of CLIP and SigLIP |
 | `weights` | turns the weights of a graph into inputs, which have their names in the checkpoint |
 | `settings` | finds all spellings of a model's settings that mean the same to its library |
+| `reads` | records which settings transformers reads |
 
 The other half, which chooses a graph and binds a checkpoint to it, is src/import/export/shipped.rs.
 

@@ -13,6 +13,8 @@ from pandas import read_parquet
 
 import dlc
 
+if len(sys.argv) != 3:
+    sys.exit(__doc__)
 table, text = sys.argv[1:]
 try:
     # SigLIP 2 was trained on lower case. The other models convert a text themselves.
@@ -21,6 +23,8 @@ except dlc.DlcError as error:
     sys.exit(str(error))
 
 rows = read_parquet(table)
+if "embedding" not in rows:
+    sys.exit(f"{table} has no embeddings: compute it without --labels, or with --embeddings")
 rows = rows[rows["error"].isna()].copy()
 embeddings = numpy.stack(rows["embedding"])
 rows["similarity"] = embeddings @ query / numpy.linalg.norm(embeddings, axis=1)

@@ -1,9 +1,11 @@
 //! `embed-text`: turns texts into vectors that can be compared with a table of image embeddings.
 
 use std::io::{self, Read as _};
+use std::path::Path;
 
 use dlc_client::{ClientError, ErrorKind};
 use dlc_import::{ExportError, ImportError};
+use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::json::{self, JsonKind};
 use dlc_source::{RecordedModel, TableModelError};
 use serde_json::json;
@@ -20,7 +22,8 @@ pub struct EmbedTextArguments {
     /// A model on Hugging Face or in a directory, or a Parquet table that such a model has computed
     #[arg(value_name = "MODEL|TABLE")]
     model: String,
-    /// The texts, which get no prompt. Each vector has length 1, and is printed as one line
+    /// At least one text, which gets no prompt. Its unit vector is printed as one line. Put --
+    /// before a text that begins with a dash
     #[arg(value_name = "TEXT", required_unless_present = "json_input")]
     texts: Vec<String>,
     /// Also print why a model needs Python
@@ -44,10 +47,17 @@ enum EmbedTextError {
     )]
     NoTextTower { table: String, model: String },
     #[error(
-        "{table} was computed by {model}, which is missing or has changed: compute the table \
-         again. If the model has only moved, name it instead, as in `dlc embed-text MODEL TEXT`"
+        "{table} was computed by {model}, which is missing or has changed: if the model has \
+         moved, name it instead, as in `dlc embed-text MODEL TEXT`. Otherwise compute a new table"
     )]
     Changed { table: String, model: String },
+    #[error("the table {0} does not exist: name a Parquet file, or a directory of parts")]
+    NoTable(String),
+    #[error(
+        "{0} is a table, and not a text: name either one table or one model, and then the texts, \
+         as in `dlc embed-text TABLE TEXT`"
+    )]
+    TableAsText(String),
     #[error("cannot read the texts ({0}): pass at most {size} MiB", size = INPUT_BYTES_MAX >> 20)]
     Input(io::Error),
 }
@@ -68,6 +78,10 @@ impl EmbedTextArguments {
     /// # Errors
     /// The table does not lead to one unchanged model, or the model cannot embed texts.
     pub fn run(&self) -> Result<CommandOutput, CommandError> {
+        // A shell expands `table/*.parquet` to several arguments.
+        if let Some(table) = self.texts.iter().find(|text| is_path_of_table(text)) {
+            return Err(EmbedTextError::TableAsText(table.clone()).into());
+        }
         let texts = if self.json_input { &read_input()? } else { &self.texts };
         let embeddings = if dlc_source::is_table(&self.model) {
             embed_for_table(&self.model, texts)?
@@ -82,6 +96,12 @@ impl EmbedTextArguments {
     }
 }
 
+/// Returns whether `text` names a local table. A plain word is a text, even if it is also the name
+/// of a directory.
+fn is_path_of_table(text: &str) -> bool {
+    text.contains(['/', '.']) && Path::new(text).exists() && dlc_source::is_table(text)
+}
+
 fn read_input() -> Result<Vec<String>, EmbedTextError> {
     let mut input = Vec::new();
     io::stdin().take(INPUT_BYTES_MAX).read_to_end(&mut input).map_err(EmbedTextError::Input)?;
@@ -90,6 +110,9 @@ fn read_input() -> Result<Vec<String>, EmbedTextError> {
 
 /// Embeds `texts` with the model that has computed `table`.
 fn embed_for_table(table: &str, texts: &[String]) -> Result<Vec<Vec<f32>>, CommandError> {
+    if !is_in_bucket(table) && !Path::new(table).exists() {
+        return Err(EmbedTextError::NoTable(table.into()).into());
+    }
     let recorded = dlc_source::model_of_table(table).map_err(|error| match error {
         TableModelError::Unreadable { .. } => EmbedTextError::UnreadableTable(error),
         _ => EmbedTextError::UnclearModel(error),

@@ -426,14 +426,14 @@ impl Table<'_> {
         let JobResults { summary, mut rows } = self.results;
         let job = summary.job;
         let mut table = TableWriter::new(output, self.layout, &rows.model);
-        table.record_labels(&summary.labels);
-        table.describe_coverage(summary.skipped, summary.is_complete);
         for row in &mut rows {
             let row = row.inspect_err(|error| log::warn!("cannot send job {job}'s table: {error}"));
             let row = row.map_err(io::Error::other)?;
             table.write_row(&row)?;
         }
+        table.record_labels(&summary.labels);
         table.record_model(rows.model_record(&summary.spec));
+        table.describe_coverage(summary.skipped, summary.is_complete);
         table.finish()
     }
 }

@@ -295,8 +295,8 @@ pub enum ImportError {
     PyTorchFile(PathBuf),
     /// The model for texts is neither on Hugging Face nor in a directory.
     #[error(
-        "{0} is neither a table, nor a repository on Hugging Face, nor a directory with a model: \
-         name a CLIP or SigLIP model, such as google/siglip2-base-patch16-224"
+        "{0} is not a directory, a .parquet file or a repository on Hugging Face: name a table, or \
+         a CLIP or SigLIP model such as google/siglip2-base-patch16-224"
     )]
     NoCheckpoint(String),
     /// The user has named a page on Hugging Face that is not a model.

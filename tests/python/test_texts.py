@@ -153,6 +153,7 @@ def test_a_table_leads_to_its_model_until_that_changes(monkeypatch):
     pq.write_table(dlc.infer("colors.onnx", photos), "colors.parquet")
     assert "has no text tower" in refusal("embed-text", "colors.parquet", "a")
     shutil.copy("colors.parquet", "parts/b.parquet")
+    assert "not a text" in refusal("embed-text", "parts/a.parquet", "parts/b.parquet", "a")
     message = refusal("embed-text", "parts", "a")
     assert "mixes" in message and "dlc embed-text MODEL TEXT" in message
     pq.write_table(table.replace_schema_metadata(), "parts/b.parquet")

@@ -65,12 +65,14 @@ EARLIER_DEFAULTS = {
     "pruned_heads": {},
     "tie_word_embeddings": True,
 }
+# What the later releases of transformers 4 have passed to a backbone from timm.
+TIMM_ARGUMENTS = {"backbone_kwargs": {"in_chans": 3, "out_indices": [1, 2, 3, 4]}}
 # How transformers 4 has described a backbone, and the stages whose outputs a model uses.
 EARLIER_SPELLINGS = [
     dict.fromkeys(
         ["backbone", "backbone_config", "backbone_kwargs", "out_features", "out_indices"]
     ),
-    {"backbone_kwargs": {"in_chans": 3, "out_indices": [1, 2, 3, 4]}},
+    TIMM_ARGUMENTS,
     {"use_timm_backbone": False, "dilation": False},
     {"use_timm_backbone": True},
 ]
@@ -97,10 +99,13 @@ def of_transformers(original, saved, reads):
         return {**list_values(config, reads), "architectures": model_class(config).__name__}
 
     documents = [read_document(original), read_document(saved)]
-    assert interpret(original) == interpret(saved), "saving changes the meaning of config.json"
+    # With these arguments, a backbone has another default, so its name is no longer optional.
+    if documents[0].get("backbone"):
+        documents.append({**documents[0], **TIMM_ARGUMENTS})
     alternatives = []
     for document in documents:
         search = Search(document, interpret)
+        assert search.expected == interpret(saved), f"this is another model: {document}"
         rules = search.find_transformers_rules([], config, reads, [document, *documents])
         rules[TIMM_SETTING] = "absent"
         search.check_combinations(rules)
@@ -186,7 +191,8 @@ class Search:
         smallest = self.remove(document, list_paths(document))
         self.documents = [document, smallest]
         # A setting such as `use_timm_backbone` matters only if a whole object is absent.
-        self.without_objects = self.remove(smallest, [[name] for name in sorted(smallest)])
+        objects = [[name] for name in sorted(smallest) if isinstance(smallest[name], dict)]
+        self.without_objects = self.remove(smallest, objects)
 
     def remove(self, document, paths):
         """Returns `document` without each of the settings at `paths` that it does not need."""

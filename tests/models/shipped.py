@@ -125,11 +125,14 @@ def compare(model, rows, images, texts):
     """Compares a result of `run` with the library's."""
     model = str(model)
     task = find_task(model)
+    is_random = os.path.isdir(model)
+    # A trained classifier rightly gives two daisies the same result, so its limit is absolute.
+    compare_scores = compare_classes if is_random else comparison.compare_confidences
     if task == "timm":
-        prefix = "local-dir:" if os.path.isdir(model) else "hf-hub:"
-        return compare_classes(rows, originals.classify_with_timm(prefix + model, images))
+        prefix = "local-dir:" if is_random else "hf-hub:"
+        return compare_scores(rows, originals.classify_with_timm(prefix + model, images))
     if task == "ImageClassification":
-        return compare_classes(rows, originals.classify(model, images))
+        return compare_scores(rows, originals.classify(model, images))
     if task == "ObjectDetection":
         return comparison.compare_boxes(rows, originals.detect(model, images))
     if task == "SemanticSegmentation":

@@ -160,7 +160,7 @@ impl<'a> SentencePiece<'a> {
     }
 }
 
-/// The replacements that normalize a text, such as those of NFKC. The keys are a double-array trie
+/// The replacements that normalize a text, for example to NFKC. The keys are a double-array trie
 /// in the layout of the library darts-clone, whose values are offsets into `replacements`.
 struct CharacterMap<'a> {
     units: &'a [[u8; 4]],

@@ -1,4 +1,4 @@
-//! Compares the tensors of a checkpoint with those of a shipped graph, and binds them to it.
+//! Checks that the tensors of a checkpoint fit a shipped graph, and binds them to the graph.
 
 use std::collections::BTreeMap;
 

@@ -314,8 +314,16 @@ pub enum WriterActivity {
     Working,
     /// The table writer waits for the lease of another run to expire.
     Waiting(String),
-    /// The storage has failed or is full. The table writer tries again, and another node may do
-    /// better.
+    /// The storage is overloaded or does not answer. The writer keeps its lease and its state, and
+    /// repeats the access.
+    Stalled {
+        /// The last error, as a full message.
+        reason: String,
+        /// Whether the storage has asked for fewer requests, which shows that this node reaches it.
+        is_throttled: bool,
+    },
+    /// The storage is full, or the writer has lost its lease. The writer begins again with a new
+    /// lease, and another node may do better.
     Failing(String),
     /// This node may not write to the output directory, but another node might.
     Denied(String),

@@ -284,9 +284,9 @@ impl Scheduler {
         };
         match view.activity()? {
             WriterActivity::Waiting(reason) => Some(reason.clone()),
-            WriterActivity::Failing(reason) | WriterActivity::Denied(reason) => {
-                Some(format!("{writer} {reason}"))
-            }
+            WriterActivity::Stalled { reason, .. }
+            | WriterActivity::Failing(reason)
+            | WriterActivity::Denied(reason) => Some(format!("{writer} {reason}")),
             _ => None,
         }
     }

@@ -251,6 +251,13 @@ fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<St
             lines.push(format!("job {job} has kept {}:", counted(run.stale.total(), "stale row")));
             lines.extend(run.stale.groups().into_iter().map(|group| line(group, &group.cause)));
         }
+        if run.damaged_parts > 0 {
+            lines.push(format!(
+                "job {job} has moved {} to {}/_damaged/, and has computed the rows again",
+                counted(run.damaged_parts, "damaged part"),
+                parts.root,
+            ));
+        }
         if run.removed > 0 && run.is_appending {
             lines.push(format!(
                 "job {job} has moved {} to {}/_removed/, because the files at the same paths have \

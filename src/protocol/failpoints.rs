@@ -106,6 +106,18 @@ pub enum Failpoint {
     /// A writer renames a worker's part without checking that it still has the lease. This violates
     /// the guarantee P20 (one table).
     RenameAfterLeaseLost,
+    /// A part is rewritten under its old name, so a reader that has listed it misses rows. This
+    /// violates the guarantee P20 (one table).
+    PartOverwritten,
+    /// A part without remaining rows is deleted before an empty version has superseded it. This
+    /// violates the guarantee P20 (one table).
+    PartDeletedUnfenced,
+    /// A rewritten part counts as newer than the parts that replace its rows. This violates the
+    /// guarantee P20 (one table).
+    RewrittenPartOutranks,
+    /// A writer leaves the old version of a part that its predecessor has rewritten. This violates
+    /// the guarantee P20 (one table).
+    SupersededPartKept,
     /// A part is committed a second time. This violates the guarantee P7 (exactly once).
     PartCommittedTwice,
     /// A job writes the manifest that marks its table as complete before all its rows are in

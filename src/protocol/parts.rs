@@ -33,7 +33,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::identity::{Identity, IdentityKind, hash};
-pub use self::names::{DestinationFile, PartName, SettingsTag};
+pub use self::names::{DestinationFile, PartName, PartVersion, SettingsTag};
 pub(crate) use self::signatures::without_signature;
 use crate::encode;
 use crate::kept::KeptColumn;
@@ -190,6 +190,9 @@ pub struct RunSummary {
     /// If so, `removed` counts only results that newer rows have replaced.
     #[serde(default)]
     pub is_appending: bool,
+    /// The number of damaged parts that the run has replaced, and has moved to `_damaged/`.
+    #[serde(default, deserialize_with = "crate::stored::since::<4, _, _>")]
+    pub damaged_parts: u64,
 }
 
 impl RunSummary {
@@ -233,11 +236,19 @@ pub struct PartFile {
 }
 
 impl PartFile {
-    /// Hashes the names and sizes of a table's sorted `parts`. Their contents need no hashing: a
-    /// Parquet file is rewritten only to add or remove rows or to change its schema, and each of
-    /// these changes its size.
+    /// Hashes the names and sizes of a table's sorted `parts`. Their contents need no hashing,
+    /// because a name never gets other content.
     pub fn fingerprint(parts: &[PartFile]) -> Digest {
-        Digest::of(&encode(&parts))
+        let mut originals = Vec::new();
+        let mut versions = Vec::new();
+        for (position, PartFile { name, bytes }) in parts.iter().enumerate() {
+            originals.push((name.epoch, name.sequence, name.tag, bytes));
+            if let Some(version) = name.version {
+                versions.extend(encode(&(position, version)));
+            }
+        }
+        // The versions come last, so that the fingerprints of release 0.3 stay valid.
+        Digest::of(&[encode(&originals), versions].concat())
     }
 }
 

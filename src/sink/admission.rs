@@ -10,7 +10,7 @@ use dlc_protocol::model::{HubCommit, ModelSlot};
 use dlc_protocol::parts::PartFile;
 use dlc_protocol::types::Time;
 
-use crate::contents::{Contents, IfForeign};
+use crate::contents::{Contents, IfForeign, Lister};
 use crate::environment::{Environment, Storage, StorageError};
 use crate::error::WriteError;
 use crate::lease::{LEASE_TIME, Lease, LeaseRecord, Removals};
@@ -27,6 +27,8 @@ pub(crate) struct Admission {
     watched: Option<(LeaseRecord, Time)>,
     /// The number and the content of the lease file to create in the next step.
     decided: Option<(u32, LeaseRecord)>,
+    /// The listing of the destination, while it is in progress.
+    lister: Option<Lister>,
 }
 
 /// The result of one [`Admission::step`].
@@ -48,14 +50,21 @@ impl Admission {
         environment: &dyn Environment,
     ) -> Result<Decision, WriteError> {
         let storage = environment.storage();
-        if let Some((epoch, record)) = self.decided.take() {
-            return match Lease::acquire(storage, epoch, record)? {
+        if let Some((epoch, record)) = self.decided.clone() {
+            let acquired = Lease::acquire(storage, epoch, record)?;
+            self.decided = None;
+            return match acquired {
                 Some(lease) => Ok(Decision::Acquired(Box::new(lease))),
                 // Another writer was faster. The next step examines that writer's lease.
                 None => Ok(Decision::Undecided),
             };
         }
-        let contents = list_destination(orders, environment)?;
+        let lister = match &mut self.lister {
+            Some(lister) => lister,
+            None => self.lister.insert(begin_listing(orders, environment)?),
+        };
+        let Some(contents) = lister.step(storage)? else { return Ok(Decision::Undecided) };
+        self.lister = None;
         let manifest = if contents.has_manifest { Manifest::read(storage)? } else { None };
         // The version comes first, because the files of a later release may look foreign.
         if let Some(manifest) = &manifest
@@ -125,20 +134,19 @@ impl Admission {
     }
 }
 
-/// Lists the output directory, and first creates it if the job has not started.
-fn list_destination(
+/// Begins to list the output directory, and first creates it if the job has not started.
+fn begin_listing(
     orders: &WriterOrders,
     environment: &dyn Environment,
-) -> Result<Contents, WriteError> {
-    let storage = environment.storage();
+) -> Result<Lister, WriteError> {
     if orders.first_epoch.is_some() {
         // A stray file must not fail a running job. Nor is a missing destination created again:
         // this node may only lack the mount.
-        return Ok(Contents::list(storage, "", IfForeign::Continue)?);
+        return Ok(Lister::new("", IfForeign::Continue));
     }
     check_ancestors(environment)?;
-    storage.prepare()?;
-    Ok(Contents::list(storage, "", IfForeign::Stop)?)
+    environment.storage().prepare()?;
+    Ok(Lister::new("", IfForeign::Stop))
 }
 
 /// Fails if the destination is inside the directory of another table.
@@ -163,6 +171,7 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
         table: None,
         removed: Removals::default(),
         summary: None,
+        damaged: Vec::new(),
         settings: Settings::new(orders),
     }
 }

@@ -1,16 +1,9 @@
 //! Adds the Parquet files that the Raft log has committed to a job's output table (*adopts* them).
 //!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
-//! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
-//! *Deferred rows* are set aside until the end of the run, because their inputs may keep an earlier
-//! result.
-//!
-//! The writer reads only the index of a part, which maps its rows to inputs, and never decodes the
-//! rows. It renames a part that a worker has *staged* (stored in the destination under a temporary
-//! name), and copies a part that is in SDFS. The log determines the name of each part, so a new
-//! writer adopts no part a second time. A new writer deletes the parts that are still staged, and
-//! their rows are computed again.
+//! The writer reads only the index and the footer of a part, and never decodes the rows. It renames
+//! a part that a worker has staged, and copies a part that is in SDFS. The log determines the name
+//! of each part, so a new writer adopts no part a second time. A new writer deletes the parts that
+//! are still staged, and their rows are computed again.
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartFile, PartName};
@@ -21,10 +14,13 @@ use dlc_protocol::types::{Blob, BlobId, Digest};
 use crate::deferred::DeferredRows;
 use crate::destination::Editor;
 use crate::earlier::EarlierRows;
-use crate::environment::{Rename, StorageError};
+use crate::environment::{Environment, StorageError};
 use crate::error::WriteError;
+use crate::footer::has_intact_footer;
 use crate::index::PartIndex;
+use crate::lease::Rename;
 use crate::orders::PendingPart;
+use crate::part_reader::PartReader;
 
 /// Which of the Parquet files that the Raft log has committed are in the table, and which are lost,
 /// once the queued file operations are done.
@@ -54,6 +50,19 @@ impl StagedPart<'_> {
     fn file(&self) -> DestinationFile {
         DestinationFile::StagedPart { epoch: self.epoch, id: self.blob.id }
     }
+
+    /// Reads the index, and verifies the head and the footer. Returns `None` if they have changed.
+    fn read_index(&self, environment: &dyn Environment) -> Result<Option<PartIndex>, WriteError> {
+        let storage = environment.storage();
+        let head = storage.read(self.file(), ByteRange { offset: 0, length: self.head_bytes })?;
+        if Digest::of(&head) != self.blob.digest {
+            return Ok(None);
+        }
+        let index = PartIndex::of_head(&head, self.blob.bytes);
+        let index = index.map_err(|cause| WriteError::Damaged(self.name, cause))?;
+        let reader = PartReader::new(storage, self.file(), self.blob.bytes, &head);
+        Ok(has_intact_footer(environment, &reader, &index)?.then_some(index))
+    }
 }
 
 /// Queues the changes that add the next `pending` Parquet parts to the table. Returns `None` if no
@@ -79,7 +88,7 @@ pub(crate) fn adopt(
         // This part is in SDFS. It waits for a later call if older staged parts must be renamed
         // first. If it cannot be read now, it is skipped, so that it holds up no other part.
         if staged.is_empty()
-            && let Some(content) = editor.environment.read_stored(&part.file)
+            && let Some(content) = editor.batches.environment().read_stored(&part.file)
         {
             match part.kind {
                 PartKind::Deferred => write_deferred(editor, earlier, name, &content)?,
@@ -91,39 +100,36 @@ pub(crate) fn adopt(
     if staged.is_empty() {
         return Ok(None);
     }
-    staged.truncate(editor.environment.storage().concurrency());
+    staged.truncate(editor.batches.size_max());
     rename(editor, &staged).map(Some)
 }
 
-/// Verifies the header and index of each Parquet file that a worker has stored under a temporary
-/// name, and queues its rename. A file that is missing, inaccessible or changed is reported as
-/// lost.
+/// Verifies each of the staged `parts`, and queues its rename. A file that is missing, inaccessible
+/// or changed is reported as lost.
 fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteError> {
-    let ranges =
-        parts.iter().map(|part| (part.file(), ByteRange { offset: 0, length: part.head_bytes }));
-    let heads = editor.environment.storage().read_all(&Vec::from_iter(ranges));
+    let environment = editor.batches.environment();
+    let indexes = editor.batches.map(parts, |part| match part.read_index(environment) {
+        Err(WriteError::Storage(StorageError::Missing | StorageError::Denied(_))) => Ok(None),
+        result => result,
+    });
+    // Nothing changes unless all reads have succeeded, so that the step can be repeated.
+    let indexes = indexes.into_iter().collect::<Result<Vec<_>, _>>()?;
     let mut adopted = Adopted::default();
     let mut renames = Vec::new();
-    for (part, head) in parts.iter().zip(heads) {
+    for (part, index) in parts.iter().zip(indexes) {
         let StagedPart { blob, name, .. } = *part;
-        let head = match head {
-            Ok(head) if Digest::of(&head) == blob.digest => head,
-            Ok(_) | Err(StorageError::Missing | StorageError::Denied(_)) => {
-                adopted.lost.push(blob.id);
-                adopted.is_staging_broken |= part.epoch == editor.destination.lease.epoch;
-                continue;
-            }
-            Err(error) => return Err(error.into()),
+        let Some(index) = index else {
+            adopted.lost.push(blob.id);
+            adopted.is_staging_broken |= part.epoch == editor.destination.lease.epoch;
+            continue;
         };
-        let index = PartIndex::of_head(&head, blob.bytes);
-        let index = index.map_err(|cause| WriteError::Damaged(name, cause))?;
         editor.destination.insert(PartFile { name, bytes: blob.bytes }, index)?;
         renames.push(Rename { from: part.file(), to: DestinationFile::Part(name) });
         adopted.written.push(blob.id);
     }
     // This also queues a check of the lease, which is needed even without renames: the parts may be
     // missing because a new writer has taken over the table.
-    editor.destination.lease.publish_staged(renames);
+    editor.destination.lease.rename_all(renames);
     Ok(adopted)
 }
 
@@ -159,12 +165,7 @@ fn write_deferred(
     // The part with the error rows is written last. A new writer that finds it considers this work
     // done, and would not write the deferred rows.
     if !errors.is_empty() {
-        editor.publish(
-            name,
-            editor.orders.columns.clone(),
-            editor.own_model().as_ref(),
-            &errors,
-        )?;
+        editor.publish(name, editor.own_model().as_ref(), &errors)?;
     }
     Ok(())
 }

@@ -1,20 +1,16 @@
 //! Ends a run: brings the table into its final state, writes the manifest, and releases the lease.
-//!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. Its
-//! *lease* is a lock file that also records its progress for a successor. *Deferred rows* are set
-//! aside until the end of the run, because their images are unchanged or unreadable, so an earlier
-//! run's results may be reused. An earlier result is *stale* if it stays in the table although this
-//! run could not find or read its input.
 
-use dlc_protocol::parts::{DestinationFile, RunSummary};
+use std::collections::VecDeque;
 
-use crate::contents::list_parts;
+use dlc_protocol::parts::{DestinationFile, PartFile, PartName, RunSummary};
+
+use crate::contents::{IfForeign, Lister};
+use crate::damage::{find_irreplaceable, set_aside};
 use crate::destination::{Destination, Editor};
 use crate::error::WriteError;
 use crate::manifest;
 use crate::merging::Merging;
-use crate::orders::Goal;
+use crate::orders::{Completion, Goal};
 use crate::pruning::Pruning;
 use crate::reconciling::Reconciling;
 use crate::table::count_results;
@@ -23,26 +19,36 @@ use crate::table::count_results;
 pub(crate) enum Closing {
     /// Removes only the rows that newer rows replace. Closing starts here if the job has not
     /// completed, or if the table was already made to match the dataset before a failover.
-    Pruning(Pruning),
+    Pruning(Box<Pruning>),
     /// Makes the table match the dataset of a completed job.
     Reconciling(Box<Reconciling>),
     /// Joins small Parquet files.
     Merging(Merging),
+    /// Lists the parts, to check that nobody has deleted any.
+    Verifying(Lister),
+    /// Deletes the run's `own` parts, because the run cannot replace the `damaged` part.
+    Undoing { own: VecDeque<PartName>, damaged: PartName },
 }
 
 impl Closing {
-    pub(crate) fn new(destination: &Destination, goal: &Goal) -> Closing {
-        match goal {
+    pub(crate) fn new(editor: &mut Editor) -> Closing {
+        let Destination { lease, table, .. } = &*editor.destination;
+        let completion = match &editor.orders.goal {
             // The lease file has a summary only once the table has been reconciled.
-            Goal::Complete(completion) if destination.lease.record.summary.is_none() => {
-                Closing::Reconciling(Reconciling::new(destination, completion).into())
-            }
-            _ => Closing::Pruning(Pruning::new(&destination.table.parts)),
+            Goal::Complete(completion) if lease.record.summary.is_none() => completion,
+            _ => return Closing::Pruning(Pruning::of_all_parts(editor).into()),
+        };
+        // No earlier row has been removed yet, so the run's own parts are all that it has changed.
+        if let Some(damaged) = find_irreplaceable(editor, completion) {
+            let own = table.own(lease.record.first_epoch).map(|part| part.file.name).collect();
+            return Closing::Undoing { own, damaged };
         }
+        set_aside(editor.destination);
+        Closing::Reconciling(Reconciling::new(editor.destination, completion).into())
     }
 
-    /// Takes one step: works on one file, or moves on to the next stage. After the last stage, it
-    /// queues the changes that end the run.
+    /// Takes one step: works on one batch of files, or moves on to the next stage. After the last
+    /// stage, it queues the changes that end the run.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         let is_reconciled = editor.destination.lease.record.summary.is_some();
         match self {
@@ -56,7 +62,15 @@ impl Closing {
                 *self = Closing::Merging(Merging::new(editor));
             }
             Closing::Merging(merging) if !merging.is_done() => merging.step(editor)?,
-            Closing::Pruning(_) | Closing::Merging(_) => finish(editor)?,
+            Closing::Pruning(_) | Closing::Merging(_) => {
+                // No successor needs these files: either the lease has the summary, or the run is
+                // abandoned.
+                editor.destination.delete_deferred();
+                *self = Closing::Verifying(Lister::new("part-", IfForeign::Continue));
+            }
+            Closing::Verifying(lister) => finish(editor, lister)?,
+            Closing::Undoing { own, .. } if !own.is_empty() => editor.discard_some(own)?,
+            Closing::Undoing { damaged, .. } => finish_undoing(editor.destination, *damaged)?,
         }
         Ok(())
     }
@@ -78,32 +92,38 @@ fn record_summary(editor: &mut Editor, summary: RunSummary) {
     // there are any, the baseline for measuring that shrinkage stays the same. The next run then
     // protects them too, or proceeds normally if the dataset has been restored.
     if summary.protected == 0 {
-        lease.record.settings.baseline_results = Some(count_results(&table.parts));
+        lease.record.settings.baseline_results = Some(count_results(table.parts()));
     }
     lease.record.summary = Some(summary);
     lease.save_record();
 }
 
-/// Queues the last changes of a run: deletes the temporary files of rows that were set aside,
-/// writes the manifest if the job has completed, and releases the lease.
-fn finish(Editor { destination, orders, environment }: &mut Editor) -> Result<(), WriteError> {
-    let Destination { lease, table, deferred, .. } = destination;
-    // No successor needs these files: either the lease has the summary, or the run is abandoned.
-    for file in deferred.drain(..) {
-        lease.delete(file);
-    }
-    let (Goal::Complete(completion), Some(run)) = (&orders.goal, lease.record.summary.clone())
-    else {
+/// Queues the last changes of a run: writes the manifest if the job has completed, and releases the
+/// lease. Before the manifest, it takes as many calls as `lister` needs.
+fn finish(editor: &mut Editor, lister: &mut Lister) -> Result<(), WriteError> {
+    let Destination { lease, table, .. } = editor.destination;
+    let (Goal::Complete(completion), Some(_)) = (&editor.orders.goal, &lease.record.summary) else {
         // The parts stay for the next run, but no new manifest may call them complete.
         lease.release(Some(table.summary(None)));
         return Ok(());
     };
+    match lister.step(editor.batches.environment().storage())? {
+        Some(contents) => publish_manifest(editor.destination, &contents.parts, completion),
+        None => Ok(()),
+    }
+}
+
+fn publish_manifest(
+    Destination { lease, table, .. }: &mut Destination,
+    stored: &[PartFile],
+    completion: &Completion,
+) -> Result<(), WriteError> {
+    let run = lease.record.summary.clone().expect("the table is reconciled");
     // Someone may have deleted a part. The listing reveals a deletion since this writer opened the
     // table, and the row count reveals a deletion under a previous writer.
     let rows_min = run.current_rows();
     let summary = table.summary(Some(run));
-    let stored = list_parts(environment.storage())?;
-    if !table.parts.iter().map(|part| part.file).eq(stored) || summary.rows < rows_min {
+    if !table.parts().map(|part| &part.file).eq(stored) || summary.rows < rows_min {
         return Err(WriteError::PartsChanged);
     }
     let manifest = manifest::complete(&lease.record, table, completion.skipped);
@@ -111,4 +131,13 @@ fn finish(Editor { destination, orders, environment }: &mut Editor) -> Result<()
     lease.publish(DestinationFile::Manifest, manifest);
     lease.release(Some(summary));
     Ok(())
+}
+
+/// Takes back the run's other changes, and then fails because of the `damaged` part.
+fn finish_undoing(destination: &mut Destination, damaged: PartName) -> Result<(), WriteError> {
+    destination.delete_deferred();
+    if let Some(manifest) = destination.original_manifest.take() {
+        destination.lease.publish(DestinationFile::Manifest, manifest);
+    }
+    if destination.lease.is_idle() { Err(WriteError::Irreplaceable(damaged)) } else { Ok(()) }
 }

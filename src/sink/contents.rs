@@ -1,20 +1,16 @@
 //! Lists the files of a destination, and groups them by kind.
-//!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
-//! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
-//! *Deferred rows* are set aside until the end of the run, because their inputs may keep an earlier
-//! result.
 
 use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::listing::ByteRange;
-use dlc_protocol::parts::{DestinationFile, PartFile};
+use dlc_protocol::parts::{DestinationFile, PartFile, PartName};
 use serde::de::DeserializeOwned;
 
-use crate::environment::{Storage, StorageError, StoredFile};
+use crate::environment::{Listing, Storage, StorageError, StoredFile};
 
 /// The maximum number of bytes that are read of a lease or a manifest.
 const JSON_BYTES_MAX: u64 = 64 << 20;
+/// The number of entries that one step lists. S3 returns this many for one request.
+const STEP_ENTRIES: usize = 1_000;
 
 /// Whether a listing ends at the first *foreign* file, which dlc has not written. A wrong directory
 /// may have millions of them.
@@ -27,7 +23,10 @@ pub(crate) enum IfForeign {
 /// The files of an output directory. Each list is sorted, oldest first.
 #[derive(Default)]
 pub(crate) struct Contents {
+    /// The highest version of each part.
     pub(crate) parts: Vec<PartFile>,
+    /// The lower versions of parts, which a writer has rewritten and has not deleted yet.
+    pub(crate) superseded: Vec<PartName>,
     /// The numbers (epochs) of the lock files, called leases. Only the holder of the highest may
     /// change the table.
     pub(crate) leases: Vec<u32>,
@@ -42,35 +41,87 @@ pub(crate) struct Contents {
     pub(crate) foreign: Option<String>,
 }
 
+/// A listing that takes several steps, so that a writer renews its lease meanwhile, and repeats
+/// only the request that has failed.
+pub(crate) struct Lister {
+    prefix: &'static str,
+    if_foreign: IfForeign,
+    /// The remaining entries, or `None` before the first step.
+    entries: Option<Listing>,
+    contents: Contents,
+}
+
+impl Lister {
+    /// Begins to list the files whose names begin with `prefix`.
+    pub(crate) fn new(prefix: &'static str, if_foreign: IfForeign) -> Lister {
+        Lister { prefix, if_foreign, entries: None, contents: Contents::default() }
+    }
+
+    /// Lists further entries. Returns the contents after the last entry, and then begins anew.
+    pub(crate) fn step(&mut self, storage: &dyn Storage) -> Result<Option<Contents>, StorageError> {
+        let entries = match &mut self.entries {
+            Some(entries) => entries,
+            None => self.entries.insert(storage.list(self.prefix)?),
+        };
+        for _ in 0..STEP_ENTRIES {
+            let is_stopped = self.contents.foreign.is_some() && self.if_foreign == IfForeign::Stop;
+            let next = if is_stopped { None } else { entries.next() };
+            let Some(entry) = next else {
+                self.entries = None;
+                return Ok(Some(std::mem::take(&mut self.contents).into_sorted()));
+            };
+            self.contents.add(entry?);
+        }
+        Ok(None)
+    }
+}
+
+fn sort_and_deduplicate<T: Ord>(items: &mut Vec<T>) {
+    items.sort();
+    items.dedup();
+}
+
 impl Contents {
-    /// Lists the files whose names begin with `prefix`.
+    /// Lists the files whose names begin with `prefix`, all at once.
     pub(crate) fn list(
         storage: &dyn Storage,
-        prefix: &str,
+        prefix: &'static str,
         if_foreign: IfForeign,
     ) -> Result<Contents, StorageError> {
-        let mut contents = Contents::default();
-        for file in storage.list(prefix)? {
-            contents.add(file?);
-            if contents.foreign.is_some() && if_foreign == IfForeign::Stop {
-                break;
+        let mut lister = Lister::new(prefix, if_foreign);
+        loop {
+            if let Some(contents) = lister.step(storage)? {
+                return Ok(contents);
             }
         }
-        contents.parts.sort();
-        contents.parts.dedup();
-        contents.leases.sort();
-        contents.staged.sort();
-        contents.deferred.sort();
-        Ok(contents)
+    }
+
+    /// Sorts the lists, and moves the lower versions of parts to `superseded`.
+    fn into_sorted(mut self) -> Contents {
+        sort_and_deduplicate(&mut self.leases);
+        sort_and_deduplicate(&mut self.staged);
+        sort_and_deduplicate(&mut self.deferred);
+        let mut files = std::mem::take(&mut self.parts);
+        files.sort();
+        files.dedup_by_key(|file| file.name);
+        for file in files {
+            let lower = self.parts.pop_if(|last| last.name.original() == file.name.original());
+            self.superseded.extend(lower.map(|lower| lower.name));
+            self.parts.push(file);
+        }
+        self
     }
 
     fn add(&mut self, StoredFile { name, bytes }: StoredFile) {
         let (Some(file), Some(bytes)) = (DestinationFile::parse(&name), bytes) else {
-            // `_removed/` belongs to the user, whatever is in it.
-            let is_in_removed = name.split('/').next() == Some(DestinationFile::REMOVED_DIRECTORY);
+            // These two directories belong to the user, whatever is in them.
+            let is_set_aside = matches!(
+                name.split('/').next(),
+                Some(DestinationFile::REMOVED_DIRECTORY | DestinationFile::DAMAGED_DIRECTORY)
+            );
             // File systems, file managers and schedulers make these. No reader takes them for rows.
             let is_harmless = name.starts_with('.') || name == "lost+found" || name == "_SUCCESS";
-            if !is_in_removed && !is_harmless {
+            if !is_set_aside && !is_harmless {
                 self.foreign = Some(name);
             }
             return;
@@ -83,7 +134,7 @@ impl Contents {
                 self.staged.push((epoch, file));
             }
             DestinationFile::Deferred { epoch, .. } => self.deferred.push((epoch, file)),
-            DestinationFile::Removed { .. } => {}
+            DestinationFile::Removed { .. } | DestinationFile::Damaged(_) => {}
         }
     }
 
@@ -91,12 +142,12 @@ impl Contents {
     /// table.
     pub(crate) fn next_epoch(&self) -> u32 {
         // Parts count too, so that their names stay unique if someone has deleted the leases.
-        let epochs = self.parts.iter().map(|part| &part.name.epoch).chain(&self.leases);
-        epochs.max().map_or(1, |epoch| epoch + 1)
+        let epochs = self.parts.iter().map(|part| part.name.latest_epoch());
+        epochs.chain(self.leases.iter().copied()).max().map_or(1, |epoch| epoch + 1)
     }
 }
 
-/// Lists the Parquet files of an output directory, oldest first. May block.
+/// Lists the highest version of each part of a table, oldest part first. May block.
 ///
 /// # Errors
 /// The storage fails.
@@ -109,6 +160,13 @@ pub(crate) fn read_json<T: DeserializeOwned>(
     storage: &dyn Storage,
     file: DestinationFile,
 ) -> Result<Option<T>, StorageError> {
-    let content = storage.read(file, ByteRange { offset: 0, length: JSON_BYTES_MAX })?;
-    Ok(json::parse(&content, JsonKind::Table).ok())
+    Ok(json::parse(&read_whole(storage, file)?, JsonKind::Table).ok())
+}
+
+/// Reads the text of a lease or a manifest.
+pub(crate) fn read_whole(
+    storage: &dyn Storage,
+    file: DestinationFile,
+) -> Result<Vec<u8>, StorageError> {
+    storage.read(file, ByteRange { offset: 0, length: JSON_BYTES_MAX })
 }

@@ -1,11 +1,19 @@
 //! The changes that a writer makes to the files of its table. They are made in the order in which
 //! they are queued, and each one is durable before the next begins.
 //!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
-//! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
-//! A change is *fenced* if a writer that has lost the lease cannot make it. *Deferred rows* are set
-//! aside until the end of the run, because their inputs may keep an earlier result.
+//! # A part never changes
+//!
+//! A reader must get the whole file that it has listed, or no file. So a part is rewritten in two
+//! steps: the writer publishes the part's next [version](dlc_protocol::parts::PartVersion), and
+//! then deletes the *superseded* file. Only the highest version of a part belongs to the table, and
+//! the next writer deletes the lower versions that a crash has left.
+//!
+//! Publishing is fenced, but deleting is not: see [`lease`](crate::lease). A deposed writer may
+//! thus delete a file at any later time. That loses no row, because it deletes only superseded
+//! files, which no successor uses, and empty parts. A part that loses all its rows therefore first
+//! gets an empty version, as a tombstone.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::job::OutputSpec;
@@ -15,8 +23,10 @@ use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns};
 use dlc_protocol::results::Row;
 use dlc_protocol::stored::Stored as _;
 
+use crate::batches::Batches;
+use crate::damage::Damage;
 use crate::deferred::DeferredRows;
-use crate::environment::{Environment, TableLayout};
+use crate::environment::TableLayout;
 use crate::error::WriteError;
 use crate::index::{Lengths, PartIndex};
 use crate::lease::Lease;
@@ -26,6 +36,10 @@ use crate::part::PART_BYTES_MAX;
 use crate::recipe::describe_lengths;
 use crate::table::{Part, Table, common_columns, widen};
 
+/// The maximum number of parts that are decoded or encoded at once. Each full part needs about
+/// 200 MB meanwhile.
+pub(crate) const DECODED_PARTS_MAX: usize = 8;
+
 /// An output table whose lease this node holds. The fields describe the table as it will be once
 /// all queued file operations are done.
 pub(crate) struct Destination {
@@ -33,7 +47,11 @@ pub(crate) struct Destination {
     pub(crate) table: Table,
     /// The temporary files with the rows of unchanged or unreadable images, oldest first. These
     /// rows stay out of the table until this job ends, so that they replace no earlier result.
-    pub(crate) deferred: Vec<DestinationFile>,
+    pub(crate) deferred: BTreeSet<DestinationFile>,
+    /// The [damaged](crate::damage) parts, which are not in `table`.
+    pub(crate) damaged: BTreeMap<PartName, Damage>,
+    /// The manifest that a run has found beside damaged parts, and restores if it fails.
+    pub(crate) original_manifest: Option<Vec<u8>>,
     /// Whether the table has a `_manifest.json` that must be marked as incomplete before any
     /// Parquet file changes.
     pub(crate) has_manifest: bool,
@@ -44,8 +62,15 @@ pub(crate) struct Destination {
 
 impl Destination {
     pub(crate) fn new(lease: Lease) -> Destination {
-        let table = Table::default();
-        Destination { lease, table, deferred: Vec::new(), has_manifest: false, file_count: 0 }
+        Destination {
+            lease,
+            table: Table::default(),
+            deferred: BTreeSet::new(),
+            damaged: BTreeMap::new(),
+            original_manifest: None,
+            has_manifest: false,
+            file_count: 0,
+        }
     }
 
     /// Returns the name of the Parquet file that the Raft log has committed with this `sequence`,
@@ -54,7 +79,7 @@ impl Destination {
         // The parts that the writer makes while it closes the table must be newer.
         self.file_count = self.file_count.max(sequence + 1);
         let record = &self.lease.record;
-        PartName { epoch: record.first_epoch, sequence, tag: record.settings.tag() }
+        PartName { epoch: record.first_epoch, sequence, tag: record.settings.tag(), version: None }
     }
 
     /// Adds a Parquet part to the in-memory table. The caller must then queue the part's write or
@@ -71,35 +96,106 @@ impl Destination {
             settings.recipe = settings.earlier_models.pop().expect("there is an earlier model");
             return Err(WriteError::OtherColumns(describe_lengths(old, new)));
         }
-        // Scripts trust `"complete": true`, so that is withdrawn before the first part changes.
-        if std::mem::take(&mut self.has_manifest) {
-            self.lease.publish(DestinationFile::Manifest, manifest::incomplete(&self.lease.record));
-        }
+        self.mark_incomplete();
         self.table.insert(Part::new(file, index));
         Ok(())
     }
 
-    fn next_sequence(&mut self) -> u32 {
-        self.file_count += 1;
-        self.file_count - 1
+    /// Queues the withdrawal of `"complete": true`. Scripts trust it, so this must precede the first
+    /// change of a part.
+    pub(crate) fn mark_incomplete(&mut self) {
+        if std::mem::take(&mut self.has_manifest) {
+            self.lease.publish(DestinationFile::Manifest, manifest::incomplete(&self.lease.record));
+        }
     }
+
+    /// Queues the deletion of files for which the table has a higher version.
+    pub(crate) fn delete_superseded(&mut self, names: Vec<PartName>) {
+        if !names.is_empty() {
+            self.mark_incomplete();
+            self.lease.delete_all(names.into_iter().map(DestinationFile::Part));
+        }
+    }
+
+    /// Queues the deletion of the files of deferred rows.
+    pub(crate) fn delete_deferred(&mut self) {
+        self.lease.delete_all(std::mem::take(&mut self.deferred));
+    }
+
+    /// Queues the deletion of parts that have no rows, and whose lower versions are deleted.
+    fn delete_empty(&mut self, names: Vec<PartName>) {
+        for name in &names {
+            self.table.remove(*name);
+        }
+        self.delete_superseded(names);
+    }
+
+    /// Returns an unused name for a part that is newer than all other parts.
+    fn newest_name(&mut self) -> PartName {
+        let sequence = self.file_count;
+        self.file_count += 1;
+        let tag = self.lease.record.settings.tag();
+        PartName { epoch: self.lease.epoch, sequence, tag, version: None }
+    }
+
+    /// Returns the name under which the part `name` is rewritten.
+    fn rewritten_name(&mut self, name: PartName) -> PartName {
+        if failpoints::is_active(Failpoint::PartOverwritten) {
+            return name;
+        }
+        if failpoints::is_active(Failpoint::RewrittenPartOutranks) {
+            self.table.remove(name);
+            return PartName {
+                sequence: 1_000 + self.newest_name().sequence,
+                ..self.newest_name()
+            };
+        }
+        name.next_version(self.lease.epoch)
+    }
+}
+
+/// The column types that all parts must declare, or Arrow cannot read them as one table.
+#[derive(Clone)]
+pub(crate) struct Schema {
+    columns: SourceColumns,
+    embedding_length: Option<u32>,
+}
+
+impl Schema {
+    fn of_part(index: &PartIndex) -> Schema {
+        Schema { columns: index.columns.clone(), embedding_length: index.declared_length }
+    }
+
+    /// Returns whether the part with this `index` declares these types.
+    pub(crate) fn is_declared_by(&self, index: &PartIndex) -> bool {
+        let mut kept = index.columns.kept.iter().zip(&self.columns.kept);
+        index.declared_length == self.embedding_length
+            && kept.all(|(own, common)| own.kind == common.kind)
+    }
+}
+
+/// Some or all of the rows of the part `name`.
+pub(crate) struct PartRows {
+    pub(crate) name: PartName,
+    pub(crate) rows: Vec<Row>,
 }
 
 /// Reads and changes the files of an output table during one step of its writer.
 pub(crate) struct Editor<'a> {
     pub(crate) destination: &'a mut Destination,
     pub(crate) orders: &'a WriterOrders,
-    pub(crate) environment: &'a mut dyn Environment,
+    pub(crate) batches: Batches<'a>,
 }
 
 impl Editor<'_> {
     /// Reads, verifies and decodes the Parquet file `name`.
-    pub(crate) fn read_rows(&mut self, name: PartName) -> Result<Vec<Row>, WriteError> {
+    pub(crate) fn read_rows(&self, name: PartName) -> Result<Vec<Row>, WriteError> {
+        let environment = self.batches.environment();
         let range = ByteRange { offset: 0, length: self.destination.table.part(name).file.bytes };
-        let file = self.environment.storage().read(DestinationFile::Part(name), range)?;
+        let file = environment.storage().read(DestinationFile::Part(name), range)?;
         let damaged = |cause| WriteError::Damaged(name, cause);
         let index = PartIndex::of_file(&file).map_err(damaged)?;
-        let rows = self.environment.decode(&self.output(&index.columns), &file);
+        let rows = environment.decode(&self.output(&index.columns), &file);
         index.complete(rows.map_err(|cause| WriteError::Decode(name, cause))?).map_err(damaged)
     }
 
@@ -108,7 +204,8 @@ impl Editor<'_> {
     pub(crate) fn read_deferred(&self, file: DestinationFile) -> Result<DeferredRows, WriteError> {
         let range = ByteRange { offset: 0, length: PART_BYTES_MAX };
         let has_serial = |row: &Row| row.identity.is_some_and(|input| input.serial() < u64::MAX);
-        match DeferredRows::from_stored(&self.environment.storage().read(file, range)?) {
+        let content = self.batches.environment().storage().read(file, range)?;
+        match DeferredRows::from_stored(&content) {
             Ok(deferred) if deferred.rows().all(has_serial) => Ok(deferred),
             _ => Err(WriteError::PartsChanged),
         }
@@ -118,18 +215,20 @@ impl Editor<'_> {
     /// already. `name` is the name under which the Raft log has committed them.
     pub(crate) fn publish_deferred(&mut self, name: PartName, deferred: &DeferredRows) {
         let file = DestinationFile::Deferred { epoch: name.epoch, sequence: name.sequence };
-        if !self.destination.deferred.contains(&file) {
+        if self.destination.deferred.insert(file) {
             self.destination.lease.publish(file, deferred.to_stored());
-            self.destination.deferred.push(file);
         }
     }
 
-    /// Returns the columns that all Parquet files should have.
-    pub(crate) fn columns(&self) -> SourceColumns {
-        match common_columns(&self.destination.table.parts) {
+    /// Returns the schema that all parts should have. This visits all parts, so a pass over the
+    /// table calls it only once.
+    pub(crate) fn common_schema(&self) -> Schema {
+        let table = &self.destination.table;
+        let columns = match common_columns(table.parts()) {
             Some(columns) => widen(columns, &self.orders.columns),
             None => self.orders.columns.clone(),
-        }
+        };
+        Schema { columns, embedding_length: table.lengths().common() }
     }
 
     /// Returns the record of the job's own model.
@@ -151,91 +250,120 @@ impl Editor<'_> {
         model: Option<&ModelRecord>,
         rows: &[Row],
     ) -> Result<(), WriteError> {
-        let sequence = self.destination.next_sequence();
-        let lease = &self.destination.lease;
-        let name = PartName { epoch: lease.epoch, sequence, tag: lease.record.settings.tag() };
-        self.publish(name, self.orders.columns.clone(), model, rows)
+        let name = self.destination.newest_name();
+        self.publish(name, model, rows)
     }
 
-    /// Replaces the rows of a Parquet file with `rows` of the same model, and deletes the file if
-    /// there are none.
-    pub(crate) fn rewrite(&mut self, name: PartName, rows: &[Row]) -> Result<(), WriteError> {
-        // A deletion would succeed even if this writer had lost its lease, and its successor may
-        // need the old rows. So the part is first overwritten, which fails without the lease.
-        self.publish(name, self.columns(), self.model_of(name).as_ref(), rows)?;
-        if rows.is_empty() {
-            self.delete(name);
-        }
-        Ok(())
-    }
-
-    /// Queues the deletion of a Parquet file. A deletion can take effect after another node has
-    /// taken over the table, so these rows must never be needed again.
-    pub(crate) fn delete(&mut self, name: PartName) {
-        self.destination.lease.delete(DestinationFile::Part(name));
-        self.destination.table.parts.retain(|part| part.file.name != name);
-    }
-
-    /// Copies the `results` that are about to leave the Parquet file `name` to `_removed/`, and
-    /// counts them.
-    pub(crate) fn save_removed(
-        &mut self,
-        name: PartName,
-        results: &[Row],
-    ) -> Result<(), WriteError> {
-        // A previous writer may have died between the copy and the rewrite of the part.
-        let part_rows = self.destination.table.part(name).index.rows();
-        let removed = &self.destination.lease.record.removed;
-        let is_saved = removed.last_part == Some(name) && removed.last_part_rows == part_rows;
-        if results.is_empty() || is_saved || failpoints::is_active(Failpoint::RemovedWithoutCopy) {
-            return Ok(());
-        }
-        let columns = self.destination.table.part(name).index.columns.clone();
-        let (_, content) = self.encode(columns, self.model_of(name).as_ref(), results)?;
-        let lease = &mut self.destination.lease;
-        let epoch = lease.record.first_epoch;
-        let removed = &mut lease.record.removed;
-        let file =
-            DestinationFile::Removed { epoch, sequence: removed.files, run: self.orders.parts.run };
-        removed.files += 1;
-        removed.results += results.len() as u64;
-        removed.last_part = Some(name);
-        removed.last_part_rows = part_rows;
-        // If the writer dies between these two changes, its successor overwrites the same file.
-        lease.publish(file, content);
-        lease.save_record();
-        Ok(())
-    }
-
-    /// Encodes the `rows` of `model`, and queues their writing as the Parquet file `name`.
+    /// Queues the writing of `rows`, which `model` has computed, as the new part `name`.
     pub(crate) fn publish(
         &mut self,
         name: PartName,
-        columns: SourceColumns,
         model: Option<&ModelRecord>,
         rows: &[Row],
     ) -> Result<(), WriteError> {
-        let (index, content) = self.encode(columns, model, rows)?;
+        let columns = self.orders.columns.clone();
+        let own = Lengths::of(self.batches.environment().encoder(), &self.output(&columns), rows);
+        let embedding_length = self.destination.table.lengths().merge(own).common();
+        let (index, content) = self.encode(&Schema { columns, embedding_length }, model, rows)?;
         self.destination.insert(PartFile { name, bytes: content.len() as u64 }, index)?;
         self.destination.lease.publish(DestinationFile::Part(name), content);
         Ok(())
     }
 
-    fn encode(
+    /// Queues the changes that leave each of `parts` with only the given rows, which have the part's
+    /// model. A part without rows is deleted. `schema` is `None` if each part keeps its own schema.
+    pub(crate) fn rewrite(
         &mut self,
-        columns: SourceColumns,
+        mut parts: Vec<PartRows>,
+        schema: Option<&Schema>,
+    ) -> Result<(), WriteError> {
+        // A part that is empty already needs no tombstone.
+        let mut empty = Vec::from_iter(
+            parts.extract_if(.., |part| self.is_deletable(part)).map(|part| part.name),
+        );
+        let encoded = self.encode_all(&parts, schema)?;
+        let mut files = Vec::new();
+        let mut superseded = Vec::new();
+        for (part, (index, content)) in parts.iter().zip(encoded) {
+            let name = self.destination.rewritten_name(part.name);
+            self.destination.insert(PartFile { name, bytes: content.len() as u64 }, index)?;
+            files.push((DestinationFile::Part(name), content));
+            superseded.extend(Some(part.name).filter(|old| *old != name));
+            empty.extend(Some(name).filter(|_| part.rows.is_empty()));
+        }
+        self.destination.lease.publish_all(files);
+        self.destination.delete_superseded(superseded);
+        self.destination.delete_empty(empty);
+        Ok(())
+    }
+
+    fn is_deletable(&self, part: &PartRows) -> bool {
+        let is_empty = self.destination.table.part(part.name).serials.is_empty();
+        part.rows.is_empty() && (is_empty || failpoints::is_active(Failpoint::PartDeletedUnfenced))
+    }
+
+    /// Takes one batch of parts from `names`, and queues their deletion with all their rows.
+    pub(crate) fn discard_some(
+        &mut self,
+        names: &mut VecDeque<PartName>,
+    ) -> Result<(), WriteError> {
+        let batch = names.drain(..names.len().min(self.batches.size_max()));
+        self.rewrite(batch.map(|name| PartRows { name, rows: Vec::new() }).collect(), None)
+    }
+
+    /// Copies the results that are about to leave their `parts` to `_removed/`, and counts them.
+    pub(crate) fn save_removed(&mut self, mut parts: Vec<PartRows>) -> Result<(), WriteError> {
+        // A previous writer may have died between the copy and the rewrite of a part.
+        let saved = &self.destination.lease.record.removed.saved_parts;
+        parts.retain(|part| !part.rows.is_empty() && !saved.contains(&part.name));
+        if parts.is_empty() || failpoints::is_active(Failpoint::RemovedWithoutCopy) {
+            return Ok(());
+        }
+        let encoded = self.encode_all(&parts, None)?;
+        let Destination { lease, table, .. } = self.destination;
+        let epoch = lease.record.first_epoch;
+        let run = self.orders.parts.run;
+        let removed = &mut lease.record.removed;
+        removed.saved_parts.retain(|name| table.has_version(*name));
+        let mut files = Vec::new();
+        for (part, (_, content)) in parts.iter().zip(encoded) {
+            files.push((DestinationFile::Removed { epoch, sequence: removed.files, run }, content));
+            removed.files += 1;
+            removed.results += part.rows.len() as u64;
+            removed.saved_parts.push(part.name);
+        }
+        // If the writer dies between these two changes, its successor writes the same files again.
+        lease.publish_all(files);
+        lease.save_record();
+        Ok(())
+    }
+
+    /// Encodes all `parts` at once, with their own models, and with `schema` or their own schemas.
+    fn encode_all(
+        &self,
+        parts: &[PartRows],
+        schema: Option<&Schema>,
+    ) -> Result<Vec<(PartIndex, Vec<u8>)>, WriteError> {
+        let encoded = self.batches.map(parts, |PartRows { name, rows }| {
+            let own = Schema::of_part(&self.destination.table.part(*name).index);
+            self.encode(schema.unwrap_or(&own), self.model_of(*name).as_ref(), rows)
+        });
+        encoded.into_iter().collect()
+    }
+
+    fn encode(
+        &self,
+        schema: &Schema,
         model_record: Option<&ModelRecord>,
         rows: &[Row],
     ) -> Result<(PartIndex, Vec<u8>), WriteError> {
+        let Schema { columns, embedding_length } = schema.clone();
+        let encoder = self.batches.environment().encoder();
         let output = &self.output(&columns);
-        let lengths = Lengths::of(self.environment.encoder(), output, rows);
-        let embedding_length = self.destination.table.lengths().merge(lengths).common();
         let model = &self.orders.spec.model;
         let layout = TableLayout { model, model_record, output, embedding_length };
-        let mut index = PartIndex::new(rows, columns, lengths);
-        let content = index
-            .encode_file(self.environment.encoder(), layout, rows)
-            .map_err(WriteError::Encode)?;
+        let mut index = PartIndex::new(rows, columns, Lengths::of(encoder, output, rows));
+        let content = index.encode_file(encoder, layout, rows).map_err(WriteError::Encode)?;
         Ok((index, content))
     }
 

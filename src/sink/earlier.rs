@@ -87,8 +87,7 @@ impl EarlierRows {
     /// number of this job's first write lease on the table, so files with lower epochs are from
     /// earlier jobs. Replaced rows must have been removed already.
     pub(crate) fn new(table: &Table, first_epoch: u32, settings: &Settings) -> EarlierRows {
-        let (earlier, _) = table.split(first_epoch);
-        let spans = || earlier.iter().flat_map(|part| &part.index.spans);
+        let spans = || table.earlier(first_epoch).flat_map(|part| &part.index.spans);
         let mut rows = Vec::new();
         let mut shards: BTreeMap<ShardId, BTreeSet<u64>> = BTreeMap::new();
         // No input claims the error row of an invalid record, or of an unread or missing path,
@@ -112,10 +111,8 @@ impl EarlierRows {
         EarlierRows {
             rows,
             starts,
-            results: result_serials(earlier),
-            lasting: range_set(
-                spans().filter(|span| !span.is_error || span.is_undecodable()).map(Span::serials),
-            ),
+            results: result_serials(table.earlier(first_epoch)),
+            lasting: range_set(spans().filter(|span| span.is_lasting()).map(Span::serials)),
             errors: range_set(spans().filter(|span| span.is_error).map(Span::serials)),
             shards,
             last_members: last_members.map(|span| span.first.serial()).collect(),

@@ -1,8 +1,4 @@
 //! The I/O interfaces that a writer needs from its driver, which is the daemon or the simulator.
-//!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
-//! job.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
@@ -26,9 +22,23 @@ pub enum StorageError {
     /// The access will fail until someone changes the permissions or the configuration.
     #[error(transparent)]
     Denied(Cause),
-    /// The access has failed, but a retry may succeed.
+    /// The disk is full, or a quota is reached.
     #[error(transparent)]
-    Failed(Cause),
+    Full(Cause),
+    /// The storage asks for fewer requests.
+    #[error(transparent)]
+    Throttled(Cause),
+    /// The storage has not answered, or has had an internal error. The access may still have taken
+    /// effect.
+    #[error(transparent)]
+    Unavailable(Cause),
+}
+
+impl StorageError {
+    /// Returns whether the same access may succeed later, although nobody has repaired anything.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, StorageError::Throttled(_) | StorageError::Unavailable(_))
+    }
 }
 
 /// An entry of an output directory.
@@ -40,17 +50,21 @@ pub struct StoredFile {
     pub bytes: Option<u64>,
 }
 
-/// The entries of an output directory, in any order.
-pub type Listing<'a> = Box<dyn Iterator<Item = Result<StoredFile, StorageError>> + 'a>;
+/// The entries of an output directory, in any order. A listing goes on after a
+/// [transient](StorageError::is_transient) error, and may then repeat entries.
+pub type Listing = Box<dyn Iterator<Item = Result<StoredFile, StorageError>> + Send>;
+
+/// Work that [`Environment::run_concurrently`] may give to another thread.
+pub type Task<'a> = Box<dyn FnOnce() + Send + 'a>;
 
 /// Access to a destination: a directory, or a prefix in a bucket. All methods may block, and fail
 /// with a [`StorageError`]. Only files that a [`DestinationFile`] can name can be changed.
-pub trait Storage {
+pub trait Storage: Sync {
     /// Creates the output directory if it does not exist.
     fn prepare(&self) -> Result<(), StorageError>;
 
     /// Lists the entries whose names begin with `prefix`.
-    fn list(&self, prefix: &str) -> Result<Listing<'_>, StorageError>;
+    fn list(&self, prefix: &str) -> Result<Listing, StorageError>;
 
     /// Reads as much of `range` as the file has. The range must begin within it, or at 0.
     fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError>;
@@ -64,33 +78,8 @@ pub trait Storage {
     /// Durably deletes a file, if it exists.
     fn delete(&self, file: DestinationFile) -> Result<(), StorageError>;
 
-    /// Returns how many accesses [`Storage::read_all`] and [`Storage::rename_all`] make at the same
-    /// time. Callers pass no more than this number.
-    fn concurrency(&self) -> usize {
-        1
-    }
-
-    /// Calls [`Storage::read`] for each of `ranges`.
-    fn read_all(
-        &self,
-        ranges: &[(DestinationFile, ByteRange)],
-    ) -> Vec<Result<Vec<u8>, StorageError>> {
-        ranges.iter().map(|(file, range)| self.read(*file, *range)).collect()
-    }
-
-    /// Calls [`Storage::rename`] for each of `renames`. After an error, any of them may be done.
-    fn rename_all(&self, renames: &[Rename]) -> Result<(), StorageError> {
-        renames.iter().try_for_each(|rename| self.rename(rename.from, rename.to))
-    }
-}
-
-/// The arguments of [`Storage::rename`].
-#[derive(Clone, Copy, Debug)]
-pub struct Rename {
-    /// The temporary name under which the file was written.
-    pub from: DestinationFile,
-    /// The final name, under which readers see the file.
-    pub to: DestinationFile,
+    /// Returns how many accesses may be in progress at once while the storage is healthy.
+    fn concurrency(&self) -> usize;
 }
 
 /// The parameters that determine the Parquet schema and metadata of a part.
@@ -119,9 +108,9 @@ pub trait Encoder {
     fn encode(&self, layout: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause>;
 }
 
-/// The storage, the SDFS access and the Parquet codec that a table writer uses. All methods may
-/// block.
-pub trait Environment {
+/// The storage, the SDFS access, the Parquet codec and the threads that a writer uses. All methods
+/// may block.
+pub trait Environment: Sync {
     /// Returns the encoder for the Parquet files that the table writer makes itself.
     fn encoder(&self) -> &dyn Encoder;
 
@@ -133,12 +122,19 @@ pub trait Environment {
     fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)>;
 
     /// Reads a file from SDFS. Returns `None` if no replica can be read.
-    fn read_stored(&mut self, file: &LocatedBlob) -> Option<Vec<u8>>;
+    fn read_stored(&self, file: &LocatedBlob) -> Option<Vec<u8>>;
 
     /// Decodes the result of [`Encoder::encode`], which may have been tampered with. Only the
     /// fields `file`, `kept` and `outcome` of the returned rows need to be set.
     ///
     /// # Errors
     /// The file is damaged, or has other columns.
-    fn decode(&mut self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause>;
+    fn decode(&self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause>;
+
+    /// Returns whether `footer`, without the length and the magic number that follow it, is the
+    /// well-formed footer of a Parquet file with this many `rows`.
+    fn is_footer(&self, footer: &[u8], rows: u64) -> bool;
+
+    /// Runs all `tasks`, in any order or at the same time, and returns when all have ended.
+    fn run_concurrently(&self, tasks: Vec<Task<'_>>);
 }

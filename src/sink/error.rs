@@ -1,8 +1,4 @@
 //! Why a writer cannot go on.
-//!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
-//! job. Its *lease* is a lock file, and a writer that has lost the lease is *deposed*.
 
 use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::parts::{PartName, WriterActivity};
@@ -87,9 +83,16 @@ pub(crate) enum WriteError {
     #[error("another writer has taken its lease")]
     Deposed,
     #[error(
-        "{0} is damaged, because {1}: delete it, and run the command again to compute its rows"
+        "{0} is damaged, because {1}: restore it from a backup, or delete it, and run the command \
+         again to compute its rows"
     )]
     Damaged(PartName, DamagedPart),
+    #[error(
+        "{0} is damaged, and this run cannot compute all of its rows again. The table is \
+         unchanged: restore the part from a backup, or make its inputs readable again, or delete \
+         the part to give up its rows"
+    )]
+    Irreplaceable(PartName),
     #[error(
         "some of its parts were deleted or changed while the job ran: run the command again to \
          compute their rows"
@@ -104,12 +107,24 @@ pub(crate) enum WriteError {
 }
 
 impl WriteError {
+    /// Returns whether the step that has failed can simply be repeated.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, WriteError::Storage(cause) if cause.is_transient())
+    }
+
     /// Returns the status that reports this error for the output directory `root`. The variant
     /// decides whether the write is retried or the job fails.
     pub(crate) fn to_activity(&self, root: &str) -> WriterActivity {
         // The message is truncated, because some of it comes from untrusted files.
         let reason = format!("cannot write to {root}: {:.TEXT_MAX$}", self.to_string());
         match self {
+            WriteError::Storage(cause) if cause.is_transient() => WriterActivity::Stalled {
+                reason: format!(
+                    "waits for the storage of {root}, and keeps trying: {:.TEXT_MAX$}",
+                    cause.to_string()
+                ),
+                is_throttled: matches!(cause, StorageError::Throttled(_)),
+            },
             // Permissions and mounts differ between nodes, so another node may succeed.
             WriteError::Storage(StorageError::Denied(_)) | WriteError::LeaseMissing => {
                 WriterActivity::Denied(reason)
@@ -131,6 +146,7 @@ impl WriteError {
             | WriteError::Busy(_)
             | WriteError::TakenOver
             | WriteError::Damaged(..)
+            | WriteError::Irreplaceable(_)
             | WriteError::PartsChanged
             | WriteError::Encode(_)
             | WriteError::Decode(..) => WriterActivity::Refused(reason),

@@ -19,12 +19,13 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::environment::Encoder;
+use crate::footer::FooterDigest;
 
 /// The maximum number of rows in a valid Parquet file.
 const ROWS_MAX: u64 = 1 << 20;
 
 /// Whether a set of rows has no embeddings, embeddings of one length, or of several lengths.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Lengths {
     #[default]
     None,
@@ -84,6 +85,11 @@ impl Span {
         self.refused_by == NonZero::new(DECODER_VERSION)
     }
 
+    /// Returns whether the rows are results, or errors that a new attempt would only repeat.
+    pub(crate) fn is_lasting(&self) -> bool {
+        !self.is_error || self.is_undecodable()
+    }
+
     pub(crate) fn serials(&self) -> Range<u64> {
         let first = self.first.serial();
         first..first + u64::from(self.rows)
@@ -138,6 +144,9 @@ pub struct PartIndex {
     /// 0.3. See [`TableLayout::model_record`](crate::TableLayout::model_record).
     #[serde(deserialize_with = "dlc_protocol::stored::since::<4, _, _>")]
     pub(crate) model_record: Option<ModelRecord>,
+    /// The digest of the file's footer, or `None` in a part of release 0.3.
+    #[serde(deserialize_with = "dlc_protocol::stored::since::<4, _, _>")]
+    pub(crate) footer: Option<FooterDigest>,
 }
 
 /// The fields of a [`PartIndex`] before its lists with an element per row.
@@ -205,16 +214,11 @@ impl PartIndex {
         self.spans.iter().map(|span| u64::from(span.rows)).sum()
     }
 
-    /// Iterates over the rows that come from shards, such as tar archives.
-    pub(crate) fn records(&self) -> impl Iterator<Item = ShardRecord> {
+    /// Iterates over the spans of rows that come from shards, each with the hashes of its names.
+    pub(crate) fn named_spans(&self) -> impl Iterator<Item = (&Span, &[u64])> {
+        let mut names = &self.names[..];
         let spans = self.spans.iter().filter(|span| span.shard().is_some());
-        let rows =
-            spans.flat_map(|span| span.serials().map(|serial| (serial, span.first.revision)));
-        rows.zip(&self.names).map(|((serial, revision), &name)| ShardRecord {
-            name,
-            revision,
-            serial,
-        })
+        spans.map_while(move |span| Some((span, names.split_off(..span.rows as usize)?)))
     }
 
     /// Returns whether dlc could have written this index. A forged index must not overflow a serial
@@ -235,13 +239,4 @@ impl PartIndex {
             && self.columns.input.iter().all(|name| name.len() <= TEXT_MAX)
             && self.lengths.common().is_none_or(|length| length as usize <= RESULT_BYTES_MAX)
     }
-}
-
-/// A row from a shard. It replaces the older rows that have its name and come from another version
-/// of the shard.
-pub(crate) struct ShardRecord {
-    /// A hash of the shard's id and the row's column `file`.
-    pub(crate) name: u64,
-    pub(crate) revision: u64,
-    pub(crate) serial: u64,
 }

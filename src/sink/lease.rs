@@ -1,10 +1,5 @@
 //! The right to change a destination, and the fence that keeps earlier writers out.
 //!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
-//! *writer* is the node that manages the table for the job. To *stage* a file is to write it under
-//! a temporary name.
-//!
 //! A writer acquires the lease by creating the lease file with the next number (*epoch*), which
 //! only one writer can do. It changes a file in three steps, and its successor begins with two:
 //!
@@ -26,18 +21,23 @@
 //! lease has that progress.
 //!
 //! Deletions are not fenced. That is safe because the name of a deleted file is never used again,
-//! and its content is never needed again.
+//! and its content is never needed again: see [`destination`](crate::destination).
+//!
+//! An access that fails transiently stays at the front of the queue. The fence holds for a pause of
+//! any length, so the access can be repeated without a new lease.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartName, PartsSummary, RunSummary};
 use dlc_protocol::types::Time;
 use serde::{Deserialize, Serialize};
 
+use crate::batches::Batches;
 use crate::contents::{Contents, IfForeign, read_json};
-use crate::environment::{Rename, Storage, StorageError};
+use crate::environment::{Storage, StorageError};
 use crate::error::WriteError;
 use crate::settings::Settings;
 
@@ -70,6 +70,9 @@ pub(crate) struct LeaseRecord {
     pub(crate) removed: Removals,
     /// The counts of a completed run. Set once the run has made the table match its dataset.
     pub(crate) summary: Option<RunSummary>,
+    /// The parts that were damaged when the run opened the table, and whose rows it computes again.
+    #[serde(default)]
+    pub(crate) damaged: Vec<PartName>,
 }
 
 /// What a run has copied so far to `_removed/`, the backup of the results that it removes from the
@@ -79,13 +82,9 @@ pub(crate) struct LeaseRecord {
 pub(crate) struct Removals {
     pub(crate) results: u64,
     pub(crate) files: u32,
-    /// The Parquet file whose results were most recently copied to `_removed/`.
-    pub(crate) last_part: Option<PartName>,
-    /// The number of rows that `last_part` had when its removed results were backed up to
-    /// `_removed/`. While the number is unchanged, a writer does not repeat that backup. The file's
-    /// name is not enough, because a run with `--append` may remove results from one file twice.
+    /// The parts whose leaving results are copied already, and which may not be rewritten yet.
     #[serde(default)]
-    pub(crate) last_part_rows: u64,
+    pub(crate) saved_parts: Vec<PartName>,
 }
 
 impl LeaseRecord {
@@ -114,17 +113,27 @@ impl LeaseRecord {
     }
 }
 
-/// One access to the output directory.
+/// Gives a file another name. It usually gives a staged file its final name.
+pub(crate) struct Rename {
+    pub(crate) from: DestinationFile,
+    pub(crate) to: DestinationFile,
+}
+
+/// A queued access to the destination. The files of one action are independent of each other, so
+/// several are accessed at once.
 enum Action {
-    /// Writes content under a temporary name.
-    Stage(DestinationFile, Vec<u8>),
-    /// Fails unless this lease file has the highest number.
+    /// Writes contents under temporary names.
+    Stage(VecDeque<(DestinationFile, Vec<u8>)>),
+    /// Fails if another writer has acquired a lease since [`Action::Sweep`].
     Check,
-    /// Gives temporary files their final names. The renames are independent, and may have any
-    /// order.
-    Rename(Vec<Rename>),
-    Delete(DestinationFile),
-    /// Queues the deletion of the temporary files from earlier leases.
+    Rename {
+        renames: VecDeque<Rename>,
+        /// Whether an attempt has failed, and may still have taken effect.
+        is_repeated: bool,
+    },
+    Delete(VecDeque<DestinationFile>),
+    /// Fails unless this lease is the highest, and queues the deletion of the files that were
+    /// staged under earlier leases.
     Sweep,
     /// Queues the deletion of the Parquet files that workers have left under temporary names, and
     /// that the Raft log has never committed.
@@ -134,15 +143,31 @@ enum Action {
     Inherit(Vec<u32>),
 }
 
+impl Action {
+    /// Returns whether some of the action's files have yet to be accessed.
+    fn has_files(&self) -> bool {
+        match self {
+            Action::Stage(files) => !files.is_empty(),
+            Action::Rename { renames, .. } => !renames.is_empty(),
+            Action::Delete(files) => !files.is_empty(),
+            Action::Check | Action::Sweep | Action::SweepUncommitted | Action::Inherit(_) => false,
+        }
+    }
+}
+
+/// The state of a lease's renewal.
+enum Renewal {
+    DueAt(Time),
+    Queued,
+}
+
 /// An acquired lease (an expiring lock) on an output table, and the queue of file operations that
 /// its holder has yet to carry out.
 pub(crate) struct Lease {
     pub(crate) epoch: u32,
     pub(crate) record: LeaseRecord,
-    renew_at: Time,
+    renewal: Renewal,
     staged_count: u32,
-    /// The last temporary file that was written, which is deleted after a failure.
-    staged: Option<DestinationFile>,
     actions: VecDeque<Action>,
 }
 
@@ -158,33 +183,47 @@ impl Lease {
             Err(StorageError::Exists) => return Ok(None),
             result => result?,
         }
-        // Creating the file is no proof yet: while this writer was paused, others may have used
-        // this epoch and swept its file away.
-        let actions = [Action::Check, Action::Sweep].into();
         // The first renewal is due at once, so that a missing file permission shows early.
-        Ok(Some(Lease { epoch, record, renew_at: Time(0), staged_count: 0, staged: None, actions }))
+        let renewal = Renewal::DueAt(Time(0));
+        Ok(Some(Lease { epoch, record, renewal, staged_count: 0, actions: [Action::Sweep].into() }))
     }
 
-    /// Queues the atomic replacement of `file`.
+    /// Queues the atomic creation or replacement of `file`.
     pub(crate) fn publish(&mut self, file: DestinationFile, content: Vec<u8>) {
-        self.staged_count += 1;
-        let staged = DestinationFile::Staged { epoch: self.epoch, sequence: self.staged_count };
-        let rename = Action::Rename(vec![Rename { from: staged, to: file }]);
-        self.actions.extend([Action::Stage(staged, content), Action::Check, rename]);
+        self.publish_all(vec![(file, content)]);
     }
 
-    /// Queues the `renames` of temporary files that workers have written, and that this node has
-    /// read.
-    pub(crate) fn publish_staged(&mut self, renames: Vec<Rename>) {
+    /// Queues the atomic creation or replacement of each of `files`, in any order.
+    pub(crate) fn publish_all(&mut self, files: Vec<(DestinationFile, Vec<u8>)>) {
+        if files.is_empty() {
+            return;
+        }
+        let mut staged = VecDeque::new();
+        let mut renames = VecDeque::new();
+        for (to, content) in files {
+            self.staged_count += 1;
+            let from = DestinationFile::Staged { epoch: self.epoch, sequence: self.staged_count };
+            staged.push_back((from, content));
+            renames.push_back(Rename { from, to });
+        }
+        let rename = Action::Rename { renames, is_repeated: false };
+        self.actions.extend([Action::Stage(staged), Action::Check, rename]);
+    }
+
+    /// Queues a check of the lease, and then the `renames` of files that this node has read.
+    pub(crate) fn rename_all(&mut self, renames: Vec<Rename>) {
         if !failpoints::is_active(Failpoint::RenameAfterLeaseLost) {
             self.actions.push_back(Action::Check);
         }
-        self.actions.push_back(Action::Rename(renames));
+        self.actions.push_back(Action::Rename { renames: renames.into(), is_repeated: false });
     }
 
-    /// Queues the deletion of `file`.
-    pub(crate) fn delete(&mut self, file: DestinationFile) {
-        self.actions.extend([Action::Check, Action::Delete(file)]);
+    /// Queues the deletion of `files`, in any order.
+    pub(crate) fn delete_all(&mut self, files: impl IntoIterator<Item = DestinationFile>) {
+        let files = VecDeque::from_iter(files);
+        if !files.is_empty() {
+            self.actions.extend([Action::Check, Action::Delete(files)]);
+        }
     }
 
     /// Queues the replacement of the lease file with the current record.
@@ -192,15 +231,31 @@ impl Lease {
         self.publish(DestinationFile::Lease(self.epoch), self.record.encode());
     }
 
-    /// Queues a renewal if it is due, and returns the time of the next renewal.
+    /// Queues a renewal if it is due, and returns when this method must be called again.
     pub(crate) fn renew(&mut self, now: Time) -> Time {
-        if self.renew_at <= now {
-            self.renew_at = now + RENEWAL_INTERVAL;
-            // Other runs cannot compare clocks with this node. They only see that the file changes.
-            self.record.renewals = self.record.renewals.wrapping_add(1);
-            self.save_record();
+        assert!(self.is_idle(), "a renewal follows the other queued changes");
+        match self.renewal {
+            Renewal::DueAt(due) if now < due => due,
+            Renewal::DueAt(_) => {
+                // Other runs cannot compare clocks with this node. They only see that the file
+                // changes.
+                self.record.renewals = self.record.renewals.wrapping_add(1);
+                self.save_record();
+                self.renewal = Renewal::Queued;
+                now
+            }
+            // The interval begins when a renewal ends. Otherwise the renewals on a slow storage
+            // would leave no time for other work.
+            Renewal::Queued => {
+                self.renewal = Renewal::DueAt(now + RENEWAL_INTERVAL);
+                now + RENEWAL_INTERVAL
+            }
         }
-        self.renew_at
+    }
+
+    /// Returns whether the queued changes are a renewal.
+    pub(crate) fn is_renewing(&self) -> bool {
+        matches!(self.renewal, Renewal::Queued)
     }
 
     /// Queues the release of the lease, after which another run may begin at once. `table` has the
@@ -218,57 +273,102 @@ impl Lease {
         self.actions.is_empty()
     }
 
-    /// Performs the next queued action. After an error, the lease must not be used any more.
-    pub(crate) fn step(&mut self, storage: &dyn Storage) -> Result<(), WriteError> {
-        // This is false only if the simulator injects a bug.
-        let is_fenced = !failpoints::is_active(Failpoint::DeposedWriterPublishes);
-        let result = match self.actions.pop_front() {
-            Some(Action::Stage(file, content)) => {
-                self.staged = Some(file);
-                Ok(storage.create(file, &content)?)
-            }
-            Some(Action::Check) if is_fenced => self.check(storage),
-            Some(Action::Rename(renames)) => match storage.rename_all(&renames) {
-                // A successor has swept the staged file since the check. This is the fence.
-                Err(StorageError::Missing) => Err(WriteError::Deposed),
-                result => Ok(result?),
-            },
-            Some(Action::Delete(file)) => Ok(storage.delete(file)?),
-            Some(Action::Sweep) => Ok(self.sweep(storage)?),
-            Some(Action::SweepUncommitted) => Ok(self.sweep_uncommitted(storage)?),
-            Some(Action::Inherit(epochs)) => Ok(self.inherit(storage, &epochs)?),
-            Some(Action::Check) | None => Ok(()),
-        };
-        if result.is_err()
-            && let Some(staged) = self.staged.take()
-        {
-            // The next writer deletes it anyway, but there may be none.
-            let _ = storage.delete(staged);
+    /// Performs the next queued action, or one batch of its files. After an error that is not
+    /// transient, the lease must not be used any more.
+    pub(crate) fn step(&mut self, batches: Batches) -> Result<(), WriteError> {
+        let Some(mut action) = self.actions.pop_front() else { return Ok(()) };
+        let result = self.perform(&mut action, batches);
+        if result.is_err() || action.has_files() {
+            self.actions.push_front(action);
+        }
+        if result.as_ref().is_err_and(|error| !error.is_transient()) {
+            self.discard_staged(batches.environment().storage());
         }
         result
     }
 
-    fn check(&self, storage: &dyn Storage) -> Result<(), WriteError> {
-        let contents = Contents::list(storage, DestinationFile::LEASE_PREFIX, IfForeign::Continue)?;
-        if contents.leases.last() == Some(&self.epoch) { Ok(()) } else { Err(WriteError::Deposed) }
+    fn perform(&mut self, action: &mut Action, batches: Batches) -> Result<(), WriteError> {
+        let storage = batches.environment().storage();
+        match action {
+            Action::Stage(files) => batches
+                .run(files, &mut Vec::new(), |(file, content)| Ok(stage(storage, *file, content)?)),
+            Action::Check => self.check(storage),
+            Action::Rename { renames, is_repeated } => {
+                let may_be_done = *is_repeated;
+                let result = batches
+                    .run(renames, &mut Vec::new(), |item| rename(storage, item, may_be_done));
+                *is_repeated |= result.is_err();
+                // A missing source has counted as renamed, but a successor may have swept it.
+                if may_be_done && renames.is_empty() {
+                    self.actions.push_front(Action::Check);
+                }
+                result
+            }
+            Action::Delete(files) => {
+                batches.run(files, &mut Vec::new(), |file| Ok(storage.delete(*file)?))
+            }
+            Action::Sweep => self.sweep(storage),
+            Action::SweepUncommitted => {
+                // Spare the files of higher epochs, because the next run may have begun already.
+                let staged = list_staged(storage, self.epoch)?;
+                self.actions.push_back(Action::Delete(staged));
+                Ok(())
+            }
+            Action::Inherit(epochs) => Ok(self.inherit(storage, epochs)?),
+        }
     }
 
-    fn sweep(&mut self, storage: &dyn Storage) -> Result<(), StorageError> {
-        let Contents { staged, leases, .. } = Contents::list(storage, "_", IfForeign::Continue)?;
+    /// Deletes the files that this writer has staged for the next rename. The next writer deletes
+    /// them anyway, but there may be no next writer.
+    fn discard_staged(&self, storage: &dyn Storage) {
+        for action in &self.actions {
+            let Action::Rename { renames, .. } = action else { continue };
+            for Rename { from, .. } in renames {
+                if matches!(from, DestinationFile::Staged { .. }) && storage.delete(*from).is_err()
+                {
+                    return;
+                }
+            }
+            return;
+        }
+    }
+
+    /// Checks that no successor exists. It reads two files, because a listing of a directory takes
+    /// longer with each part.
+    ///
+    /// The first successor creates the next lease, and old leases are deleted in ascending order.
+    /// So if the next lease is missing, and this lease is still there afterwards, the next lease
+    /// has never existed.
+    fn check(&self, storage: &dyn Storage) -> Result<(), WriteError> {
+        if failpoints::is_active(Failpoint::DeposedWriterPublishes) {
+            return Ok(());
+        }
+        if exists(storage, DestinationFile::Lease(self.epoch + 1))? {
+            return Err(WriteError::Deposed);
+        }
+        let stored = match read_json::<LeaseRecord>(storage, DestinationFile::Lease(self.epoch)) {
+            Err(StorageError::Missing) => None,
+            result => result?,
+        };
+        // A writer that was paused before it acquired its lease may have created the file anew.
+        let is_own = stored.is_some_and(|stored| {
+            stored.run == self.record.run && stored.generation == self.record.generation
+        });
+        if is_own { Ok(()) } else { Err(WriteError::Deposed) }
+    }
+
+    fn sweep(&mut self, storage: &dyn Storage) -> Result<(), WriteError> {
+        let prefix = DestinationFile::LEASE_PREFIX;
+        let mut leases = Contents::list(storage, prefix, IfForeign::Continue)?.leases;
+        // Creating the file was no proof yet: while this writer was paused, others may have used
+        // this epoch and swept its file away.
+        if leases.pop() != Some(self.epoch) {
+            return Err(WriteError::Deposed);
+        }
         // The staged files are deleted before the old leases are read, because a paused writer
         // could still rename a staged file over its lease.
-        let older = staged.into_iter().filter(|(epoch, _)| *epoch < self.epoch);
-        self.actions.extend(older.map(|(_, file)| Action::Delete(file)));
-        let epochs = leases.into_iter().filter(|epoch| *epoch < self.epoch).collect();
-        self.actions.push_back(Action::Inherit(epochs));
-        Ok(())
-    }
-
-    fn sweep_uncommitted(&mut self, storage: &dyn Storage) -> Result<(), StorageError> {
-        let staged = Contents::list(storage, "_staged-", IfForeign::Continue)?.staged;
-        // Spare the files of higher epochs, because the next run may have begun already.
-        let own = staged.into_iter().filter(|(epoch, _)| *epoch <= self.epoch);
-        self.actions.extend(own.map(|(_, file)| Action::Delete(file)));
+        let staged = list_staged(storage, self.epoch - 1)?;
+        self.actions.extend([Action::Delete(staged), Action::Inherit(leases)]);
         Ok(())
     }
 
@@ -289,7 +389,53 @@ impl Lease {
                 self.save_record();
             }
         }
-        self.actions.extend(files.map(Action::Delete));
+        // Each lease has an action of its own, because `check` relies on their order.
+        self.actions.extend(files.map(|file| Action::Delete([file].into())));
         Ok(())
+    }
+}
+
+/// Lists the files that were staged under the leases up to `epoch_max`.
+fn list_staged(
+    storage: &dyn Storage,
+    epoch_max: u32,
+) -> Result<VecDeque<DestinationFile>, StorageError> {
+    let staged = Contents::list(storage, "_staged-", IfForeign::Continue)?.staged;
+    Ok(staged.into_iter().filter(|(epoch, _)| *epoch <= epoch_max).map(|(_, file)| file).collect())
+}
+
+fn exists(storage: &dyn Storage, file: DestinationFile) -> Result<bool, StorageError> {
+    match storage.read(file, ByteRange { offset: 0, length: 1 }) {
+        Err(StorageError::Missing) => Ok(false),
+        // S3 answers 403 for a missing object if a policy allows listing only some prefixes.
+        Err(StorageError::Denied(_)) => {
+            Ok(storage.list(&file.to_string())?.next().transpose()?.is_some())
+        }
+        result => result.map(|_| true),
+    }
+}
+
+/// Writes a staged file. Only this writer uses its name, so an existing file is from an attempt
+/// that has seemed to fail.
+fn stage(storage: &dyn Storage, file: DestinationFile, content: &[u8]) -> Result<(), StorageError> {
+    match storage.create(file, content) {
+        Err(StorageError::Exists) => {}
+        result => return result,
+    }
+    if storage.read(file, ByteRange { offset: 0, length: content.len() as u64 + 1 })? == content {
+        return Ok(());
+    }
+    storage.delete(file)?;
+    storage.create(file, content)
+}
+
+/// Renames a file. If the rename `may_be_done` by an attempt that has seemed to fail, it is enough
+/// that the target exists.
+fn rename(storage: &dyn Storage, rename: &Rename, may_be_done: bool) -> Result<(), WriteError> {
+    match storage.rename(rename.from, rename.to) {
+        Err(StorageError::Missing) if may_be_done && exists(storage, rename.to)? => Ok(()),
+        // A successor has swept the staged file since the check. This is the fence.
+        Err(StorageError::Missing) => Err(WriteError::Deposed),
+        result => Ok(result?),
     }
 }

@@ -8,10 +8,12 @@
 //! | file | content | module |
 //! |---|---|---|
 //! | `part-EPOCH-NUMBER-TAG.parquet` | rows, after an index of each row's input | [`part`] |
+//! | `part-EPOCH-NUMBER-TAG_EPOCH_COUNT.parquet` | a part that was rewritten, because a file never changes | `destination` |
 //! | `_staged-EPOCH-….tmp` | a worker's part, or the next content of another file | `staging`, `lease` |
 //! | `_lease-EPOCH.json` | who writes, or has written last | `lease` |
 //! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `deferred` |
 //! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
+//! | `_damaged/part-….parquet` | a damaged part whose rows were computed again | `damage` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
 //!
 //! `EPOCH` is the number of a *lease*, the table's lock file, and rises with each acquisition.
@@ -27,8 +29,8 @@
 //!
 //! 1. `admission` compares the `settings`, and acquires the `lease`. No earlier writer can add
 //!    anything after that.
-//! 2. `opening` reads the indexes. Each listed input then *claims* the serial of its `earlier` row,
-//!    and the job's log keeps these claims.
+//! 2. `opening` reads the indexes, and looks for `damage`. Each listed input then *claims* the
+//!    serial of its `earlier` row, and the job's log keeps these claims.
 //! 3. The workers encode the new parts (`staging`), and the writer renames them (`adoption`). The
 //!    writer only adds parts and `deferred` rows, so a failure leaves too many rows, never too few.
 //! 4. `closing` removes the replaced rows (`pruning`). If the job has completed, it also applies
@@ -38,32 +40,39 @@
 //! # Driving a writer
 //!
 //! This crate has no clock and no thread, and reaches the outside through an [`Environment`]. Each
-//! [`Writer::step`] changes at most one file, so the simulator can stop a writer between any two.
-//! As an exception, a step may rename several independent files at once if the [`Storage`] allows
-//! concurrent accesses. The files in `scripts/` show every step of some typical runs.
+//! [`Writer::step`] changes at most one batch of independent files (`batches`), so the simulator
+//! can stop a writer between any two. A step that fails transiently is repeated with a smaller
+//! batch (`pacing`). The files in `scripts/` show every step of some typical runs.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod admission;
 mod adoption;
+mod batches;
 mod closing;
 mod contents;
+mod damage;
 mod deferred;
 mod destination;
 mod earlier;
 mod environment;
 mod error;
+mod footer;
 mod index;
+mod index_reader;
 mod lease;
 mod manifest;
 mod merging;
 mod opening;
 mod orders;
+mod pacing;
 pub mod part;
+mod part_reader;
 mod pruning;
 mod recipe;
 mod reconciling;
+mod revisions;
 mod roots;
 mod session;
 mod settings;
@@ -78,7 +87,7 @@ pub use self::admission::recorded_commits;
 pub use self::contents::list_parts;
 pub use self::earlier::EarlierRows;
 pub use self::environment::{
-    Cause, Encoder, Environment, Listing, Rename, Storage, StorageError, StoredFile, TableLayout,
+    Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout, Task,
 };
 pub use self::orders::{Completion, Goal, PendingPart, WriterOrders};
 pub use self::staging::{Staging, StagingError};

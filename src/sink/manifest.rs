@@ -57,7 +57,7 @@ impl Manifest {
 pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec<u8> {
     let summary = table.summary(None);
     let run = record.summary.clone().unwrap_or_default();
-    let parts = table.parts.iter();
+    let parts = table.parts();
     let parts =
         parts.map(|part| json!({ "name": part.file.name.to_string(), "rows": part.index.rows() }));
     let fields = json!({

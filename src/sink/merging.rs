@@ -1,8 +1,5 @@
 //! Merges small parts, so that a table does not gain a file with every run.
 //!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. The *writer* is the node that manages the table for the job.
-//!
 //! The newest part of a group gets the rows of the whole group, and then the other parts are
 //! deleted. If the writer dies in between, the next writer prunes the older copies of the rows.
 //! A part records one model, so only the parts of the same model form a group.
@@ -13,9 +10,9 @@ use dlc_protocol::held::is_full;
 use dlc_protocol::parts::PartName;
 use dlc_protocol::results::Row;
 
-use crate::destination::Editor;
+use crate::destination::{DECODED_PARTS_MAX, Editor, PartRows, Schema};
 use crate::error::WriteError;
-use crate::table::{Part, Table};
+use crate::table::Part;
 
 /// The number of Parquet parts less than half full that a table may have per node before they are
 /// merged. Merging more often would rewrite the same rows in every run. It would also pass the rows
@@ -23,13 +20,14 @@ use crate::table::{Part, Table};
 const SMALL_PARTS_PER_NODE: usize = 10;
 
 /// A pass that joins the small Parquet parts of a table into full parts.
-#[derive(Default)]
 pub(crate) struct Merging {
-    /// The small Parquet files that are not read yet, sorted by model and then oldest first.
-    unread: VecDeque<PartName>,
-    /// The Parquet files whose rows are in `rows`.
-    group: Vec<PartName>,
-    rows: Vec<Row>,
+    /// The unread parts of each remaining group, oldest first.
+    groups: VecDeque<VecDeque<PartName>>,
+    /// The parts of the first group that have been read.
+    read: Vec<(PartName, Vec<Row>)>,
+    /// The parts whose rows a newer part has got, and which are not deleted yet.
+    merged: VecDeque<PartName>,
+    schema: Schema,
 }
 
 impl Merging {
@@ -37,48 +35,72 @@ impl Merging {
     /// have been removed already, because merging could make them look newer than their
     /// replacements.
     pub(crate) fn new(editor: &Editor) -> Merging {
-        let table = &editor.destination.table;
-        let mut unread = VecDeque::new();
-        for Part { file, index, .. } in &table.parts {
-            let is_half_full = is_full(2 * index.rows(), 2 * u64::from(index.row_bytes));
-            if !is_half_full {
-                unread.push_back(file.name);
-            }
+        let mut small =
+            Vec::from_iter(editor.destination.table.parts().filter(|part| {
+                !is_full(2 * part.index.rows(), 2 * u64::from(part.index.row_bytes))
+            }));
+        if small.len() <= SMALL_PARTS_PER_NODE * editor.orders.node_count.max(1) {
+            small.clear();
         }
-        if unread.len() <= SMALL_PARTS_PER_NODE * editor.orders.node_count.max(1) {
-            unread.clear();
+        small.sort_by_key(|part| model_identity(part));
+        let mut groups = VecDeque::new();
+        for same_model in small.chunk_by(|one, other| model_identity(one) == model_identity(other))
+        {
+            groups.extend(form_groups(same_model).into_iter().filter(|group| group.len() > 1));
         }
-        unread.make_contiguous().sort_by_key(|name| model_identity(table, *name));
-        Merging { unread, ..Merging::default() }
+        let schema = editor.common_schema();
+        Merging { groups, read: Vec::new(), merged: VecDeque::new(), schema }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.unread.is_empty()
+        self.groups.is_empty() && self.merged.is_empty()
     }
 
-    /// Reads one small Parquet part. Writes the collected rows once they fill a part, or no part of
-    /// their model is left.
+    /// Reads several parts of a group, and writes their rows once the group is complete. Or else
+    /// deletes several parts of the previous group.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
-        let Some(name) = self.unread.pop_front() else { return Ok(()) };
-        self.rows.extend(editor.read_rows(name)?);
-        let bytes = self.rows.iter().map(|row| row.bytes() as u64).sum();
-        let table = &editor.destination.table;
-        let model = model_identity(table, name);
-        let has_next =
-            self.unread.front().is_some_and(|next| model_identity(table, *next) == model);
-        if !is_full(self.rows.len() as u64, bytes) && has_next {
-            self.group.push(name);
+        if !self.merged.is_empty() {
+            return editor.discard_some(&mut self.merged);
+        }
+        let Some(unread) = self.groups.front_mut() else { return Ok(()) };
+        let batches = editor.batches.limit(DECODED_PARTS_MAX);
+        batches.run(unread, &mut self.read, |name| editor.read_rows(*name))?;
+        if !unread.is_empty() {
             return Ok(());
         }
-        editor.rewrite(name, &std::mem::take(&mut self.rows))?;
-        for merged in self.group.drain(..) {
-            editor.delete(merged);
+        self.groups.pop_front();
+        self.read.sort_by_key(|(name, _)| *name);
+        let mut rows = Vec::new();
+        for (name, part_rows) in self.read.drain(..) {
+            self.merged.push_back(name);
+            rows.extend(part_rows);
         }
-        Ok(())
+        let name = self.merged.pop_back().expect("a group has parts");
+        editor.rewrite(vec![PartRows { name, rows }], Some(&self.schema))
     }
 }
 
-/// Returns the identity of the model that the Parquet part `name` records, if any.
-fn model_identity(table: &Table, name: PartName) -> Option<&str> {
-    Some(&table.part(name).index.model_record.as_ref()?.identity)
+/// Divides `parts` into consecutive groups. Each group but the last has the rows of a full part.
+fn form_groups(parts: &[&Part]) -> Vec<VecDeque<PartName>> {
+    let mut groups = Vec::new();
+    let mut group = VecDeque::new();
+    let mut rows = 0;
+    let mut bytes = 0;
+    for part in parts {
+        group.push_back(part.file.name);
+        rows += part.index.rows();
+        bytes += u64::from(part.index.row_bytes);
+        if is_full(rows, bytes) {
+            groups.push(std::mem::take(&mut group));
+            rows = 0;
+            bytes = 0;
+        }
+    }
+    groups.push(group);
+    groups
+}
+
+/// Returns the identity of the model that `part` records, if any.
+fn model_identity(part: &Part) -> Option<&str> {
+    Some(&part.index.model_record.as_ref()?.identity)
 }

@@ -1,95 +1,164 @@
-//! Opens a table under a new lease: reads the index of each part, and removes the replaced rows
-//! that a killed run has left behind.
-//!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. The
-//! writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
-//! *Deferred rows* are the rows of unchanged or unreadable images. They wait in temporary files
-//! until the end of the run, so that they do not replace the results of an earlier run.
+//! Opens a table under a new lease: reads the index of each part, and removes the superseded files
+//! and the replaced rows that a killed run has left behind.
 
-use dlc_protocol::parts::{PartFile, SourceColumns};
+use std::collections::VecDeque;
+
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns};
 
 use crate::admission::check_tags;
-use crate::contents::{Contents, IfForeign};
-use crate::destination::Editor;
+use crate::contents::{Contents, IfForeign, Lister, read_whole};
+use crate::damage::{Damage, Inspection, inspect};
+use crate::destination::{Destination, Editor};
 use crate::error::WriteError;
-use crate::index::PartIndex;
+use crate::index_reader::IndexReader;
 use crate::part::DamagedPart;
 use crate::pruning::Pruning;
 use crate::table::Part;
 
-/// The current stage of opening a job's output table.
+/// The current stage of opening a table.
 pub(crate) enum Opening {
-    Listing,
-    /// Each step reads the index of one Parquet file. Holds the unread files, newest first.
-    Loading(Vec<PartFile>),
+    Listing(Lister),
+    /// Each step reads the indexes and the footers of several parts.
+    Loading {
+        parts: IndexReader<Inspection>,
+        superseded: Vec<PartName>,
+    },
+    /// Deletes these parts of earlier runs, which could read no input.
+    Discarding(VecDeque<PartName>),
     /// Removes the old rows that a killed job has replaced but not deleted.
-    Pruning(Pruning),
+    Pruning(Box<Pruning>),
 }
 
 impl Opening {
+    pub(crate) fn new() -> Opening {
+        Opening::Listing(Lister::new("", IfForeign::Continue))
+    }
+
     pub(crate) fn is_done(&self) -> bool {
         matches!(self, Opening::Pruning(pruning) if pruning.is_done())
     }
 
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
+        let environment = editor.batches.environment();
         match self {
-            Opening::Listing => *self = Opening::Loading(list(editor)?),
-            Opening::Loading(files) => {
-                if let Some(file) = files.pop() {
-                    return load(editor, file);
+            Opening::Listing(lister) => {
+                if let Some(contents) = lister.step(environment.storage())? {
+                    *self = begin_loading(editor.destination, contents)?;
                 }
-                let first_epoch = editor.destination.lease.record.first_epoch;
-                let (earlier, _) = editor.destination.table.split(first_epoch);
-                // If earlier runs could read no input, their parts have only error rows and a
-                // guessed schema, which this run must not inherit. Each step deletes one such part
-                // by rewriting it without rows. This happens only until the Raft log records that
-                // the job has opened the table, which sets `orders.first_epoch`.
-                if editor.orders.first_epoch.is_none()
-                    && !earlier.iter().any(Part::has_inputs)
-                    && let Some(part) = earlier.first()
-                {
-                    return editor.rewrite(part.file.name, &[]);
-                }
-                // A killed run leaves both a row and its replacement. Remove the old row, so that
-                // looking up its input finds only the replacement.
-                *self = Opening::Pruning(Pruning::new(earlier));
             }
+            Opening::Loading { parts, superseded } if parts.is_done() => {
+                record_damage(editor, superseded)?;
+                if !failpoints::is_active(Failpoint::SupersededPartKept) {
+                    editor.destination.delete_superseded(std::mem::take(superseded));
+                }
+                *self = Opening::Discarding(find_parts_without_inputs(editor));
+            }
+            Opening::Loading { parts, .. } => {
+                let read =
+                    parts.step(editor.batches, |file, part| inspect(environment, file, part));
+                for (file, inspection) in read? {
+                    load(editor, file, inspection)?;
+                }
+            }
+            // A killed run leaves both a row and its replacement. The old row is removed, so that
+            // looking up its input finds only the replacement.
+            Opening::Discarding(names) if names.is_empty() => {
+                *self = Opening::Pruning(Pruning::of_earlier_parts(editor).into());
+            }
+            Opening::Discarding(names) => editor.discard_some(names)?,
             Opening::Pruning(pruning) => pruning.step(editor, None)?,
         }
         Ok(())
     }
 }
 
-/// Lists the Parquet parts, newest first, and queues the deletion of the temporary row files
-/// (`DestinationFile::Deferred`) that earlier jobs have left behind. Earlier holders of the table's
-/// lease are locked out by now, and cannot add a part.
-fn list(Editor { destination, environment, .. }: &mut Editor) -> Result<Vec<PartFile>, WriteError> {
-    let mut contents = Contents::list(environment.storage(), "", IfForeign::Continue)?;
+/// Records what the listing has found, and queues the deletion of the deferred rows of earlier
+/// runs. Earlier writers are locked out by now, and cannot add a part.
+fn begin_loading(destination: &mut Destination, contents: Contents) -> Result<Opening, WriteError> {
     check_tags(&contents.parts, &destination.lease.record.settings)?;
     destination.has_manifest = contents.has_manifest;
+    let mut outdated = Vec::new();
     for (epoch, file) in contents.deferred {
         // Deferred rows are valid only for their own run. The files of this run's previous writers
         // are still needed, because the log counts their rows as written.
         if epoch < destination.lease.record.first_epoch {
-            destination.lease.delete(file);
+            outdated.push(file);
         } else {
-            destination.deferred.push(file);
+            destination.deferred.insert(file);
         }
     }
-    contents.parts.reverse();
-    Ok(contents.parts)
+    destination.lease.delete_all(outdated);
+    let parts = IndexReader::new(contents.parts);
+    Ok(Opening::Loading { parts, superseded: contents.superseded })
 }
 
-/// Reads the index of a Parquet part, and adds the part to the in-memory table.
-fn load(editor: &mut Editor, file: PartFile) -> Result<(), WriteError> {
-    let index = PartIndex::read(editor.environment.storage(), file)?;
-    let names =
-        |columns: &SourceColumns| Vec::from_iter(columns.kept.iter().map(|kept| kept.name.clone()));
-    // Only the names are compared, because the job takes the types from these parts.
-    if names(&index.columns) != names(&editor.orders.columns) {
-        return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
+/// Adds a part to the in-memory table, or to the damaged parts.
+fn load(editor: &mut Editor, file: PartFile, inspection: Inspection) -> Result<(), WriteError> {
+    let Destination { lease, table, damaged, .. } = editor.destination;
+    let is_running = editor.orders.first_epoch.is_some();
+    match inspection {
+        Inspection::Damaged(damage) => {
+            damaged.insert(file.name, damage);
+        }
+        // Someone has restored the part, but the job has begun to compute its rows again.
+        Inspection::Intact(part) if is_running && lease.record.damaged.contains(&file.name) => {
+            damaged.insert(file.name, Damage::with_index(part.index));
+        }
+        // Only the names are compared, because the job takes the types from these parts.
+        Inspection::Intact(part)
+            if !has_same_names(&part.index.columns, &editor.orders.columns) =>
+        {
+            return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
+        }
+        Inspection::Intact(part) => table.insert(*part),
     }
-    editor.destination.table.insert(Part::new(file, index));
     Ok(())
+}
+
+fn has_same_names(first: &SourceColumns, second: &SourceColumns) -> bool {
+    first.kept.iter().map(|kept| &kept.name).eq(second.kept.iter().map(|kept| &kept.name))
+}
+
+/// Records in the lease which parts are damaged. Fails if the run is certain not to replace one.
+fn record_damage(editor: &mut Editor, superseded: &[PartName]) -> Result<(), WriteError> {
+    let storage = editor.batches.environment().storage();
+    let destination = &mut *editor.destination;
+    let record = &destination.lease.record;
+    let is_running = editor.orders.first_epoch.is_some();
+    for (name, damage) in &destination.damaged {
+        // A running job relies on the rows that it has found or written. And a part's lower version
+        // may be the only good copy of its rows, so it must not be deleted.
+        if is_running && !record.damaged.contains(name)
+            || superseded.iter().any(|lower| lower.original() == name.original())
+        {
+            return Err(WriteError::Damaged(*name, DamagedPart::Changed));
+        }
+        // Nothing says which inputs the part had, and with `--append` they may be gone.
+        if record.settings.append && !damage.has_index() {
+            return Err(WriteError::Irreplaceable(*name));
+        }
+    }
+    let names = Vec::from_iter(destination.damaged.keys().copied());
+    if is_running || names == record.damaged {
+        return Ok(());
+    }
+    if destination.has_manifest {
+        destination.original_manifest = Some(read_whole(storage, DestinationFile::Manifest)?);
+    }
+    destination.lease.record.damaged = names;
+    destination.lease.save_record();
+    Ok(())
+}
+
+/// Returns all parts of earlier runs if those runs could read no input. Such parts have only error
+/// rows and a guessed schema, which this run must not inherit.
+fn find_parts_without_inputs(editor: &Editor) -> VecDeque<PartName> {
+    let Destination { lease, table, .. } = &*editor.destination;
+    let earlier = table.earlier(lease.record.first_epoch);
+    // Once the Raft log records that the job has opened the table, the job has its schema.
+    if editor.orders.first_epoch.is_some() || earlier.clone().any(Part::has_inputs) {
+        return VecDeque::new();
+    }
+    earlier.map(|part| part.file.name).collect()
 }

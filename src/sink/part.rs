@@ -18,7 +18,8 @@
 //! | any | the index, and then the rest of the Parquet file |
 //!
 //! The *head* of a part is everything up to the end of its index. The head contains the digest of
-//! the rest, so the digest of the head covers the whole file.
+//! the rest, so the digest of the head covers the whole file. The index of a table's part also has
+//! a digest of the Parquet footer alone, which can thus be verified without reading the rows.
 
 use dlc_protocol::held::PartFormat;
 use dlc_protocol::job::OutputSpec;
@@ -34,9 +35,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::environment::{Cause, Encoder, Storage, StorageError, TableLayout};
-use crate::error::WriteError;
+use crate::footer::FooterDigest;
 pub use crate::index::PartIndex;
 use crate::index::{IndexStart, Lengths};
+use crate::part_reader::PartReader;
 pub use crate::stored_index::StoredIndex;
 
 /// The maximum size of a Parquet file of a job's rows, in bytes.
@@ -81,19 +83,24 @@ struct Header {
 }
 
 impl Header {
-    /// Parses the header in `start`, the first bytes of a file whose size is `file_bytes`.
-    fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
+    /// Parses the header in `start`, the first bytes of a file of any size.
+    fn of_start(start: &[u8]) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
         if ![MAGIC, STORED_MAGIC, MAGIC_OF_0_3, MAGIC_OF_0_2].contains(&header.magic) {
             return Err(DamagedPart::NoIndex);
         }
         // Anyone may have written the file, and these sizes decide how much of it is read.
-        let is_valid = header.file_bytes == file_bytes
-            && file_bytes <= PART_BYTES_MAX
-            && header.index_bytes <= INDEX_BYTES_MAX as u64
-            && (1..=file_bytes.saturating_sub(INDEX_START as u64)).contains(&header.index_bytes);
+        let room = header.file_bytes.saturating_sub(INDEX_START as u64);
+        let is_valid = header.file_bytes <= PART_BYTES_MAX
+            && (1..=room.min(INDEX_BYTES_MAX as u64)).contains(&header.index_bytes);
         if is_valid { Ok(header) } else { Err(DamagedPart::Changed) }
+    }
+
+    /// Parses the header in `start`, the first bytes of a file whose size is `file_bytes`.
+    fn parse(start: &[u8], file_bytes: u64) -> Result<Header, DamagedPart> {
+        let header = Header::of_start(start)?;
+        if header.file_bytes == file_bytes { Ok(header) } else { Err(DamagedPart::Changed) }
     }
 
     /// Parses the header of a whole `file`, and verifies the data after the index. Returns the
@@ -152,7 +159,9 @@ pub fn encode_part(
         let index = encode(&StoredIndex::take_from(&mut rows));
         let output = &without_kept(output);
         let layout = TableLayout { model, model_record, output, embedding_length: None };
-        return encode_with_index(encoder, layout, STORED_MAGIC, &index, &rows);
+        let mut file = encode_rows(encoder, layout, index.len(), &rows)?;
+        write_head(&mut file, STORED_MAGIC, &index);
+        return Ok(file);
     };
     // The schema declares the embedding length that these rows have in common. If the parts'
     // schemas turn out to differ, the writer rewrites them to match when it closes the table.
@@ -203,31 +212,46 @@ fn without_kept(output: &OutputSpec) -> OutputSpec {
     OutputSpec { kept: Vec::new(), ..output.clone() }
 }
 
-fn encode_with_index(
+/// Encodes `rows` as a Parquet file that has room for a header, and for an index of `index_bytes`.
+/// Parquet has absolute offsets, so that room is reserved first and filled in last.
+fn encode_rows(
     encoder: &dyn Encoder,
     layout: TableLayout,
-    magic: [u8; 8],
-    index: &[u8],
+    index_bytes: usize,
     rows: &[Row],
 ) -> Result<Vec<u8>, Cause> {
-    if index.len() > INDEX_BYTES_MAX {
+    if index_bytes > INDEX_BYTES_MAX {
         return Err(format!("a part's index would exceed {} MiB", INDEX_BYTES_MAX >> 20).into());
     }
-    // Parquet has absolute offsets, so the header's space is reserved first and filled in last.
-    let preamble = [&[0; INDEX_START - HEADER_START][..], index].concat();
-    let mut file = encoder.encode(layout, &preamble, rows)?;
+    let file = encoder.encode(layout, &vec![0; INDEX_START - HEADER_START + index_bytes], rows)?;
     if file.len() as u64 > PART_BYTES_MAX {
         return Err(format!("a part would exceed {} MiB", PART_BYTES_MAX >> 20).into());
     }
+    Ok(file)
+}
+
+/// Fills in the header and the `index` of a `file` from [`encode_rows`].
+fn write_head(file: &mut [u8], magic: [u8; 8], index: &[u8]) {
+    let index_end = INDEX_START + index.len();
     let header = Header {
         magic,
         file_bytes: file.len() as u64,
-        rest_digest: Digest::of(&file[INDEX_START + index.len()..]).0,
+        rest_digest: Digest::of(&file[index_end..]).0,
         index_bytes: index.len() as u64,
         index_digest: Digest::of(index).0,
     };
     file[HEADER_START..INDEX_START].copy_from_slice(&encode(&header));
-    Ok(file)
+    file[INDEX_START..index_end].copy_from_slice(index);
+}
+
+/// Returns the size of the index of the part that begins with `start`, or 0 if it has no index.
+pub(crate) fn announced_index_bytes(start: &[u8]) -> u64 {
+    Header::of_start(start).map_or(0, |header| header.index_bytes)
+}
+
+/// Returns whether `part` has the size that its header announces.
+pub(crate) fn has_announced_size(part: &PartReader) -> bool {
+    Header::parse(part.start(), part.file_bytes()).is_ok()
 }
 
 /// Returns whether release 0.1 has written `part`.
@@ -276,14 +300,14 @@ impl PartIndex {
         Ok(rows)
     }
 
-    /// Reads only the index of `part`.
-    pub(crate) fn read(storage: &dyn Storage, part: PartFile) -> Result<PartIndex, WriteError> {
-        let read = |offset, length| {
-            storage.read(DestinationFile::Part(part.name), ByteRange { offset, length })
+    /// Reads only the index of `part`, which succeeds even if the rest of the file is damaged.
+    pub(crate) fn read(part: &PartReader) -> Result<Result<PartIndex, DamagedPart>, StorageError> {
+        let header = match Header::of_start(part.start()) {
+            Ok(header) => header,
+            Err(damage) => return Ok(Err(damage)),
         };
-        let damaged = |cause| WriteError::Damaged(part.name, cause);
-        let header = Header::parse(&read(0, INDEX_START as u64)?, part.bytes).map_err(damaged)?;
-        header.parse_index(&read(INDEX_START as u64, header.index_bytes)?).map_err(damaged)
+        let start = INDEX_START as u64;
+        Ok(header.parse_index(&part.read(start, start + header.index_bytes)?))
     }
 
     /// Encodes `rows` as a Parquet file, and embeds this index before the rows.
@@ -295,7 +319,12 @@ impl PartIndex {
     ) -> Result<Vec<u8>, Cause> {
         self.declared_length = layout.embedding_length;
         self.model_record = layout.model_record.cloned();
-        encode_with_index(encoder, layout, MAGIC, &encode(self), rows)
+        // The placeholder has the same size as the footer's digest.
+        self.footer = Some(FooterDigest::default());
+        let mut file = encode_rows(encoder, layout, encode(self).len(), rows)?;
+        self.footer = Some(FooterDigest::of(&file));
+        write_head(&mut file, MAGIC, &encode(self));
+        Ok(file)
     }
 }
 
@@ -323,8 +352,8 @@ mod tests {
     #[test]
     fn an_index_of_release_0_3_records_no_model() {
         let mut index = encode(&PartIndex::default());
-        // The last byte is the field that release 0.4 has added.
-        index.pop();
+        // The last two bytes are the fields that release 0.4 has added.
+        index.truncate(index.len() - 2);
         let header = Header {
             magic: MAGIC_OF_0_3,
             file_bytes: FILE_BYTES,

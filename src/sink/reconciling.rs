@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use dlc_protocol::held::is_full;
 use dlc_protocol::model::ModelRecord;
+use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, Identity, PartName, RunSummary};
 use dlc_protocol::results::Row;
@@ -41,11 +42,11 @@ enum Stage {
     /// for these results. This run's parts come first, because their rows are newer.
     Carrying(VecDeque<PartName>),
     /// Removes the rows that are replaced, and those whose inputs have vanished.
-    Removing(Pruning, Box<Unclaimed>),
+    Removing(Box<Pruning>, Box<Unclaimed>),
     /// Removes replaced rows a second time. `Removing` ends by queuing error rows for unreadable
     /// paths, and an input that still has an error row from an earlier run would otherwise have two
     /// rows. Holds `None` until the new error rows are written.
-    Tidying(Option<Pruning>),
+    Tidying(Option<Box<Pruning>>),
     /// Counts the undecodable images that have kept their error rows. Holds the earlier Parquet
     /// files that have errors and are not counted yet.
     CountingErrors(Vec<PartName>),
@@ -79,9 +80,9 @@ pub(crate) struct Reconciling {
 
 impl Reconciling {
     pub(crate) fn new(destination: &Destination, completion: &Completion) -> Reconciling {
-        let (_, own) = destination.table.split(destination.lease.record.first_epoch);
+        let own = destination.table.own(destination.lease.record.first_epoch);
         Reconciling {
-            stage: Stage::ReadingDeferred(destination.deferred.clone()),
+            stage: Stage::ReadingDeferred(destination.deferred.iter().copied().collect()),
             claimed: completion.claimed.clone(),
             written: serials_of(own),
             deferred_serials: RangeSet::new(),
@@ -99,26 +100,29 @@ impl Reconciling {
     }
 
     /// Advances the current stage by about one file's worth of work. Returns the summary once
-    /// nothing is left to do.
+    /// nothing is left to do. A file leaves its stage only once it has been read, so that a step
+    /// can be repeated.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<Option<RunSummary>, WriteError> {
         if !self.unwritten.is_empty() {
             editor.append(self.unwritten_model.as_ref(), &take_part(&mut self.unwritten))?;
             return Ok(None);
         }
-        let parts = &editor.destination.table.parts;
         match &mut self.stage {
-            Stage::ReadingDeferred(files) => match files.pop() {
-                Some(file) => self.add_deferred(editor.read_deferred(file)?),
-                None => {
-                    self.check_rows(editor.destination)?;
-                    let Destination { lease, table, .. } = &editor.destination;
-                    let (earlier, own) = table.split(lease.record.first_epoch);
-                    let parts = own.iter().rev().chain(earlier);
-                    self.stage = Stage::Carrying(parts.map(|part| part.file.name).collect());
+            Stage::ReadingDeferred(files) => match files.last() {
+                Some(file) => {
+                    let deferred = editor.read_deferred(*file)?;
+                    files.pop();
+                    self.add_deferred(deferred);
                 }
+                None => self.begin_carrying(editor.destination)?,
             },
-            Stage::Carrying(names) => match names.pop_front() {
-                Some(name) => self.carry_from(editor, name)?,
+            Stage::Carrying(names) => match names.front() {
+                Some(&name) => {
+                    let sources = read_sources(editor, name, &self.carried)?;
+                    names.pop_front();
+                    self.unwritten_model = editor.model_of(name);
+                    self.carry_from(sources);
+                }
                 // A deferred row needs a result that no part has any more.
                 None if !self.carried.is_empty() => return Err(WriteError::PartsChanged),
                 // The table would shrink suspiciously, so the results of vanished inputs stay.
@@ -131,7 +135,8 @@ impl Reconciling {
                 // The size check at the end of `Carrying` did not count the results that stay
                 // because their paths were unread. With these results, the table may be large
                 // enough to remove the results of vanished inputs (`protected`) after all.
-                let others = count_results(parts).saturating_sub(unclaimed.protected);
+                let results = count_results(editor.destination.table.parts());
+                let others = results.saturating_sub(unclaimed.protected);
                 if unclaimed.protected > 0 && !is_too_few(editor, others) {
                     self.begin_removing(editor, VanishedResults::Remove);
                     return Ok(None);
@@ -148,53 +153,40 @@ impl Reconciling {
             Stage::Tidying(Some(pruning)) if pruning.is_done() => {
                 self.begin_counting_errors(editor.destination);
             }
-            Stage::CountingErrors(names) => match names.pop() {
-                Some(name) => self.count_errors(editor, name)?,
+            Stage::CountingErrors(names) => match names.last() {
+                Some(&name) => {
+                    self.summary.errors.merge(&count_errors(editor, name, &self.claimed)?);
+                    names.pop();
+                }
                 None => return Ok(Some(self.finish(editor.destination))),
             },
             Stage::Tidying(pruning) => {
-                pruning.get_or_insert_with(|| Pruning::new(parts)).step(editor, None)?
+                let pruning = pruning.get_or_insert_with(|| Pruning::of_all_parts(editor).into());
+                pruning.step(editor, None)?;
             }
         }
         Ok(None)
     }
 
+    fn begin_carrying(&mut self, destination: &Destination) -> Result<(), WriteError> {
+        self.check_rows(destination)?;
+        let Destination { lease, table, .. } = destination;
+        let first_epoch = lease.record.first_epoch;
+        let parts = table.own(first_epoch).rev().chain(table.earlier(first_epoch));
+        self.stage = Stage::Carrying(parts.map(|part| part.file.name).collect());
+        Ok(())
+    }
+
     fn begin_removing(&mut self, editor: &Editor, vanished: VanishedResults) {
         let unclaimed =
             Unclaimed::new(editor, self.claimed.clone(), self.unread_paths.clone(), vanished);
-        let pruning = Pruning::new(&editor.destination.table.parts);
-        self.stage = Stage::Removing(pruning, unclaimed.into());
+        self.stage = Stage::Removing(Pruning::of_all_parts(editor).into(), unclaimed.into());
     }
 
     fn begin_counting_errors(&mut self, Destination { lease, table, .. }: &Destination) {
-        let (earlier, _) = table.split(lease.record.first_epoch);
-        let with_errors = earlier.iter().rev().filter(|part| part.index.errors.total() > 0);
+        let earlier = table.earlier(lease.record.first_epoch);
+        let with_errors = earlier.rev().filter(|part| part.index.errors.total() > 0);
         self.stage = Stage::CountingErrors(with_errors.map(|part| part.file.name).collect());
-    }
-
-    /// Counts the error rows of an earlier Parquet file whose inputs the dataset still has.
-    fn count_errors(&mut self, editor: &mut Editor, name: PartName) -> Result<(), WriteError> {
-        let index = &editor.destination.table.part(name).index;
-        let errors = Vec::from_iter(
-            index.spans.iter().filter(|span| span.is_error).map(|span| span.serials()),
-        );
-        if errors.iter().all(|serials| covers(&self.claimed, serials)) {
-            self.summary.errors.merge(&index.errors);
-            return Ok(());
-        }
-        if !errors.iter().any(|serials| self.claimed.overlaps(serials)) {
-            return Ok(());
-        }
-        // `--append` has also kept the errors of vanished inputs, which must not be counted. The
-        // index has only totals for each cause, so the rows must be read.
-        for row in editor.read_rows(name)? {
-            if let Err(cause) = row.outcome.row()
-                && self.claimed.contains(&identity_of(&row).serial())
-            {
-                self.summary.errors.add(cause, &row.file);
-            }
-        }
-        Ok(())
     }
 
     fn add_deferred(&mut self, DeferredRows { carried, unread_paths }: DeferredRows) {
@@ -232,20 +224,15 @@ impl Reconciling {
     /// Fails if someone has deleted a Parquet file of the table, or a file of `DeferredRows`.
     /// Otherwise the inputs of the lost rows could appear to have been removed from the dataset.
     fn check_rows(&self, destination: &Destination) -> Result<(), WriteError> {
-        let all = serials_of(&destination.table.parts);
+        let all = serials_of(destination.table.parts());
         let is_intact = count(&(&self.written | &self.deferred_serials)) >= self.input_count
             && self.claimed.iter().all(|serials| covers(&all, serials));
         if is_intact { Ok(()) } else { Err(WriteError::PartsChanged) }
     }
 
-    /// Copies results from the Parquet file `name` to the rows of this job that reuse them.
-    fn carry_from(&mut self, editor: &mut Editor, name: PartName) -> Result<(), WriteError> {
-        let mut serials = editor.destination.table.part(name).serials.iter();
-        if serials.all(|serials| self.carried.range(serials.clone()).next().is_none()) {
-            return Ok(());
-        }
-        self.unwritten_model = editor.model_of(name);
-        for source in editor.read_rows(name)? {
+    /// Copies the results in `sources` to the rows of this job that reuse them.
+    fn carry_from(&mut self, sources: Vec<Row>) {
+        for source in sources {
             let old = identity_of(&source);
             for deferred in self.carried.remove(&old.serial()).unwrap_or_default() {
                 // A task whose rows were thought to be lost may have read the input after all. Its
@@ -265,18 +252,59 @@ impl Reconciling {
                 }
             }
         }
-        Ok(())
     }
 
     fn finish(&mut self, Destination { lease, table, .. }: &Destination) -> RunSummary {
         let mut summary = std::mem::take(&mut self.summary);
-        let (_, own) = table.split(lease.record.first_epoch);
-        for part in own {
+        for part in table.own(lease.record.first_epoch) {
             summary.errors.merge(&part.index.errors);
         }
-        let is_appending = lease.record.settings.append;
-        RunSummary { removed: lease.record.removed.results, is_appending, ..summary }
+        RunSummary {
+            removed: lease.record.removed.results,
+            is_appending: lease.record.settings.append,
+            damaged_parts: lease.record.damaged.len() as u64,
+            ..summary
+        }
     }
+}
+
+/// Returns the rows of the part `name` if any of the `carried` rows needs a result from it.
+fn read_sources(
+    editor: &Editor,
+    name: PartName,
+    carried: &BTreeMap<u64, Vec<Row>>,
+) -> Result<Vec<Row>, WriteError> {
+    let mut serials = editor.destination.table.part(name).serials.iter();
+    let is_needed = serials.any(|serials| carried.range(serials.clone()).next().is_some());
+    if is_needed { editor.read_rows(name) } else { Ok(Vec::new()) }
+}
+
+/// Counts the error rows of an earlier part whose inputs the dataset still has.
+fn count_errors(
+    editor: &Editor,
+    name: PartName,
+    claimed: &RangeSet<u64>,
+) -> Result<Tally, WriteError> {
+    let index = &editor.destination.table.part(name).index;
+    let errors =
+        Vec::from_iter(index.spans.iter().filter(|span| span.is_error).map(|span| span.serials()));
+    if errors.iter().all(|serials| covers(claimed, serials)) {
+        return Ok(index.errors.clone());
+    }
+    let mut tally = Tally::default();
+    if !errors.iter().any(|serials| claimed.overlaps(serials)) {
+        return Ok(tally);
+    }
+    // `--append` has also kept the errors of vanished inputs, which must not be counted. The index
+    // has only totals for each cause, so the rows must be read.
+    for row in editor.read_rows(name)? {
+        if let Err(cause) = row.outcome.row()
+            && claimed.contains(&identity_of(&row).serial())
+        {
+            tally.add(cause, &row.file);
+        }
+    }
+    Ok(tally)
 }
 
 /// Takes as many of `rows` as fit into one Parquet file.

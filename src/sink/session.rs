@@ -1,10 +1,5 @@
 //! A writer's work under one lease: it reads which rows the table already has, adds the workers'
 //! parts, and closes the table.
-//!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. The
-//! writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition. The
-//! *orders* are the writer's instructions, which its node derives from the Raft log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +9,10 @@ use dlc_protocol::parts::{DestinationFile, Opened, PartsSummary};
 use dlc_protocol::types::Time;
 
 use crate::adoption::{Adopted, adopt};
+use crate::batches::Batches;
 use crate::closing::Closing;
 use crate::destination::{Destination, Editor};
 use crate::earlier::EarlierRows;
-use crate::environment::Environment;
 use crate::error::WriteError;
 use crate::lease::{LEASE_TIME, Lease};
 use crate::manifest;
@@ -31,6 +26,8 @@ const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The result of one [`Session::step`].
 pub(crate) enum Progress {
     Busy,
+    /// The step has only worked on the renewal of the lease.
+    Renewing,
     /// There is nothing to do until this time, or until the Raft log brings new instructions.
     Idle(Time),
     Opened(Opened, Arc<EarlierRows>),
@@ -46,7 +43,7 @@ enum Phase {
 }
 
 /// The state of the node that manages an output table, while it holds one lease (lock file) of that
-/// table. Any failure ends the session.
+/// table. A step that fails transiently is repeated, and any other failure ends the session.
 pub(crate) struct Session {
     pub(crate) destination: Destination,
     phase: Phase,
@@ -58,7 +55,7 @@ impl Session {
     pub(crate) fn new(lease: Lease) -> Session {
         Session {
             destination: Destination::new(lease),
-            phase: Phase::Opening(Opening::Listing),
+            phase: Phase::Opening(Opening::new()),
             pending_progress: None,
         }
     }
@@ -79,13 +76,13 @@ impl Session {
         now: Time,
         orders: &WriterOrders,
         pending: &[&PendingPart],
-        environment: &mut dyn Environment,
+        batches: Batches,
     ) -> Result<Progress, WriteError> {
         let lease = &mut self.destination.lease;
         // Queued changes go first, because everything below assumes that they are durable.
         if !lease.is_idle() {
-            lease.step(environment.storage())?;
-            return Ok(Progress::Busy);
+            lease.step(batches)?;
+            return Ok(if lease.is_renewing() { Progress::Renewing } else { Progress::Busy });
         }
         if let Some(progress) = self.pending_progress.take() {
             return Ok(progress);
@@ -105,9 +102,9 @@ impl Session {
         let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Appending(_));
         let renew_at = if is_waiting { now + LEASE_TIME } else { lease.renew(now) };
         if !lease.is_idle() {
-            return Ok(Progress::Busy);
+            return Ok(Progress::Renewing);
         }
-        let mut editor = Editor { destination: &mut self.destination, orders, environment };
+        let mut editor = Editor { destination: &mut self.destination, orders, batches };
         match &mut self.phase {
             Phase::Opening(opening) if opening.is_done() => return Ok(self.open()),
             Phase::Opening(opening) => opening.step(&mut editor)?,
@@ -120,7 +117,7 @@ impl Session {
                 } else if orders.goal != Goal::Collect {
                     // An abandoned job does not wait for unreadable parts: the next run computes
                     // their rows.
-                    self.phase = Phase::Closing(Closing::new(&self.destination, &orders.goal));
+                    self.phase = Phase::Closing(Closing::new(&mut editor));
                 } else if pending.is_empty() {
                     return Ok(Progress::Idle(renew_at));
                 } else {
@@ -138,11 +135,11 @@ impl Session {
         let Destination { lease, table, .. } = &mut self.destination;
         let first_epoch = lease.record.first_epoch;
         // The run's own parts do not count, so that all of its writers report the same.
-        let (parts, _) = table.split(first_epoch);
+        let parts = table.earlier(first_epoch);
         // The baseline is the number of results against which the table's shrinking is measured. If
         // no completed run has set it, use the current number, and save it, because a later writer
         // may find fewer results.
-        let earlier_results = count_results(parts);
+        let earlier_results = count_results(parts.clone());
         if lease.record.settings.baseline_results.is_none() && earlier_results > 0 {
             lease.record.settings.baseline_results = Some(earlier_results);
             lease.save_record();

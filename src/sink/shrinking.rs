@@ -37,9 +37,10 @@ pub(crate) fn is_too_few(editor: &Editor, results: u64) -> bool {
 /// directory or shard. They are not counted, because finding them requires reading Parquet files.
 pub(crate) fn count_confirmed_results(editor: &Editor, claimed: &RangeSet<u64>) -> u64 {
     let first_epoch = editor.destination.lease.record.first_epoch;
-    let (earlier, own) = editor.destination.table.split(first_epoch);
+    let earlier = editor.destination.table.earlier(first_epoch);
+    let own = editor.destination.table.own(first_epoch);
     let mut kept = &result_serials(earlier) & claimed;
-    for replaced in serials_of(own) {
+    for replaced in serials_of(own.clone()) {
         kept.remove(replaced);
     }
     count(&kept) + count(&result_serials(own))

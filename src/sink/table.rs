@@ -1,10 +1,6 @@
 //! What a writer keeps in memory about the parts of its table.
-//!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. A
-//! *serial* is the number that identifies a row in the table. *Kept* columns and values are copied
-//! from the dataset into the rows (`--keep`).
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use dlc_protocol::kept;
@@ -37,9 +33,11 @@ impl Part {
 /// Returns columns whose types are wide enough for all `parts`, or `None` if there are no parts. If
 /// a shard needs a wider type for a column that is copied from the dataset, the older parts keep
 /// the narrower type until the end of that run.
-pub(crate) fn common_columns(parts: &[Part]) -> Option<SourceColumns> {
-    let newest = parts.last()?.index.columns.clone();
-    Some(parts.iter().fold(newest, |common, part| widen(common, &part.index.columns)))
+pub(crate) fn common_columns<'a>(
+    parts: impl DoubleEndedIterator<Item = &'a Part> + Clone,
+) -> Option<SourceColumns> {
+    let newest = parts.clone().next_back()?.index.columns.clone();
+    Some(parts.fold(newest, |common, part| widen(common, &part.index.columns)))
 }
 
 /// Widens the types of `columns` so that they also hold the values of `other`. A conflict leaves
@@ -65,19 +63,19 @@ pub(crate) fn range_set(ranges: impl Iterator<Item = Range<u64>>) -> RangeSet<u6
 }
 
 /// Returns the serial numbers of all rows in `parts`.
-pub(crate) fn serials_of(parts: &[Part]) -> RangeSet<u64> {
-    parts.iter().flat_map(|part| part.serials.iter().cloned()).collect()
+pub(crate) fn serials_of<'a>(parts: impl Iterator<Item = &'a Part>) -> RangeSet<u64> {
+    parts.flat_map(|part| part.serials.iter().cloned()).collect()
 }
 
 /// Returns the serial numbers of the rows in `parts` that are not errors.
-pub(crate) fn result_serials(parts: &[Part]) -> RangeSet<u64> {
-    let spans = parts.iter().flat_map(|part| &part.index.spans);
+pub(crate) fn result_serials<'a>(parts: impl Iterator<Item = &'a Part>) -> RangeSet<u64> {
+    let spans = parts.flat_map(|part| &part.index.spans);
     range_set(spans.filter(|span| !span.is_error).map(Span::serials))
 }
 
 /// Counts the rows in `parts` that are not errors.
-pub(crate) fn count_results(parts: &[Part]) -> u64 {
-    parts.iter().map(|part| part.index.rows().saturating_sub(part.index.errors.total())).sum()
+pub(crate) fn count_results<'a>(parts: impl Iterator<Item = &'a Part>) -> u64 {
+    parts.map(|part| part.index.rows().saturating_sub(part.index.errors.total())).sum()
 }
 
 pub(crate) fn count(set: &RangeSet<u64>) -> u64 {
@@ -89,18 +87,21 @@ pub(crate) fn covers(set: &RangeSet<u64>, range: &Range<u64>) -> bool {
     set.get(&range.start).is_some_and(|found| range.end <= found.end)
 }
 
-/// The Parquet files of an output directory, oldest first.
+/// The highest version of each part of a table.
 #[derive(Default)]
 pub(crate) struct Table {
-    pub(crate) parts: Vec<Part>,
+    /// The parts by their [original](PartName::original) names, and thus oldest first.
+    parts: BTreeMap<PartName, Part>,
+    /// How many parts have each of these lengths of embeddings.
+    lengths: BTreeMap<Lengths, usize>,
 }
 
 impl Table {
     pub(crate) fn summary(&self, run: Option<RunSummary>) -> PartsSummary {
-        let files = Vec::from_iter(self.parts.iter().map(|part| part.file));
+        let files = Vec::from_iter(self.parts().map(|part| part.file));
         PartsSummary {
-            rows: self.parts.iter().map(|part| part.index.rows()).sum(),
-            errors: self.parts.iter().map(|part| part.index.errors.total()).sum(),
+            rows: self.parts().map(|part| part.index.rows()).sum(),
+            errors: self.parts().map(|part| part.index.errors.total()).sum(),
             fingerprint: PartFile::fingerprint(&files),
             run: run.map(Box::new),
             bytes: files.iter().map(|file| file.bytes).sum(),
@@ -110,41 +111,58 @@ impl Table {
     /// Returns whether the table has no embeddings, embeddings of one length, or of several
     /// lengths.
     pub(crate) fn lengths(&self) -> Lengths {
-        self.parts.iter().map(|part| part.index.lengths).fold(Lengths::None, Lengths::merge)
+        self.lengths.keys().copied().fold(Lengths::None, Lengths::merge)
     }
 
-    /// Returns the Parquet files of earlier runs, and those of the run whose first lease of the
-    /// table has the number `first_epoch`.
-    pub(crate) fn split(&self, first_epoch: u32) -> (&[Part], &[Part]) {
-        self.parts.split_at(self.parts.partition_point(|part| part.file.name.epoch < first_epoch))
+    /// Iterates over all parts, oldest first.
+    pub(crate) fn parts(&self) -> impl DoubleEndedIterator<Item = &Part> + Clone {
+        self.parts.values()
     }
 
-    /// Returns the Parquet parts that are newer than the part `name`.
-    pub(crate) fn after(&self, name: PartName) -> &[Part] {
-        &self.parts[self.parts.partition_point(|part| part.file.name <= name)..]
+    /// Iterates over the parts of the runs before the run with this `first_epoch`.
+    pub(crate) fn earlier(
+        &self,
+        first_epoch: u32,
+    ) -> impl DoubleEndedIterator<Item = &Part> + Clone {
+        self.parts().filter(move |part| part.file.name.epoch < first_epoch)
     }
 
+    /// Iterates over the parts of the run with this `first_epoch`.
+    pub(crate) fn own(&self, first_epoch: u32) -> impl DoubleEndedIterator<Item = &Part> + Clone {
+        self.parts().filter(move |part| part.file.name.epoch >= first_epoch)
+    }
+
+    /// Returns whether the table has any version of the part `name`.
     pub(crate) fn contains(&self, name: PartName) -> bool {
-        self.position(name).is_ok()
+        self.parts.contains_key(&name.original())
     }
 
-    /// Returns the Parquet file with this `name`.
+    /// Returns whether `name` is the highest version of one of the table's parts.
+    pub(crate) fn has_version(&self, name: PartName) -> bool {
+        self.contains(name) && self.part(name).file.name == name
+    }
+
+    /// Returns the highest version of the part `name`.
     ///
     /// # Panics
-    /// If there is no such Parquet file.
+    /// If there is no such part.
     pub(crate) fn part(&self, name: PartName) -> &Part {
-        &self.parts[self.position(name).expect("the part exists")]
+        &self.parts[&name.original()]
     }
 
-    /// Adds `part`, or replaces the Parquet part with the same name.
+    /// Adds `part`, in place of its earlier version if there is any.
     pub(crate) fn insert(&mut self, part: Part) {
-        match self.position(part.file.name) {
-            Ok(at) => self.parts[at] = part,
-            Err(at) => self.parts.insert(at, part),
-        }
+        self.remove(part.file.name);
+        *self.lengths.entry(part.index.lengths).or_default() += 1;
+        self.parts.insert(part.file.name.original(), part);
     }
 
-    fn position(&self, name: PartName) -> Result<usize, usize> {
-        self.parts.binary_search_by_key(&name, |part| part.file.name)
+    pub(crate) fn remove(&mut self, name: PartName) {
+        let Some(part) = self.parts.remove(&name.original()) else { return };
+        let count = self.lengths.get_mut(&part.index.lengths).expect("each part is counted");
+        *count -= 1;
+        if *count == 0 {
+            self.lengths.remove(&part.index.lengths);
+        }
     }
 }

@@ -45,8 +45,7 @@ pub(crate) enum Fate {
     Stays,
     /// The row moves to `_removed/`.
     Removed,
-    /// The row is an outdated error row of an earlier run. It is deleted instead of being moved to
-    /// `_removed/`.
+    /// The row is replaced, or is an outdated error row. It is deleted without a copy.
     Dropped,
 }
 
@@ -116,14 +115,14 @@ impl Unclaimed {
         // from another dataset's list, so damage to this run's list must not make them stale.
         let has_own_lists =
             editor.orders.format != Format::Images && !settings.has_several_datasets;
-        let (_, own) = editor.destination.table.split(record.first_epoch);
+        let mut own = editor.destination.table.own(record.first_epoch);
         Unclaimed {
             first_epoch: record.first_epoch,
             is_appending: settings.append,
             vanished,
             roots,
             is_dataset_empty: claimed.is_empty()
-                && !own.iter().any(Part::has_inputs)
+                && !own.any(Part::has_inputs)
                 && unread_paths.iter().all(is_fault),
             by_address,
             unread_list: if has_own_lists { unread_paths.iter().position(is_fault) } else { None },

@@ -1,13 +1,9 @@
 //! The *writer* of a job: the state machine, on one node at a time, that changes the job's table.
 //!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
-//! writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition. The
-//! *orders* are the writer's instructions, which its node derives from the Raft log. Workers
-//! *stage* their parts under temporary names, and the writer *adopts* them by renaming them.
-//!
-//! After a failure that a retry may fix, the writer drops what it knows about the files and
-//! acquires the next lease, as a successor would.
+//! A step that fails transiently, as when a bucket throttles requests, is repeated after a pause
+//! and with fewer accesses at once. The writer keeps its lease and its state meanwhile. After any
+//! other failure that a retry may fix, such as a full disk, the writer drops what it knows about
+//! the files and acquires the next lease, as a successor would.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,16 +13,18 @@ use dlc_protocol::parts::{WriterActivity, WriterStatus};
 use dlc_protocol::types::{JobId, Time};
 
 use crate::admission::{Admission, Decision};
+use crate::batches::Batches;
 use crate::earlier::EarlierRows;
 use crate::environment::Environment;
 use crate::error::WriteError;
 use crate::lease::LEASE_TIME;
 use crate::orders::{Goal, PendingPart, WriterOrders};
+use crate::pacing::Pacing;
 use crate::session::{Progress, Session};
 
 /// The interval between polls of the table's lease while another job holds it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after a failure.
+/// The pause after a failure that is not transient.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A table writer that is not stuck reports at least this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,6 +62,7 @@ pub struct Writer {
     earlier: Option<Arc<EarlierRows>>,
     /// The end of the pause after a failure. No step is made before then, even with new orders.
     retry_at: Time,
+    pacing: Pacing,
     /// The last reported status, and the time of that report.
     reported: Option<(WriterStatus, Time)>,
 }
@@ -78,6 +77,7 @@ impl Writer {
             is_staging_broken: false,
             earlier: None,
             retry_at: Time(0),
+            pacing: Pacing::default(),
             reported: None,
         }
     }
@@ -93,17 +93,19 @@ impl Writer {
         self.orders = orders;
     }
 
-    /// Makes one step, which may block and changes at most one file or one group of the workers'
-    /// temporary files. Returns the time of the next step, which is `now` unless the table writer
-    /// is waiting.
-    pub fn step(&mut self, now: Time, environment: &mut dyn Environment) -> Time {
-        if now < self.retry_at {
-            return self.retry_at;
-        }
-        let next = match self.try_step(now, environment) {
+    /// Makes one step, which may block and changes at most one batch of independent files. Returns
+    /// the time of the next step, which is `now` unless the table writer is waiting.
+    pub fn step(&mut self, now: Time, environment: &dyn Environment) -> Time {
+        let batches = self.pacing.batches(environment);
+        let next = match self.try_step(now, batches) {
             Ok(next) => next,
+            Err(error) if error.is_transient() => {
+                self.status.activity = error.to_activity(&self.orders.parts.root);
+                self.retry_at = now + self.pacing.record_failure();
+                self.retry_at
+            }
             Err(error) => {
-                self.handle_error(&error, environment);
+                self.handle_error(&error, batches);
                 self.retry_at = now + RETRY_DELAY;
                 self.retry_at
             }
@@ -129,11 +131,10 @@ impl Writer {
         Some(WriterReport { job: self.orders.job, status, earlier: self.earlier.take() })
     }
 
-    fn try_step(
-        &mut self,
-        now: Time,
-        environment: &mut dyn Environment,
-    ) -> Result<Time, WriteError> {
+    fn try_step(&mut self, now: Time, batches: Batches) -> Result<Time, WriteError> {
+        if now < self.retry_at {
+            return Ok(self.retry_at);
+        }
         let orders = &self.orders;
         match &mut self.state {
             // Without a `first_epoch`, the job has ended before it opened the table or computed a
@@ -141,29 +142,45 @@ impl Writer {
             State::Admission(_) if orders.goal == Goal::Abandon && orders.first_epoch.is_none() => {
                 self.end(WriterActivity::Closed(None));
             }
-            State::Admission(admission) => match admission.step(now, orders, environment)? {
-                Decision::Undecided => {}
-                Decision::Acquired(lease) => {
-                    self.state = State::Session(Session::new(*lease).into())
-                }
-                Decision::Wait(job) => {
-                    self.status.activity = WriterActivity::Waiting(format!(
-                        "job {job} of an earlier or another cluster holds the lease of {}, which is \
-                         taken over if it is not renewed for {} s",
-                        orders.parts.root,
-                        LEASE_TIME.as_secs()
-                    ));
-                    return Ok(now + WATCH_INTERVAL);
-                }
-            },
+            State::Admission(admission) => {
+                let decision = admission.step(now, orders, batches.environment())?;
+                return Ok(self.handle_decision(now, decision));
+            }
             State::Session(session) => {
                 let pending = unhandled_parts(orders, &self.status);
-                let progress = session.step(now, orders, &pending, environment)?;
+                let progress = session.step(now, orders, &pending, batches)?;
                 return Ok(self.handle_progress(now, progress));
             }
             State::Ended => return Ok(now + REPORT_INTERVAL),
         }
         Ok(now)
+    }
+
+    /// Acts on the `decision` of an admission step, and returns the time of the next step.
+    fn handle_decision(&mut self, now: Time, decision: Decision) -> Time {
+        self.record_success();
+        match decision {
+            Decision::Undecided => {}
+            Decision::Acquired(lease) => self.state = State::Session(Session::new(*lease).into()),
+            Decision::Wait(job) => {
+                self.status.activity = WriterActivity::Waiting(format!(
+                    "job {job} of an earlier or another cluster holds the lease of {}, which is \
+                     taken over if it is not renewed for {} s",
+                    self.orders.parts.root,
+                    LEASE_TIME.as_secs()
+                ));
+                return now + WATCH_INTERVAL;
+            }
+        }
+        now
+    }
+
+    /// Records that a step has succeeded, which ends a stall.
+    fn record_success(&mut self) {
+        self.pacing.record_success();
+        if matches!(self.status.activity, WriterActivity::Stalled { .. }) {
+            self.status.activity = WriterActivity::Working;
+        }
     }
 
     /// Updates the status with the `progress` of the last step, and returns the time of the next
@@ -172,8 +189,12 @@ impl Writer {
     /// A failure stays in the status until rows are written. A new lease does not clear it, because
     /// a full disk may still have room for a lease file.
     fn handle_progress(&mut self, now: Time, progress: Progress) -> Time {
+        // A renewal may succeed while the storage still refuses the step that has failed.
+        if !matches!(progress, Progress::Renewing) {
+            self.record_success();
+        }
         match progress {
-            Progress::Busy => {}
+            Progress::Busy | Progress::Renewing => {}
             Progress::Idle(until) => {
                 // With nothing left to write, no part could ever show that a failure is over.
                 if unhandled_parts(&self.orders, &self.status).is_empty() {
@@ -210,7 +231,7 @@ impl Writer {
 
     /// Reports `error`, and starts over by acquiring the table's lease again. If no retry can help,
     /// releases the lease and ends instead.
-    fn handle_error(&mut self, error: &WriteError, environment: &dyn Environment) {
+    fn handle_error(&mut self, error: &WriteError, batches: Batches) {
         let activity = error.to_activity(&self.orders.parts.root);
         // A failed access may still have taken effect, so the session no longer knows the files.
         let state = std::mem::replace(&mut self.state, State::Admission(Box::default()));
@@ -223,7 +244,7 @@ impl Writer {
             let lease = &mut session.destination.lease;
             lease.release(None);
             while !lease.is_idle() {
-                if lease.step(environment.storage()).is_err() {
+                if lease.step(batches).is_err() {
                     break;
                 }
             }

@@ -235,7 +235,7 @@ fn read_model(store: &dyn Store, file: &FilePart) -> Result<FileModel, ReadError
     let footer = read_footer(store, file)?;
     let footer = Footer::parse(&footer).ok_or_else(|| ReadError::Footer(file.path.clone()))?;
     let Some(text) = footer.model else {
-        return Ok(if footer.has_rows { FileModel::Unrecorded } else { FileModel::Empty });
+        return Ok(if footer.rows > 0 { FileModel::Unrecorded } else { FileModel::Empty });
     };
     let invalid = || ReadError::Record(file.path.clone());
     let record: ModelRecord = json::parse(text, JsonKind::Table).map_err(|_| invalid())?;

@@ -27,11 +27,13 @@ const KEY_VALUE_METADATA: Field = Field { id: 5, kind: LIST };
 const KEY: Field = Field { id: 1, kind: BINARY };
 const VALUE: Field = Field { id: 2, kind: BINARY };
 
-/// What the footer of a Parquet file says about the model of its rows.
+/// What the footer of a Parquet file says about its rows and their model.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Footer<'a> {
-    /// Whether the file has at least one row.
-    pub has_rows: bool,
+    /// The number of rows in the file.
+    pub rows: u64,
+    /// The number of bytes up to the end of the struct.
+    pub bytes: usize,
     /// The value of the key `dlc.model`, which is not validated.
     pub model: Option<&'a [u8]>,
 }
@@ -40,17 +42,18 @@ impl<'a> Footer<'a> {
     /// Parses a footer, without the length and the magic number that follow it in the file. Returns
     /// `None` if it is malformed.
     pub fn parse(bytes: &'a [u8]) -> Option<Footer<'a>> {
-        let mut has_rows = None;
+        let mut rows = None;
         let mut model = None;
-        Reader(bytes).read_struct(|reader, field| {
+        let mut reader = Reader(bytes);
+        reader.read_struct(|reader, field| {
             match field {
-                NUM_ROWS => has_rows = Some(reader.read_signed()? != 0),
+                NUM_ROWS => rows = Some(reader.read_signed()?.try_into().ok()?),
                 KEY_VALUE_METADATA => model = reader.find_model()?,
                 _ => reader.skip(field.kind, 0)?,
             }
             Some(())
         })?;
-        Some(Footer { has_rows: has_rows?, model })
+        Some(Footer { rows: rows?, bytes: bytes.len() - reader.0.len(), model })
     }
 }
 
@@ -175,6 +178,6 @@ mod tests {
         assert_eq!(Footer::parse(&long_list), None);
         // The first field of each struct is another struct.
         assert_eq!(Footer::parse(&vec![0x1c; 1 << 20]), None);
-        assert_eq!(Footer::parse(&[0x36, 2, 0]), Some(Footer { has_rows: true, model: None }));
+        assert_eq!(Footer::parse(&[0x36, 2, 0]), Some(Footer { rows: 1, bytes: 3, model: None }));
     }
 }

@@ -213,6 +213,24 @@ fn a_table_of_release_0_2_is_continued() {
     check_table_continues(&cluster);
 }
 
+/// Release 0.3 has recorded no digest of a footer, so the writer must parse the footer.
+#[test]
+fn a_part_of_release_0_3_with_a_damaged_footer_is_computed_again() {
+    let dir = unpack("0.3.0");
+    fs::remove_dir_all(dir.path().join(NODE)).unwrap();
+    let mut files = read_all(&dir.path().join("tables/stripes")).into_iter();
+    let (part, mut content) = files.find(|(_, content)| content.starts_with(b"PAR1")).unwrap();
+    // The footer's length and the magic number stay intact.
+    let end = content.len() - 8;
+    content[end - 300..end].fill(0);
+    fs::write(part, content).unwrap();
+    write_inputs(dir.path());
+    let cluster = start(dir.path());
+    run(&cluster, "upload_data stripes");
+    let rerun = run(&cluster, "infer net.onnx stripes --out tables/stripes/");
+    assert_eq!([&rerun["rows"], &rerun["computed"]], [IMAGES, IMAGES]);
+}
+
 #[test]
 fn a_table_of_release_0_1_is_refused_and_unchanged() {
     let dir = unpack("0.1.0");

@@ -182,7 +182,7 @@ impl Sim {
             connections: Connections::default(),
             devices: Devices::default(),
             shares: Shares::default(),
-            parts: Parts::default(),
+            parts: Parts::new(seed),
             poison: Poison::for_seed(seed),
             long_inputs: LongInputs::for_seed(seed),
             model_loads: ModelLoads::for_seed(seed),

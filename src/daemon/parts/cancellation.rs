@@ -5,14 +5,14 @@
 //! the limit, a thread that encodes one Parquet file loses its rows, and the thread that manages
 //! the job's output table leaves the table as if the process had been killed.
 
-use std::cell::OnceCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dlc_util::thread_usage::Usage;
+use parking_lot::Mutex;
 
-/// The CPU time that a thread may use after its job was cancelled, enough to encode about 50,000
+/// The CPU time that an encoder may use after its job was cancelled, enough for about 50,000
 /// embeddings. A limit on wall-clock time would lose rows on a slow disk or a busy machine.
 const GRACE_TIME: Duration = Duration::from_secs(4);
 
@@ -21,13 +21,20 @@ const GRACE_TIME: Duration = Duration::from_secs(4);
 #[error("the job was cancelled")]
 pub(super) struct Cancelled;
 
-/// Tells a thread that its job was cancelled, even while it encodes a file. Clones share the
-/// signal.
+/// Tells an encoder that its job was cancelled, even while it encodes files on several threads.
+/// Clones share the signal and the grace time.
 #[derive(Clone, Default)]
 pub(super) struct Cancellation {
     is_requested: Arc<AtomicBool>,
-    /// The CPU time that the thread had used when it noticed the cancellation.
-    noticed_at: OnceCell<Duration>,
+    /// The CPU time that all threads together have spent on encoding since the request.
+    spent: Arc<Mutex<Duration>>,
+}
+
+/// Charges the CPU time of one thread to the grace time of a [`Cancellation`].
+pub(super) struct Meter<'a> {
+    cancellation: &'a Cancellation,
+    /// The thread's CPU time at the previous check, if the job was cancelled by then.
+    checked_at: Option<Duration>,
 }
 
 impl Cancellation {
@@ -35,13 +42,21 @@ impl Cancellation {
         self.is_requested.store(true, Ordering::Relaxed);
     }
 
-    /// Fails once the calling thread has used [`GRACE_TIME`] since it noticed the cancellation.
-    pub(super) fn check(&self) -> Result<(), Cancelled> {
-        if !self.is_requested.load(Ordering::Relaxed) {
+    /// Returns a meter for the calling thread.
+    pub(super) fn meter(&self) -> Meter<'_> {
+        Meter { cancellation: self, checked_at: None }
+    }
+}
+
+impl Meter<'_> {
+    /// Fails once [`GRACE_TIME`] has been spent since the job was cancelled.
+    pub(super) fn check(&mut self) -> Result<(), Cancelled> {
+        if !self.cancellation.is_requested.load(Ordering::Relaxed) {
             return Ok(());
         }
         let used = Usage::of_current_thread().cpu_time;
-        let noticed_at = *self.noticed_at.get_or_init(|| used);
-        if used < noticed_at + GRACE_TIME { Ok(()) } else { Err(Cancelled) }
+        let mut spent = self.cancellation.spent.lock();
+        *spent += used.saturating_sub(self.checked_at.replace(used).unwrap_or(used));
+        if *spent < GRACE_TIME { Ok(()) } else { Err(Cancelled) }
     }
 }

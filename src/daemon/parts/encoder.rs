@@ -33,8 +33,9 @@ impl Encoder for PartEncoder {
             table.record_labels(labels);
         }
         table.record_model(layout.model_record);
+        let mut meter = self.cancellation.meter();
         for row in rows {
-            self.cancellation.check()?;
+            meter.check()?;
             table.write_row(row)?;
         }
         Ok(table.finish()?)

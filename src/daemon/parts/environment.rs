@@ -5,8 +5,10 @@ use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_sink::part::PART_BYTES_MAX;
-use dlc_sink::{Cause, Encoder, Environment, Storage};
+use dlc_sink::{Cause, Encoder, Environment, Storage, Task};
 use dlc_source::Writable;
+use dlc_table::Footer;
+use parking_lot::Mutex;
 
 use super::decoder;
 use super::encoder::PartEncoder;
@@ -18,7 +20,7 @@ pub(super) struct NodeEnvironment {
     /// The path or S3 address of the job's output directory.
     pub(super) root: String,
     pub(super) storage: Box<dyn Storage + Send>,
-    pub(super) reader: ReplicaReader,
+    pub(super) reader: Mutex<ReplicaReader>,
     pub(super) encoder: PartEncoder,
 }
 
@@ -36,12 +38,36 @@ impl Environment for NodeEnvironment {
         &self.encoder
     }
 
-    fn read_stored(&mut self, file: &LocatedBlob) -> Option<Vec<u8>> {
-        let content = self.reader.read(file, PART_BYTES_MAX);
+    fn read_stored(&self, file: &LocatedBlob) -> Option<Vec<u8>> {
+        let content = self.reader.lock().read(file, PART_BYTES_MAX);
         content.inspect_err(|error| log::debug!("cannot read {}: {error}", file.blob.name)).ok()
     }
 
-    fn decode(&mut self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
+    fn decode(&self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
         Ok(decoder::decode(output, file)?)
+    }
+
+    fn is_footer(&self, footer: &[u8], rows: u64) -> bool {
+        Footer::parse(footer)
+            .is_some_and(|parsed| parsed.rows == rows && parsed.bytes == footer.len())
+    }
+
+    fn run_concurrently(&self, tasks: Vec<Task<'_>>) {
+        let helper_count = tasks.len().saturating_sub(1);
+        let tasks = Mutex::new(tasks);
+        let take_task = || tasks.lock().pop();
+        let work = || {
+            while let Some(task) = take_task() {
+                task();
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..helper_count {
+                // If no thread can be started, the other threads take more of the tasks.
+                let _ =
+                    std::thread::Builder::new().name("table-io".into()).spawn_scoped(scope, work);
+            }
+            work();
+        });
     }
 }

@@ -87,7 +87,7 @@ impl WriterThreads {
             writable: self.writable.clone(),
             root: orders.parts.root.clone(),
             storage: self.writable.destination(&orders.parts.root)?,
-            reader: ReplicaReader::new(&self.scrubber),
+            reader: ReplicaReader::new(&self.scrubber).into(),
         };
         let (sender, unread) = bounded(1);
         let thread = WriterThread {
@@ -140,7 +140,7 @@ impl WriterThread {
         if encoder.labels.is_some() {
             return Ok(());
         }
-        match read_labels(reader, &orders.spec.output, file) {
+        match read_labels(reader.get_mut(), &orders.spec.output, file) {
             Ok(labels) => encoder.labels = Some(labels),
             // A job that has failed because its model is unreadable must still be able to end.
             Err(_) if orders.goal == Goal::Abandon => {}
@@ -149,10 +149,10 @@ impl WriterThread {
         Ok(())
     }
 
-    /// Does the next step of work on the output table, which changes at most one file. Returns the
-    /// time until the following step is due.
+    /// Does the next step of work on the output table, which changes at most one batch of files.
+    /// Returns the time until the following step is due.
     fn step(&mut self) -> Duration {
-        let due = self.writer.step(self.clock.now(), &mut self.environment);
+        let due = self.writer.step(self.clock.now(), &self.environment);
         if let Some(report) = self.writer.poll_report(self.clock.now()) {
             // Fails only during shutdown.
             let _ = self.results.send(NodeEvent::Writer(report));

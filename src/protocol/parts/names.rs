@@ -21,7 +21,7 @@ const NUMBER_MAX: u32 = 1 << 30;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SettingsTag(pub u64);
 
-/// The file name of a Parquet part, which is never reused. Older parts sort first.
+/// The file name of a part. A name never gets other content, and older parts sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartName {
     /// The number of the job's first lease (the table's lock file), or of the current lease if the
@@ -32,6 +32,53 @@ pub struct PartName {
     pub sequence: u32,
     /// The hash of the settings of the table's first run.
     pub tag: SettingsTag,
+    /// The version, if the part was rewritten. The other fields stay the same, so a rewritten part
+    /// remains older than the parts whose rows replace its rows.
+    pub version: Option<PartVersion>,
+}
+
+/// Tells apart the files that a part has had. Only the highest version belongs to the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PartVersion {
+    /// The lease under which the part was rewritten, so that no two writers choose the same name.
+    pub epoch: u32,
+    /// How often the part has been rewritten.
+    pub count: u32,
+}
+
+impl PartName {
+    /// Returns the name that the part had before it was first rewritten.
+    pub fn original(self) -> PartName {
+        PartName { version: None, ..self }
+    }
+
+    /// Returns the name that the part gets if it is rewritten under the lease `epoch`.
+    pub fn next_version(self, epoch: u32) -> PartName {
+        let count = self.version.map_or(0, |version| version.count) + 1;
+        PartName { version: Some(PartVersion { epoch, count }), ..self }
+    }
+
+    /// Returns the lease with the highest number in the name.
+    pub fn latest_epoch(self) -> u32 {
+        self.version.map_or(self.epoch, |version| version.epoch.max(self.epoch))
+    }
+
+    /// Parses the three words between `part` and the extension.
+    fn parse(epoch: &str, sequence: &str, rest: &str) -> Option<PartName> {
+        let (tag, version) = match Vec::from_iter(rest.split('_'))[..] {
+            [tag] => (tag, None),
+            [tag, epoch, count] => {
+                (tag, Some(PartVersion { epoch: number(epoch)?, count: number(count)? }))
+            }
+            _ => return None,
+        };
+        let tag = SettingsTag(u64::from_str_radix(tag, 16).ok()?);
+        Some(PartName { epoch: number(epoch)?, sequence: number(sequence)?, tag, version })
+    }
+}
+
+fn number(text: &str) -> Option<u32> {
+    text.parse().ok().filter(|number| *number < NUMBER_MAX)
 }
 
 /// A file that a job makes in its output directory.
@@ -67,7 +114,9 @@ pub enum DestinationFile {
         /// The [`PartName::sequence`] with which the log has committed the rows.
         sequence: u32,
     },
-    /// Results that have left the table. Only these files are in a subdirectory, `_removed/`.
+    /// A damaged part whose rows were computed again. It is in the subdirectory `_damaged/`.
+    Damaged(PartName),
+    /// Results that have left the table. They are in the subdirectory `_removed/`.
     Removed {
         /// The number of the lease (the table's lock file) with which the removing run began.
         epoch: u32,
@@ -83,6 +132,8 @@ impl DestinationFile {
     pub const LEASE_PREFIX: &str = "_lease-";
     /// The subdirectory of [`DestinationFile::Removed`].
     pub const REMOVED_DIRECTORY: &str = "_removed";
+    /// The subdirectory of [`DestinationFile::Damaged`].
+    pub const DAMAGED_DIRECTORY: &str = "_damaged";
 
     /// Parses a path below an output directory. Returns `None` if dlc never writes a file with this
     /// name.
@@ -90,13 +141,13 @@ impl DestinationFile {
         if !name.starts_with('_') && !name.starts_with("part-") {
             return None;
         }
-        let number = |text: &str| text.parse().ok().filter(|number| *number < NUMBER_MAX);
         let file = match Vec::from_iter(name.split(['-', '.']))[..] {
-            ["part", epoch, sequence, tag, "parquet"] => DestinationFile::Part(PartName {
-                epoch: number(epoch)?,
-                sequence: number(sequence)?,
-                tag: SettingsTag(u64::from_str_radix(tag, 16).ok()?),
-            }),
+            ["part", epoch, sequence, rest, "parquet"] => {
+                DestinationFile::Part(PartName::parse(epoch, sequence, rest)?)
+            }
+            ["_damaged/part", epoch, sequence, rest, "parquet"] => {
+                DestinationFile::Damaged(PartName::parse(epoch, sequence, rest)?)
+            }
             ["_manifest", "json"] => DestinationFile::Manifest,
             ["_lease", epoch, "json"] => DestinationFile::Lease(number(epoch)?),
             ["_staged", epoch, sequence, "tmp"] => {
@@ -128,7 +179,13 @@ impl DestinationFile {
 
 impl fmt::Display for PartName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "part-{:05}-{:05}-{:016x}.parquet", self.epoch, self.sequence, self.tag.0)
+        write!(f, "part-{:05}-{:05}-{:016x}", self.epoch, self.sequence, self.tag.0)?;
+        if let Some(PartVersion { epoch, count }) = self.version {
+            // An underscore sorts after a dot, so each version sorts after the file that it replaces.
+            // A listing of a bucket thus finds the new file if the old file is already deleted.
+            write!(f, "_{epoch:05}_{count:05}")?;
+        }
+        f.write_str(".parquet")
     }
 }
 
@@ -147,6 +204,7 @@ impl fmt::Display for DestinationFile {
             DestinationFile::Deferred { epoch, sequence } => {
                 write!(f, "_notes-{epoch:05}-{sequence:05}.tmp")
             }
+            DestinationFile::Damaged(name) => write!(f, "{}/{name}", Self::DAMAGED_DIRECTORY),
             DestinationFile::Removed { epoch, sequence, run } => {
                 write!(f, "{}/part-{epoch:05}-{sequence:05}-{run}.parquet", Self::REMOVED_DIRECTORY)
             }
@@ -159,11 +217,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn each_version_of_a_part_sorts_after_the_previous_version() {
+        let mut name = PartName { epoch: 1, sequence: 7, tag: SettingsTag(0xab), version: None };
+        for epoch in [1; 12].into_iter().chain(2..12) {
+            let next = name.next_version(epoch);
+            assert!(name < next && name.to_string() < next.to_string(), "{name} {next}");
+            name = next;
+        }
+    }
+
+    #[test]
     fn only_the_exact_names_are_ours() {
-        let part = PartName { epoch: 123_456, sequence: 7, tag: SettingsTag(0xab) };
+        let part = PartName { epoch: 123_456, sequence: 7, tag: SettingsTag(0xab), version: None };
+        let rewritten = DestinationFile::Part(part.next_version(9).next_version(9));
+        let damaged = DestinationFile::Damaged(part.next_version(9));
         let staged = DestinationFile::Staged { epoch: 1, sequence: 2 };
         let removed = DestinationFile::Removed { epoch: 1, sequence: 2, run: RunId(3) };
-        for file in [DestinationFile::Part(part), DestinationFile::Lease(3), staged, removed] {
+        let lease = DestinationFile::Lease(3);
+        for file in [DestinationFile::Part(part), rewritten, damaged, lease, staged, removed] {
             assert_eq!(DestinationFile::parse(&file.to_string()), Some(file));
         }
         for name in ["part-00000.parquet", "_lease-3.json", "_lease-4294967295.json", "../x"] {

@@ -7,15 +7,16 @@ use std::sync::Arc;
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;
-use dlc_sink::{Listing, Rename, Storage, StorageError, StoredFile};
+use dlc_sink::{Listing, Storage, StorageError, StoredFile};
 
 use super::Prefix;
 use crate::s3::{Client, Download, ListedObject, Pagination, S3Error};
 
-/// How many Parquet files of the table are renamed at once. If the copy of a full-size file takes a
-/// second, this allows 1.3 GB/s.
-const CONCURRENCY: usize = 32;
+/// How many requests a writer may have in progress. At a latency of 30 ms, this stays below the
+/// 5,500 reads per second that S3 allows for one prefix.
+const CONCURRENCY: usize = 128;
 
+#[derive(Clone)]
 pub(crate) struct BucketDestination(Prefix);
 
 impl BucketDestination {
@@ -40,16 +41,20 @@ impl Storage for BucketDestination {
         Ok(())
     }
 
-    fn list(&self, prefix: &str) -> Result<Listing<'_>, StorageError> {
+    fn list(&self, prefix: &str) -> Result<Listing, StorageError> {
+        let destination = self.clone();
         let prefix = prefix.to_string();
         let mut pagination = Pagination::new(None);
         let next_page = move || {
-            Some(match pagination.next_page(|from, count| self.0.page(&prefix, from, count))? {
-                Ok(objects) => {
-                    objects.into_iter().filter_map(|object| self.describe(object)).map(Ok).collect()
+            let request = |from: &_, count| destination.0.page(&prefix, from, count);
+            let objects = match pagination.next_page(request)? {
+                Ok(objects) => objects.into_iter(),
+                Err(cause) => {
+                    pagination.repeat_failed_request();
+                    return Some(vec![Err(of_s3(cause))]);
                 }
-                Err(cause) => vec![Err(of_s3(cause))],
-            })
+            };
+            Some(objects.filter_map(|object| destination.describe(object)).map(Ok).collect())
         };
         Ok(Box::new(std::iter::from_fn(next_page).flatten()))
     }
@@ -88,35 +93,6 @@ impl Storage for BucketDestination {
     fn concurrency(&self) -> usize {
         CONCURRENCY
     }
-
-    fn read_all(
-        &self,
-        ranges: &[(DestinationFile, ByteRange)],
-    ) -> Vec<Result<Vec<u8>, StorageError>> {
-        in_parallel(ranges, |(file, range)| self.read(*file, *range))
-    }
-
-    fn rename_all(&self, renames: &[Rename]) -> Result<(), StorageError> {
-        in_parallel(renames, |rename| self.rename(rename.from, rename.to)).into_iter().collect()
-    }
-}
-
-/// Calls `access` for each of `items` on a thread of its own, and returns the results in order.
-fn in_parallel<T: Sync, R: Send>(
-    items: &[T],
-    access: impl Fn(&T) -> Result<R, StorageError> + Sync,
-) -> Vec<Result<R, StorageError>> {
-    std::thread::scope(|scope| {
-        let mut threads = Vec::new();
-        for item in items {
-            threads.push(std::thread::Builder::new().spawn_scoped(scope, || access(item)));
-        }
-        let results = threads.into_iter().map(|thread| match thread {
-            Ok(thread) => thread.join().expect("an access to a bucket does not panic"),
-            Err(cause) => Err(StorageError::Failed(cause.into())),
-        });
-        results.collect()
-    })
 }
 
 fn of_s3(error: S3Error) -> StorageError {
@@ -124,7 +100,9 @@ fn of_s3(error: S3Error) -> StorageError {
         // A conditional write has found the object (412), or has raced with another write (409).
         S3Error::Status { status: 409 | 412, .. } => StorageError::Exists,
         _ if error.code() == Some("NoSuchKey") => StorageError::Missing,
-        _ if error.is_transient() || error.is_full() => StorageError::Failed(error.into()),
+        _ if error.is_full() => StorageError::Full(error.into()),
+        S3Error::Status { status: 429 | 503, .. } => StorageError::Throttled(error.into()),
+        _ if error.is_transient() => StorageError::Unavailable(error.into()),
         _ => StorageError::Denied(error.into()),
     }
 }

@@ -24,6 +24,7 @@ use crate::s3::{Client, Download, ListFrom, ListedObject, ObjectPage, Pagination
 use crate::store::{Entries, Entry, EntryKind, PEEKED_NAMES, Skip, Stamps, Store};
 
 /// The objects whose keys begin with `PREFIX/`, or all of a bucket.
+#[derive(Clone)]
 pub(crate) struct Prefix {
     client: Arc<Client>,
     /// `s3://BUCKET` or `s3://BUCKET/PREFIX`.

@@ -22,7 +22,10 @@ use crate::error::RootError;
 /// The mode of new files before the umask is applied, as in any other program.
 const FILE_MODE: Mode = Mode::from_raw_mode(0o666);
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o777);
+/// How many accesses a writer may have in progress, which hides the latency of a network mount.
+const CONCURRENCY: usize = 16;
 
+#[derive(Clone)]
 pub(crate) struct DirectoryDestination {
     writable: SharedDirectories,
     path: PathBuf,
@@ -126,23 +129,56 @@ fn describe(directory: &OwnedFd, name: String) -> Option<Result<StoredFile, Stor
     }
 }
 
+/// The entries of a destination whose names begin with `prefix`.
+struct Entries {
+    destination: DirectoryDestination,
+    prefix: String,
+    /// The open directory. It is `None` after an error, so that the listing begins again instead of
+    /// ending early.
+    open: Option<(OwnedFd, Dir)>,
+}
+
+impl Entries {
+    fn open(&mut self) -> Result<&mut (OwnedFd, Dir), StorageError> {
+        if self.open.is_none() {
+            let directory = self.destination.open(&self.destination.path)?;
+            let entries = Dir::read_from(&directory).map_err(of_errno)?;
+            self.open = Some((directory, entries));
+        }
+        Ok(self.open.as_mut().expect("the directory is open"))
+    }
+
+    fn try_next(&mut self) -> Result<Option<StoredFile>, StorageError> {
+        let prefix = self.prefix.clone();
+        let (directory, entries) = self.open()?;
+        for entry in entries {
+            let name = entry.map_err(of_errno)?.file_name().to_string_lossy().into_owned();
+            let is_wanted = name.starts_with(&prefix) && !matches!(name.as_str(), "." | "..");
+            if is_wanted && let Some(file) = describe(directory, name) {
+                return file.map(Some);
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Iterator for Entries {
+    type Item = Result<StoredFile, StorageError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.try_next().inspect_err(|_| self.open = None).transpose()
+    }
+}
+
 impl Storage for DirectoryDestination {
     fn prepare(&self) -> Result<(), StorageError> {
         self.create_directory(&self.path).map(drop)
     }
 
-    fn list(&self, prefix: &str) -> Result<Listing<'_>, StorageError> {
-        let directory = self.open(&self.path)?;
-        let prefix = prefix.to_string();
-        let entries = Dir::read_from(&directory).map_err(of_errno)?;
-        Ok(Box::new(entries.filter_map(move |entry| {
-            let name = match entry {
-                Ok(entry) => entry.file_name().to_string_lossy().into_owned(),
-                Err(cause) => return Some(Err(of_errno(cause))),
-            };
-            let is_wanted = name.starts_with(&prefix) && !matches!(name.as_str(), "." | "..");
-            if is_wanted { describe(&directory, name) } else { None }
-        })))
+    fn list(&self, prefix: &str) -> Result<Listing, StorageError> {
+        let mut entries = Entries { destination: self.clone(), prefix: prefix.into(), open: None };
+        entries.open()?;
+        Ok(Box::new(entries))
     }
 
     fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError> {
@@ -186,6 +222,10 @@ impl Storage for DirectoryDestination {
             Err(cause) => Err(of_errno(cause)),
         }
     }
+
+    fn concurrency(&self) -> usize {
+        CONCURRENCY
+    }
 }
 
 /// Why the directory of an output table cannot be used. Each message can follow "cannot write to
@@ -211,7 +251,8 @@ pub(crate) enum WriteFault {
 impl From<WriteFault> for StorageError {
     fn from(fault: WriteFault) -> StorageError {
         match fault {
-            WriteFault::Full | WriteFault::Io(_) => StorageError::Failed(fault.into()),
+            WriteFault::Full => StorageError::Full(fault.into()),
+            WriteFault::Io(_) => StorageError::Unavailable(fault.into()),
             _ => StorageError::Denied(fault.into()),
         }
     }

@@ -104,6 +104,8 @@ enum Phase {
 pub(crate) struct Pagination {
     /// Where the next page begins. `None` after the last page, and after an error.
     next: Option<ListFrom>,
+    /// Where the page begins whose request has just failed.
+    failed: Option<ListFrom>,
     phase: Phase,
     last_key: Option<String>,
     seen: SeenKeys,
@@ -117,6 +119,7 @@ impl Pagination {
         seen.current.extend(after.as_deref().map(hash));
         Pagination {
             next: Some(after.clone().map_or(ListFrom::Start, ListFrom::AfterKey)),
+            failed: None,
             phase: if after.is_some() { Phase::Resumed } else { Phase::Normal },
             last_key: after,
             seen,
@@ -133,7 +136,13 @@ impl Pagination {
         let from = self.next.take()?;
         let is_first = from == ListFrom::Start && matches!(self.phase, Phase::Normal);
         let count = if is_first { FIRST_KEYS } else { KEYS_PER_REQUEST };
-        Some(request(&from, count).and_then(|page| Ok(self.accept(page)?)))
+        let page = request(&from, count).inspect_err(|_| self.failed = Some(from));
+        Some(page.and_then(|page| Ok(self.accept(page)?)))
+    }
+
+    /// Lets a listing go on after a request has failed, by sending that request again.
+    pub(crate) fn repeat_failed_request(&mut self) {
+        self.next = self.failed.take();
     }
 
     /// Returns the new objects of `page`, and decides where the next page begins.

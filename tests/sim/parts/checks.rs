@@ -4,7 +4,7 @@
 //! input has vanished and a copy of the result was saved. Whenever the manifest is complete, each
 //! input has the row that a first run would write, or else an earlier result. A night computes only
 //! what it must. A table shrinks by more than a tenth only with permission, and `--append` loses no
-//! result.
+//! result. A name never gets other content, so a reader gets the whole file that it has listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ pub struct History {
     outages: Vec<Night>,
     /// The numbers of the runs (nights) that have changed any file since the latest run completed.
     recent_writers: BTreeSet<u8>,
-    /// The rows before the latest change.
+    /// The [lasting rows](MemoryStorage::lasting_rows) before the latest change.
     rows: Vec<Row>,
     /// The number of results against which the next run's shrinking of the table is measured.
     baseline: usize,
@@ -77,11 +77,14 @@ impl History {
         if !change.contains(".parquet") && !change.contains("_manifest") {
             return Ok(());
         }
-        let rows = storage.rows();
-        let before = std::mem::replace(&mut self.rows, rows.clone());
-        check_losses(writer, &before, &rows, storage)?;
+        if let Some(part) = storage.changed_part() {
+            return Err(format!("{part} has got other content"));
+        }
+        let before = std::mem::replace(&mut self.rows, storage.lasting_rows());
+        check_losses(writer, &before, &self.rows, storage)?;
 
-        let files = storage.files.borrow();
+        let rows = storage.rows();
+        let files = storage.files.read();
         let Some(manifest) = files.get(&DestinationFile::Manifest) else { return Ok(()) };
         let manifest: Value = serde_json::from_slice(manifest).expect("a manifest is JSON");
         if manifest["complete"] != true {

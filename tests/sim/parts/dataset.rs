@@ -81,6 +81,34 @@ impl Input {
     }
 }
 
+/// Returns an image file for a scripted run. Editing the file would increase its `revision`.
+pub fn image(name: &str, revision: i64, health: Health) -> ListedFile {
+    // The simulator's workers take the health of an input from its size.
+    let stamp = FileStamp { bytes: health as u64, revision };
+    let path = RelativePath(format!("nightly-{name}").as_bytes().into());
+    let locator = Locator::Bytes(FilePart::whole(path, stamp));
+    let identity = Some(Identity::of_file(name.as_bytes(), &revision, None));
+    ListedFile { identity, ..ListedFile::new(name.into(), Ok(locator)) }
+}
+
+/// Returns a good image for each letter of `names`.
+pub fn images(names: &str) -> Vec<ListedFile> {
+    names.chars().map(|name| image(&name.to_string(), 0, Health::Good)).collect()
+}
+
+/// Returns the good images of a shard that has `count` members in this `revision`.
+pub fn members(count: u64, revision: i64) -> Vec<ListedFile> {
+    let shard = Identity::of_shard(b"shard", revision);
+    let mut files = Vec::new();
+    for position in 0..count {
+        let is_last = position + 1 == count;
+        let kind = if is_last { IdentityKind::LastMember } else { IdentityKind::Member };
+        let file = image(&format!("shard/{position}"), revision, Health::Good);
+        files.push(ListedFile { identity: Some(shard.member(kind, position)), ..file });
+    }
+    files
+}
+
 fn group_name(group: u8) -> String {
     format!("nightly-{group}")
 }

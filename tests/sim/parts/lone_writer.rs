@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::held::{PartFormat, PartOrder, PartTarget, StagingArea, TableFormat};
-use dlc_protocol::job::{JobSpec, SourceSpec};
+use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
 use dlc_protocol::listing::{ListedFile, ListedPage};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{Identity, Opened, SourceColumns, WriterActivity};
+use dlc_protocol::parts::{Identity, Opened, PartsSpec, RunId, SourceColumns, WriterActivity};
 use dlc_protocol::results::{PartKind, Row};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::selection::Format;
@@ -24,7 +24,9 @@ use super::dataset::{Night, outcome_of};
 use super::job_spec;
 use super::storage::{MemoryEnvironment, MemoryStorage, PlainEncoder};
 
-const PART_ROWS: usize = 3;
+pub const PART_ROWS: usize = 3;
+/// The number of steps after which a run counts as stuck.
+const STEPS_MAX: usize = 100_000;
 
 /// The state of a job, which gives its writer one part at a time.
 #[derive(Clone)]
@@ -77,6 +79,17 @@ impl Coordinator {
             part_count: 0,
             counts: Completion::default(),
         }
+    }
+
+    /// Creates a job over a directory that has these `files`.
+    pub fn of_files(run: RunId, files: Vec<ListedFile>) -> Coordinator {
+        let mut coordinator = Coordinator { files, ..Coordinator::new(Night::new(0, 0)) };
+        let orders = &mut coordinator.orders;
+        orders.parts = PartsSpec { root: ROOT.into(), run, ..PartsSpec::default() };
+        orders.spec.sink = SinkSpec::Parts(orders.parts.clone().into());
+        orders.spec.dataset = "/share/photos".into();
+        orders.format = Format::Images;
+        coordinator
     }
 
     fn compute(&mut self, opened: &Opened, earlier: &EarlierRows) {
@@ -201,8 +214,8 @@ impl Run {
     pub fn step_writer(&mut self, storage: &MemoryStorage) {
         let coordinator = &mut self.coordinator;
         self.writer.handle_orders(coordinator.orders.clone());
-        let mut environment = MemoryEnvironment { storage, stored: coordinator.stored.clone() };
-        self.now = self.writer.step(self.now, &mut environment) + Duration::from_millis(100);
+        let environment = MemoryEnvironment { storage, stored: coordinator.stored.clone() };
+        self.now = self.writer.step(self.now, &environment) + Duration::from_millis(100);
         let Some(report) = self.writer.poll_report(self.now) else { return };
         self.activity = report.status.activity;
         self.staging_epoch = report.status.staging_epoch;
@@ -228,8 +241,20 @@ impl Run {
         }
     }
 
+    /// Runs a job from [`Coordinator::of_files`] to its end, and returns how it has ended.
+    pub fn finish(mut self, storage: &MemoryStorage) -> WriterActivity {
+        for _ in 0..STEPS_MAX {
+            if self.has_ended() {
+                return self.activity;
+            }
+            self.coordinator.update_orders(storage, self.staging_epoch);
+            self.step_writer(storage);
+        }
+        panic!("the writer is still {:?}", self.activity);
+    }
+
     pub fn complete(mut self, storage: &MemoryStorage, history: &mut History) {
-        self.advance(1_000, storage, history);
+        self.advance(STEPS_MAX, storage, history);
         assert!(matches!(self.activity, WriterActivity::Closed(Some(_))), "{:?}", self.activity);
         assert!(history.has_completed(self.coordinator.night));
     }

@@ -6,13 +6,17 @@
 //! `dataset` has the inputs, `storage` the destination, and `checks` what must hold for it.
 //! `lone_writer` runs a writer without a cluster, `scripts` shows each of its steps, and
 //! `takeovers` stops the writer at every step. `staging` has the threads that write the parts of
-//! workers, and `crash_points` stops a node at each step of such a part.
+//! workers, and `crash_points` stops a node at each step of such a part. `slow_storage`, `costs`
+//! and `damage` give a lone writer a throttled storage, many parts, and damaged parts.
 
 mod checks;
+mod costs;
 mod crash_points;
+mod damage;
 mod dataset;
 mod lone_writer;
 mod scripts;
+mod slow_storage;
 mod staging;
 mod storage;
 mod takeovers;
@@ -48,6 +52,9 @@ const NIGHTS: [u64; 7] = [11, 16, 22, 28, 35, 44, 50];
 #[derive(Default)]
 pub struct Parts {
     storage: MemoryStorage,
+    /// The share of the requests that the storage throttles, in percent, until `throttled_until`.
+    throttled_percent: u64,
+    throttled_until: Time,
     history: History,
     threads: BTreeMap<u64, WriterThread>,
     thread_count: u64,
@@ -61,6 +68,13 @@ pub struct Parts {
     last_worker: HostId,
     /// The node whose writer has made the last step.
     last_writer: HostId,
+}
+
+impl Parts {
+    /// Creates an empty destination. Depending on `seed`, it allows up to four accesses at once.
+    pub fn new(seed: u64) -> Parts {
+        Parts { storage: MemoryStorage::new(1 + (seed / 5 % 4) as usize), ..Parts::default() }
+    }
 }
 
 struct WriterThread {
@@ -156,14 +170,27 @@ impl Sim {
         });
     }
 
-    /// Decides whether the next change of the destination fails.
+    /// Decides whether the next change of the destination fails, and whether the storage begins to
+    /// throttle some or all requests for a few seconds.
     fn plan_mishap(&mut self) {
         let may_fail = self.now < Time(0) + HEAL_AT && self.parts.crash_point.is_none();
-        self.parts.storage.plan(match self.streams.devices.below(200) {
-            0 if may_fail => Mishap::Fails,
-            1 if may_fail => Mishap::FailsAfterwards,
+        let Sim { parts, streams, .. } = self;
+        let draw = streams.devices.below(200);
+        parts.storage.plan(match draw {
+            0 if may_fail => Mishap::DiskFull,
+            1 if may_fail => Mishap::ResponseLost,
             _ => Mishap::None,
         });
+        if draw == 2 && may_fail {
+            let duration = streams.devices.duration_between(Duration::ZERO, Duration::from_secs(3));
+            parts.throttled_until = self.now + duration;
+            parts.throttled_percent = if streams.devices.below(2) == 0 { 30 } else { 100 };
+        }
+        let percent = if self.now < parts.throttled_until { parts.throttled_percent } else { 0 };
+        parts.storage.throttle(percent, streams.devices.below(u64::MAX));
+        if percent > 0 {
+            self.count("steps on a throttled storage");
+        }
     }
 
     /// Sometimes pauses node `id` for so long that it is removed.
@@ -196,7 +223,7 @@ impl Sim {
         let Parts { storage, threads, history, .. } = &mut self.parts;
         let WriterThread { writer, .. } = threads.get_mut(&key).expect("it runs");
         let night = Night::of_dataset(&orders.spec.dataset).expect("a night");
-        let due = writer.step(now, &mut MemoryEnvironment { storage, stored });
+        let due = writer.step(now, &MemoryEnvironment { storage, stored });
         let report = writer.poll_report(now);
         let change = storage.take_change();
         let completed = history.completed_count();

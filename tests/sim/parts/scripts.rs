@@ -3,14 +3,11 @@
 //! The scripts are in `src/sink/scripts`. `WRITE_SCRIPTS=1 cargo test --release --test sim scripts`
 //! writes them anew.
 
-use dlc_protocol::job::SinkSpec;
-use dlc_protocol::listing::{FilePart, FileStamp, ListedFile, Locator, RelativePath};
-use dlc_protocol::parts::{DestinationFile, Identity, PartsSpec, RunId, WriterActivity};
-use dlc_protocol::selection::Format;
+use dlc_protocol::listing::ListedFile;
+use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
 use serde_json::Value;
 
-use super::ROOT;
-use super::dataset::{Health, Night};
+use super::dataset::{Health, image, images};
 use super::lone_writer::{Coordinator, Run};
 use super::storage::MemoryStorage;
 
@@ -24,21 +21,6 @@ struct Script {
     run_count: u64,
 }
 
-/// Returns an image file. Editing the file would increase its `revision`.
-fn image(name: &str, revision: i64, health: Health) -> ListedFile {
-    // The simulator's workers take the health of an input from its size.
-    let stamp = FileStamp { bytes: health as u64, revision };
-    let path = RelativePath(format!("nightly-{name}").as_bytes().into());
-    let locator = Locator::Bytes(FilePart::whole(path, stamp));
-    let identity = Some(Identity::of_file(name.as_bytes(), &revision, None));
-    ListedFile { identity, ..ListedFile::new(name.into(), Ok(locator)) }
-}
-
-/// Returns a good image for each letter of `names`.
-fn images(names: &str) -> Vec<ListedFile> {
-    names.chars().map(|name| image(&name.to_string(), 0, Health::Good)).collect()
-}
-
 impl Script {
     fn comment(&mut self, text: &str) {
         self.text += "\n";
@@ -50,14 +32,7 @@ impl Script {
     /// Submits the next job, whose directory has these `files`.
     fn submit(&mut self, files: Vec<ListedFile>) -> Run {
         self.run_count += 1;
-        let mut coordinator = Coordinator { files, ..Coordinator::new(Night::new(0, 0)) };
-        let orders = &mut coordinator.orders;
-        orders.parts =
-            PartsSpec { root: ROOT.into(), run: RunId(self.run_count), ..PartsSpec::default() };
-        orders.spec.sink = SinkSpec::Parts(orders.parts.clone().into());
-        orders.spec.dataset = "/share/photos".into();
-        orders.format = Format::Images;
-        Run::new(coordinator)
+        Run::new(Coordinator::of_files(RunId(self.run_count), files))
     }
 
     /// Records the steps of `run` until `is_done` holds.
@@ -97,7 +72,7 @@ impl Script {
     /// Records the remaining steps of `run`, and the counts in its manifest.
     fn complete(&mut self, mut run: Run) {
         self.run_until(&mut run, |run, _| matches!(run.activity, WriterActivity::Closed(_)));
-        let files = self.storage.files.borrow();
+        let files = self.storage.files.read();
         let manifest: Value =
             serde_json::from_slice(&files[&DestinationFile::Manifest]).expect("a manifest is JSON");
         let counts = ["rows", "computed", "unchanged", "stale", "removed"]

@@ -1,90 +1,213 @@
 //! A destination in memory, and a stand-in for Parquet.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::listing::ByteRange;
-use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::parts::{DestinationFile, PartName};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::BlobId;
+use dlc_protocol::types::{BlobId, Digest, Rng};
 use dlc_protocol::{decode, encode};
 use dlc_sink::part::{DamagedPart, decode_part};
 use dlc_sink::{
-    Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout,
+    Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout, Task,
 };
+use parking_lot::{Mutex, RwLock};
+
+/// The number of files that one request of a listing returns.
+const PAGE_FILES: usize = 8;
 
 /// The fault to inject into the next change of the destination.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mishap {
     #[default]
     None,
-    Fails,
+    DiskFull,
     /// The change takes effect, but its response is lost.
-    FailsAfterwards,
+    ResponseLost,
+}
+
+/// The accesses that a storage has been asked for, whether or not they have failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Costs {
+    pub part_reads: usize,
+    /// The number of files in the destination, added up over all listings. A directory must be read
+    /// completely, whatever the prefix is.
+    pub listed_files: usize,
+    pub requests: usize,
+    /// The number of batches. The accesses of a batch take as long as a single access.
+    pub batches: usize,
+    pub largest_batch: usize,
 }
 
 type Files = BTreeMap<DestinationFile, Vec<u8>>;
 
+/// Makes a share of all requests fail.
+struct Throttle {
+    percent: u64,
+    rng: Rng,
+}
+
 #[derive(Default)]
+struct Journal {
+    mishap: Mishap,
+    throttle: Option<Throttle>,
+    changes: Vec<String>,
+    /// The digest of each part that has ever been written or deleted.
+    digests: BTreeMap<DestinationFile, Digest>,
+    /// A part whose name has had two different contents.
+    changed_part: Option<DestinationFile>,
+    costs: Costs,
+}
+
+impl Journal {
+    /// Counts a request, and decides whether it fails before it has any effect.
+    fn admit(&mut self) -> Result<(), StorageError> {
+        self.costs.requests += 1;
+        let Some(Throttle { percent, rng }) = &mut self.throttle else { return Ok(()) };
+        if rng.below(100) >= *percent {
+            return Ok(());
+        }
+        // An overloaded storage also loses responses, unless it refuses everything.
+        if *percent < 100 && rng.below(4) == 0 {
+            self.mishap = Mishap::ResponseLost;
+            return Ok(());
+        }
+        Err(StorageError::Throttled("SlowDown".into()))
+    }
+
+    fn record_content(&mut self, file: DestinationFile, content: Option<&Vec<u8>>) {
+        let (DestinationFile::Part(_), Some(content)) = (file, content) else { return };
+        let digest = Digest::of(content);
+        if *self.digests.entry(file).or_insert(digest) != digest {
+            self.changed_part = Some(file);
+        }
+    }
+}
+
 pub struct MemoryStorage {
-    pub files: RefCell<Files>,
-    mishap: Cell<Mishap>,
-    last_change: Cell<Option<String>>,
+    pub files: RwLock<Files>,
+    concurrency: usize,
+    journal: Arc<Mutex<Journal>>,
+}
+
+impl Default for MemoryStorage {
+    fn default() -> MemoryStorage {
+        MemoryStorage::new(1)
+    }
 }
 
 impl MemoryStorage {
-    pub fn plan(&self, mishap: Mishap) {
-        self.mishap.set(mishap);
+    /// Creates an empty destination that allows `concurrency` accesses at once.
+    pub fn new(concurrency: usize) -> MemoryStorage {
+        MemoryStorage { files: RwLock::default(), concurrency, journal: Arc::default() }
     }
 
-    /// Describes the last change since the previous call.
+    /// Returns a healthy storage with the same files.
+    pub fn copy(&self) -> MemoryStorage {
+        let files = RwLock::new(self.files.read().clone());
+        MemoryStorage { files, ..MemoryStorage::new(self.concurrency) }
+    }
+
+    pub fn plan(&self, mishap: Mishap) {
+        self.journal.lock().mishap = mishap;
+    }
+
+    /// Makes `percent` of all further requests fail, as `seed` chooses.
+    pub fn throttle(&self, percent: u64, seed: u64) {
+        self.journal.lock().throttle = Some(Throttle { percent, rng: Rng::new(seed) });
+    }
+
+    /// Describes the changes since the previous call.
     pub fn take_change(&self) -> Option<String> {
-        self.last_change.take()
+        let changes = std::mem::take(&mut self.journal.lock().changes);
+        Some(changes.join(", and ")).filter(|text| !text.is_empty())
+    }
+
+    /// Returns the costs since the previous call.
+    pub fn take_costs(&self) -> Costs {
+        std::mem::take(&mut self.journal.lock().costs)
+    }
+
+    /// Returns a part whose name has had two different contents, if there is any.
+    pub fn changed_part(&self) -> Option<DestinationFile> {
+        self.journal.lock().changed_part
+    }
+
+    /// Returns the names of all files that readers take for parts, oldest first.
+    pub fn part_names(&self) -> Vec<PartName> {
+        let mut names = Vec::new();
+        for file in self.files.read().keys() {
+            if let DestinationFile::Part(name) = file {
+                names.push(*name);
+            }
+        }
+        names
+    }
+
+    fn rows_of(&self, names: impl IntoIterator<Item = PartName>) -> Vec<Row> {
+        let files = self.files.read();
+        names
+            .into_iter()
+            .flat_map(|name| decode_rows(&files[&DestinationFile::Part(name)]))
+            .collect()
     }
 
     /// Returns the rows of all parts, as a reader that knows nothing about indexes would.
     pub fn rows(&self) -> Vec<Row> {
-        let files = self.files.borrow();
-        let parts = files.iter().filter(|(file, _)| matches!(file, DestinationFile::Part(_)));
-        parts.flat_map(|(_, content)| decode_rows(content)).collect()
+        self.rows_of(self.part_names())
     }
 
-    /// Returns the rows of the parts whose names have this `epoch`.
+    /// Returns the rows that the table keeps if all files are deleted that a deposed writer may
+    /// still delete: the lower versions of its parts.
+    pub fn lasting_rows(&self) -> Vec<Row> {
+        let by_part = self.part_names().into_iter().map(|name| (name.original(), name));
+        let mut highest = BTreeMap::new();
+        highest.extend(by_part);
+        self.rows_of(highest.into_values())
+    }
+
+    /// Returns the rows of the parts whose names have this `epoch`, and which were never rewritten.
     pub fn rows_of_epoch(&self, epoch: u32) -> Vec<Row> {
-        let files = self.files.borrow();
-        let parts = files
-            .iter()
-            .filter(|(file, _)| matches!(file, DestinationFile::Part(name) if name.epoch == epoch));
-        parts.flat_map(|(_, content)| decode_rows(content)).collect()
+        let names = self.part_names().into_iter();
+        self.rows_of(names.filter(|name| name.epoch == epoch && name.version.is_none()))
     }
 
     pub fn has_staged_files(&self) -> bool {
-        self.files.borrow().keys().any(|file| file.to_string().starts_with("_staged"))
+        self.files.read().keys().any(|file| file.to_string().starts_with("_staged"))
     }
 
     pub fn removed_rows(&self) -> Vec<Row> {
-        let files = self.files.borrow();
+        let files = self.files.read();
         let parts =
             files.iter().filter(|(file, _)| matches!(file, DestinationFile::Removed { .. }));
         parts.flat_map(|(_, content)| decode_rows(content)).collect()
     }
 
+    /// Applies a `change` whose only lasting effect is on the file `target`.
     fn change(
         &self,
         description: String,
+        target: DestinationFile,
         change: impl FnOnce(&mut Files) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let failure = || Err(StorageError::Failed("no space left".into()));
-        let mishap = self.mishap.take();
-        if mishap == Mishap::Fails {
-            return failure();
+        let mut journal = self.journal.lock();
+        journal.admit()?;
+        let mishap = std::mem::take(&mut journal.mishap);
+        if mishap == Mishap::DiskFull {
+            return Err(StorageError::Full("no space left".into()));
         }
-        change(&mut self.files.borrow_mut())?;
-        self.last_change.set(Some(description));
-        if mishap == Mishap::FailsAfterwards { failure() } else { Ok(()) }
+        let mut files = self.files.write();
+        journal.record_content(target, files.get(&target));
+        change(&mut files)?;
+        journal.record_content(target, files.get(&target));
+        journal.changes.push(description);
+        if mishap == Mishap::ResponseLost {
+            return Err(StorageError::Unavailable("timed out".into()));
+        }
+        Ok(())
     }
 }
 
@@ -93,24 +216,37 @@ impl Storage for MemoryStorage {
         Ok(())
     }
 
-    fn list(&self, prefix: &str) -> Result<Listing<'_>, StorageError> {
+    fn list(&self, prefix: &str) -> Result<Listing, StorageError> {
         let describe = |(file, content): (&DestinationFile, &Vec<u8>)| StoredFile {
             name: file.to_string(),
             bytes: Some(content.len() as u64),
         };
-        let mut files = Vec::from_iter(self.files.borrow().iter().map(describe));
+        let mut files = Vec::from_iter(self.files.read().iter().map(describe));
+        let journal = self.journal.clone();
+        journal.lock().admit()?;
+        journal.lock().costs.listed_files += files.len();
         files.retain(|file| file.name.starts_with(prefix));
-        Ok(Box::new(files.into_iter().rev().map(Ok)))
+        Ok(Box::new(std::iter::from_fn(move || {
+            let is_page_end = !files.is_empty() && files.len() % PAGE_FILES == 0;
+            if is_page_end && let Err(error) = journal.lock().admit() {
+                return Some(Err(error));
+            }
+            files.pop().map(Ok)
+        })))
     }
 
     fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError> {
-        let files = self.files.borrow();
-        let rest = &files.get(&file).ok_or(StorageError::Missing)?[range.offset as usize..];
+        let mut journal = self.journal.lock();
+        journal.costs.part_reads += usize::from(matches!(file, DestinationFile::Part(_)));
+        journal.admit()?;
+        let files = self.files.read();
+        let content = files.get(&file).ok_or(StorageError::Missing)?;
+        let rest = content.get(range.offset as usize..).unwrap_or_default();
         Ok(rest[..rest.len().min(range.length as usize)].into())
     }
 
     fn create(&self, file: DestinationFile, content: &[u8]) -> Result<(), StorageError> {
-        self.change(format!("creates {file}"), |files| {
+        self.change(format!("creates {file}"), file, |files| {
             if files.contains_key(&file) {
                 return Err(StorageError::Exists);
             }
@@ -120,7 +256,7 @@ impl Storage for MemoryStorage {
     }
 
     fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError> {
-        self.change(format!("renames {from} to {to}"), |files| {
+        self.change(format!("renames {from} to {to}"), to, |files| {
             let content = files.remove(&from).ok_or(StorageError::Missing)?;
             files.insert(to, content);
             Ok(())
@@ -128,10 +264,14 @@ impl Storage for MemoryStorage {
     }
 
     fn delete(&self, file: DestinationFile) -> Result<(), StorageError> {
-        self.change(format!("deletes {file}"), |files| {
+        self.change(format!("deletes {file}"), file, |files| {
             files.remove(&file);
             Ok(())
         })
+    }
+
+    fn concurrency(&self) -> usize {
+        self.concurrency
     }
 }
 
@@ -141,10 +281,11 @@ pub struct MemoryEnvironment<'a> {
     pub stored: BTreeMap<BlobId, Arc<[u8]>>,
 }
 
-/// Decodes the rows of a simulated part file, which ends with the encoded rows and their size.
+/// Decodes the rows of a simulated part file, whose footer is the encoded rows.
 fn decode_rows(file: &[u8]) -> Vec<Row> {
-    let (rest, size) = file.split_last_chunk().expect("a part");
-    decode(&rest[rest.len() - usize::from_le_bytes(*size)..]).expect("a part")
+    let (rest, size) =
+        file.strip_suffix(b"PAR1").and_then(<[u8]>::split_last_chunk).expect("a part");
+    decode(&rest[rest.len() - u32::from_le_bytes(*size) as usize..]).expect("a part")
 }
 
 impl Environment for MemoryEnvironment<'_> {
@@ -160,12 +301,27 @@ impl Environment for MemoryEnvironment<'_> {
         &PlainEncoder
     }
 
-    fn read_stored(&mut self, file: &LocatedBlob) -> Option<Vec<u8>> {
+    fn read_stored(&self, file: &LocatedBlob) -> Option<Vec<u8>> {
         Some(self.stored.get(&file.blob.id)?.to_vec())
     }
 
-    fn decode(&mut self, _: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
+    fn decode(&self, _: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
         Ok(decode_rows(file))
+    }
+
+    fn is_footer(&self, _: &[u8], _: u64) -> bool {
+        unreachable!("the simulator has no parts of release 0.3")
+    }
+
+    /// Runs the tasks in reverse, to show that the writer does not rely on their order.
+    fn run_concurrently(&self, tasks: Vec<Task<'_>>) {
+        let mut journal = self.storage.journal.lock();
+        journal.costs.batches += usize::from(!tasks.is_empty());
+        journal.costs.largest_batch = journal.costs.largest_batch.max(tasks.len());
+        drop(journal);
+        for task in tasks.into_iter().rev() {
+            task();
+        }
     }
 }
 
@@ -179,7 +335,7 @@ impl Encoder for PlainEncoder {
 
     fn encode(&self, _: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause> {
         let rows = encode(&rows);
-        Ok([b"PAR1", preamble, &rows, &rows.len().to_le_bytes()].concat())
+        Ok([b"PAR1", preamble, &rows, &(rows.len() as u32).to_le_bytes(), b"PAR1"].concat())
     }
 }
 

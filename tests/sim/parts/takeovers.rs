@@ -28,11 +28,10 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
     let mut has_protected = false;
     for seed in 0..12 {
         let number = 1 + seed as u8 % 6;
-        let earlier = MemoryStorage::default();
+        let earlier = MemoryStorage::new(1 + seed as usize / 6 * 2);
         let earlier_history = complete_nights_before(Night::new(seed, number), &earlier);
         for steps in 0.. {
-            let storage = MemoryStorage::default();
-            storage.files.replace(earlier.files.borrow().clone());
+            let storage = earlier.copy();
             let mut history = earlier_history.clone();
             let mut paused = Run::new(Coordinator::new(Night::new(seed, number)));
             paused.advance(steps, &storage, &mut history);
@@ -47,10 +46,10 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
             }
             // A job that has not begun simply becomes the next run.
             if !is_other_run || paused.coordinator.orders.first_epoch.is_some() {
-                let completed = storage.files.borrow().clone();
+                let completed = storage.files.read().clone();
                 paused.advance(100, &storage, &mut history);
                 assert!(
-                    *storage.files.borrow() == completed,
+                    *storage.files.read() == completed,
                     "a deposed writer has changed the table: seed {seed}, step {steps}"
                 );
             }
@@ -96,11 +95,10 @@ fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
 fn a_paused_successor_continues_where_its_predecessor_has_stopped() {
     for seed in 0..12 {
         let night = Night::new(seed, 1 + seed as u8 % 5);
-        let earlier = MemoryStorage::default();
+        let earlier = MemoryStorage::new(1 + seed as usize / 6 * 2);
         let earlier_history = complete_nights_before(night, &earlier);
         for steps in 0.. {
-            let storage = MemoryStorage::default();
-            storage.files.replace(earlier.files.borrow().clone());
+            let storage = earlier.copy();
             let mut history = earlier_history.clone();
             let mut first = Run::new(Coordinator::new(night));
             while !matches!(first.coordinator.orders.goal, Goal::Complete(_)) {
@@ -123,7 +121,7 @@ fn a_paused_successor_continues_where_its_predecessor_has_stopped() {
 
 /// Returns whether a lease records the format of the dataset, on which the next run relies.
 fn has_dataset_format(storage: &MemoryStorage) -> bool {
-    let files = storage.files.borrow();
+    let files = storage.files.read();
     let mut leases = files.iter().filter(|(file, _)| matches!(file, DestinationFile::Lease(_)));
     leases.any(|(_, content)| {
         let record: serde_json::Value = serde_json::from_slice(content).expect("a lease is JSON");
@@ -161,21 +159,39 @@ fn fencing_failpoints_are_caught() {
     a_paused_writer_changes_nothing_after_its_job_has_completed();
 }
 
+/// Each failpoint breaks one of the rules by which a part is rewritten.
+#[cfg(feature = "failpoints")]
+#[test]
+fn rewriting_failpoints_are_caught() {
+    use dlc_protocol::failpoints::{Failpoint, activate};
+
+    for failpoint in [
+        Failpoint::PartOverwritten,
+        Failpoint::PartDeletedUnfenced,
+        Failpoint::RewrittenPartOutranks,
+        Failpoint::SupersededPartKept,
+    ] {
+        activate(Some(failpoint));
+        let test = a_paused_writer_changes_nothing_after_another_cluster_has_completed;
+        assert!(std::panic::catch_unwind(test).is_err(), "{failpoint:?} was not caught");
+    }
+}
+
 /// Seeds 982 and 5275: a paused writer wakes up, and never learns that its job has ended.
 #[test]
 fn a_writer_that_is_cut_off_from_the_log_does_not_block_the_next_job() {
     for steps_before_pause in 2..20 {
         let storage = MemoryStorage::default();
         let mut history = History::default();
-        let mut environment = MemoryEnvironment { storage: &storage, stored: BTreeMap::new() };
+        let environment = MemoryEnvironment { storage: &storage, stored: BTreeMap::new() };
         let mut stale = Writer::new(Coordinator::new(Night::new(0, 0)).orders);
         for _ in 0..steps_before_pause {
-            stale.step(Time(0), &mut environment);
+            stale.step(Time(0), &environment);
         }
         let mut next = Run::new(Coordinator::new(Night::new(0, 1)));
         for _ in 0..1_000 {
             next.advance(1, &storage, &mut history);
-            stale.step(next.now, &mut environment);
+            stale.step(next.now, &environment);
         }
         next.complete(&storage, &mut history);
     }
@@ -191,7 +207,7 @@ fn a_job_fails_if_one_of_its_parts_is_deleted() {
             run.step(&storage, &mut history);
         }
         let is_part = |file: &DestinationFile, _: &mut _| matches!(file, DestinationFile::Part(_));
-        storage.files.borrow_mut().extract_if(.., is_part).next().expect("a part");
+        storage.files.write().extract_if(.., is_part).next().expect("a part");
         if has_successor {
             run.coordinator.orders.generation += 1;
             run = Run::new(run.coordinator);
@@ -278,7 +294,7 @@ fn workers_stop_staging_once_a_staged_part_has_vanished() {
         run.coordinator.update_orders(&storage, run.staging_epoch);
         let is_staged =
             |file: &DestinationFile, _: &mut _| matches!(file, DestinationFile::StagedPart { .. });
-        vanished += storage.files.borrow_mut().extract_if(.., is_staged).count();
+        vanished += storage.files.write().extract_if(.., is_staged).count();
         run.advance(1, &storage, &mut history);
     }
     assert_eq!(vanished, 1);

@@ -1,0 +1,80 @@
+//! Counts the requests with which a writer opens, rewrites and closes a table of many parts.
+
+use dlc_protocol::listing::ListedFile;
+use dlc_protocol::parts::{RunId, WriterActivity};
+
+use super::dataset::{Health, image, members};
+use super::lone_writer::{Coordinator, PART_ROWS, Run};
+use super::storage::{Costs, MemoryStorage};
+
+const PARTS: usize = 320;
+const ROWS: usize = PARTS * PART_ROWS;
+const CONCURRENCY: usize = 32;
+/// These parts are so small that one request reads both the index and the footer. One more request
+/// reads the version of the newest part.
+const OPENING_READS: usize = PARTS + 1;
+/// The number of requests that a run may need besides those for its parts.
+const OVERHEAD: usize = 200;
+
+/// Runs a job over `files` in a cluster that is too large to merge any parts.
+fn run(storage: &MemoryStorage, id: u64, files: Vec<ListedFile>) -> Costs {
+    let mut coordinator = Coordinator::of_files(RunId(id), files);
+    coordinator.orders.node_count = PARTS;
+    let end = Run::new(coordinator).finish(storage);
+    assert!(matches!(end, WriterActivity::Closed(Some(_))), "{end:?}");
+    storage.take_costs()
+}
+
+fn loose_files() -> Vec<ListedFile> {
+    (0..ROWS).map(|number| image(&number.to_string(), 0, Health::Good)).collect()
+}
+
+/// Checks that a run has listed the destination only a few times.
+fn assert_few_listings(costs: Costs) {
+    assert!(costs.listed_files <= 8 * PARTS, "{costs:?}");
+}
+
+#[test]
+fn a_rerun_with_nothing_new_reads_many_indexes_at_once() {
+    for files in [loose_files(), members(ROWS as u64, 0)] {
+        let storage = MemoryStorage::new(CONCURRENCY);
+        assert_few_listings(run(&storage, 1, files.clone()));
+        let parts = storage.part_names();
+        assert_eq!(parts.len(), PARTS);
+        let costs = run(&storage, 2, files);
+        assert_eq!(costs.part_reads, OPENING_READS);
+        assert!(costs.requests <= PARTS + OVERHEAD, "{costs:?}");
+        // The other batches change the lease and the manifest, one file at a time.
+        assert!(costs.batches <= 2 * PARTS / CONCURRENCY + 30, "{costs:?}");
+        assert_few_listings(costs);
+        assert_eq!(storage.part_names(), parts);
+    }
+}
+
+#[test]
+fn deletions_rewrite_several_parts_at_once() {
+    let storage = MemoryStorage::new(CONCURRENCY);
+    let mut files = loose_files();
+    run(&storage, 1, files.clone());
+    // Every fourth part loses one row.
+    for part in (0..PARTS).step_by(4).rev() {
+        files.remove(part * PART_ROWS);
+    }
+    let rewritten = PARTS / 4;
+    let costs = run(&storage, 2, files);
+    assert_eq!((storage.rows().len(), storage.removed_rows().len()), (ROWS - rewritten, rewritten));
+    assert_eq!(costs.part_reads, OPENING_READS + rewritten);
+    assert!(costs.batches <= 2 * rewritten, "{costs:?}");
+    assert_few_listings(costs);
+}
+
+#[test]
+fn a_new_revision_of_a_large_shard_reads_each_index_once_more() {
+    let storage = MemoryStorage::new(CONCURRENCY);
+    run(&storage, 1, members(ROWS as u64, 0));
+    let costs = run(&storage, 2, members(ROWS as u64, 1));
+    assert_eq!(storage.rows().len(), ROWS);
+    // The old parts are opened, and then the old and the new parts are compared.
+    assert_eq!(costs.part_reads, OPENING_READS + 2 * PARTS);
+    assert_few_listings(costs);
+}

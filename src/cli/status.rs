@@ -11,8 +11,8 @@ use dlc_client::jobs::stages::arithmetic_by_node;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{
-    ConnectionRequest, EventFilter, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo,
-    ModelDevice, NodeRequest, ReadRequest, Reply, Role, Straggler, UnderReplicated,
+    ConnectionRequest, EventFilter, JobStatus, JobSummary, MemberInfo, ModelDevice, NodeRequest,
+    ReadRequest, Reply, Role, Straggler, UnderReplicated,
 };
 use dlc_protocol::precision::Precision;
 use dlc_protocol::types::{NodeId, REPLICAS};
@@ -126,7 +126,8 @@ impl Snapshot {
                 "status": info.status, "batch_size": info.batch, "weight": info.weight,
                 "count": stats.count, "total": stats.total, "errors": stats.errors,
                 "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
-                "eta_s": seconds_left(info, stats), "assigned_nodes": stats.assigned_nodes,
+                "estimated_total": stats.estimated_total, "eta_s": summary.seconds_left(),
+                "assigned_nodes": stats.assigned_nodes,
                 "listing": info.is_listing, "problem": info.problem, "seconds": stats.seconds,
                 "accuracy": info.accuracy.as_ref().and_then(Accuracy::ratio),
                 "precision": info.precision, "arithmetic": arithmetic_by_node(summary),
@@ -293,23 +294,19 @@ impl CoordinatorView {
             return String::new();
         }
         let shown = self.shown_jobs();
-        let rows = shown.iter().map(|JobSummary { info, stats, .. }| {
+        let rows = shown.iter().map(|summary @ JobSummary { info, stats, .. }| {
             let rate = match info.status {
                 status if status.has_ended() => stats.rate_total,
                 _ => stats.rate_10s,
             };
-            let done = match info.status {
-                // A repeated run may have had nothing to compute.
-                JobStatus::Completed => 100.0,
-                _ => 100.0 * stats.count as f64 / stats.total.max(1) as f64,
-            };
-            let left = seconds_left(info, stats)
+            let left = summary
+                .seconds_left()
                 .map(|seconds| HumanDuration(Duration::from_secs(seconds)).to_string());
             vec![
                 info.job.to_string(),
                 info.model.to_string(),
                 tables::cell(&info.status),
-                format!("{done:.0} %"),
+                describe_share_done(summary),
                 format!("{rate:.1}"),
                 left.unwrap_or_default(),
             ]
@@ -326,12 +323,17 @@ fn name_or_count(nodes: &[&str]) -> String {
     }
 }
 
-/// Estimates the remaining time of a running job from its throughput over the last 10 s.
-fn seconds_left(info: &JobInfo, stats: &JobStats) -> Option<u64> {
-    let is_running =
-        info.status == JobStatus::InProgress && !info.is_listing && stats.rate_10s > 0.0;
-    if !is_running {
-        return None;
+/// Formats the share of a job's inputs that have a row, and says if their total is not exact.
+fn describe_share_done(summary @ JobSummary { info, stats, .. }: &JobSummary) -> String {
+    // A repeated run may have had nothing to compute.
+    if info.status == JobStatus::Completed {
+        return "100 %".into();
     }
-    Some((stats.total.saturating_sub(stats.count) as f64 / stats.rate_10s).ceil() as u64)
+    let total = summary.expected_total().unwrap_or(stats.total);
+    let percent = 100.0 * stats.count as f64 / total.max(1) as f64;
+    match stats.estimated_total {
+        Some(_) => format!("about {percent:.0} %"),
+        None if info.is_listing && stats.count > 0 => format!("at most {percent:.0} %"),
+        None => format!("{percent:.0} %"),
+    }
 }

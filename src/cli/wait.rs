@@ -79,7 +79,7 @@ pub(crate) fn follow(
                 progress::resume_at(&bar, stats.count);
                 bar
             });
-            show_progress(bar, info, stats);
+            show_progress(bar, summary);
             if !has_named_column && let Some(text) = describe_column(info) {
                 bar.suspend(|| notice(&text));
                 has_named_column = true;
@@ -111,14 +111,22 @@ pub(crate) fn follow(
     Ok(ended)
 }
 
-fn show_progress(bar: &ProgressBar, info: &JobInfo, stats: &JobStats) {
-    let listing = if info.is_listing { "listing, " } else { "" };
+fn show_progress(bar: &ProgressBar, summary @ JobSummary { info, stats, .. }: &JobSummary) {
+    let listing = match stats.estimated_total {
+        Some(_) => "estimated total, ",
+        None if info.is_listing => "listing, ",
+        None => "",
+    };
     let unchanged = match info.parts.as_ref().map_or(0, |(_, progress)| progress.unchanged) {
         0 => String::new(),
         count => format!("{} unchanged, ", HumanCount(count)),
     };
     bar.set_message(format!("{listing}{unchanged}{}", action(info)));
-    bar.set_length(stats.total);
+    // A lower bound as the length would promise an early end.
+    match summary.expected_total() {
+        Some(total) => bar.set_length(total),
+        None => bar.unset_length(),
+    }
     bar.set_position(stats.count);
 }
 

@@ -347,7 +347,7 @@ pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError
     }
 }
 
-fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
+fn describe(summary @ JobSummary { info, stats, .. }: &JobSummary) -> Value {
     let progress = info.parts.as_ref().map(|(_, progress)| progress);
     json!({
         "job": info.job,
@@ -361,6 +361,8 @@ fn describe(JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "listing": info.is_listing,
         "count": stats.count,
         "total": stats.total,
+        "estimated_total": stats.estimated_total,
+        "eta_s": summary.seconds_left(),
         "errors": stats.errors,
         "skipped": info.skipped,
         "column": info.column,

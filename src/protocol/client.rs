@@ -563,8 +563,11 @@ pub struct JobStats {
     pub job: JobId,
     /// The number of finished queries, including error rows.
     pub count: u64,
-    /// The number of inputs.
+    /// The number of inputs that have been listed so far.
     pub total: u64,
+    /// What `total` will be once all shards are read, extrapolated from the bytes read so far.
+    /// `None` if `total` is final, or if too little is known.
+    pub estimated_total: Option<u64>,
     /// The number of finished and in-flight queries. Equal to `count` once the job has ended.
     pub served: u64,
     /// The number of error rows.
@@ -612,6 +615,23 @@ pub struct JobSummary {
     pub omissions: Omissions,
     /// Where the job's input files are. Only the reply to [`ReadRequest::Progress`] has it.
     pub location: Option<FileLocation>,
+}
+
+impl JobSummary {
+    /// Returns the exact or the estimated number of the job's inputs, or `None` if only a lower
+    /// bound is known.
+    pub fn expected_total(&self) -> Option<u64> {
+        if self.info.is_listing { self.stats.estimated_total } else { Some(self.stats.total) }
+    }
+
+    /// Estimates the remaining time of a running job from its throughput over the last 10 s.
+    pub fn seconds_left(&self) -> Option<u64> {
+        if self.info.status != JobStatus::InProgress || self.stats.rate_10s <= 0.0 {
+            return None;
+        }
+        let inputs_left = self.expected_total()?.saturating_sub(self.stats.count);
+        Some((inputs_left as f64 / self.stats.rate_10s).ceil() as u64)
+    }
 }
 
 /// Where the web server of a node listens.

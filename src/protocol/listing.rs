@@ -39,7 +39,7 @@ use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, IdentityKind, NamedIdentity, hash, without_signature};
 use crate::sdfs::LocatedBlob;
 use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat};
+use crate::stored::{Stored, StoredFormat, since};
 use crate::types::{Digest, JobId, Term};
 
 /// Maximum number of inputs in one page of a dataset's listing.
@@ -211,6 +211,13 @@ pub struct Cursor {
     /// Whether the job's table has rows for some members of the shard, so that each member must be
     /// looked up.
     pub needs_lookup: bool,
+    /// Roughly how many of the `shard_bytes` lie before the position.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub read_bytes: u64,
+    /// Whether the shard's rows will replace the rows of another revision, so that its checksum
+    /// must be verified before its first input is listed.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub needs_verification: bool,
 }
 
 impl Cursor {
@@ -414,6 +421,26 @@ pub struct Findings {
     /// The types of the copied dataset columns in this page. Empty if they do not widen the job's
     /// types.
     pub kept: Vec<KeptColumn>,
+    /// For a page of the root, the estimated size of the shards after the page that the job must
+    /// read. `None` while the node has not counted them all.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub unlisted_bytes: Option<u64>,
+    /// Whether the shard ends with this page because the rest of the shard is unreadable.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub is_cut_short: bool,
+}
+
+impl Findings {
+    /// Returns the total size of [`Findings::shards`] in bytes.
+    pub fn shard_bytes(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.shard_bytes).fold(0, u64::saturating_add)
+    }
+}
+
+/// Returns `value * numerator / denominator` without overflow, or `None` if `denominator` is 0.
+pub fn scale(value: u64, numerator: u64, denominator: u64) -> Option<u64> {
+    let scaled = (u128::from(value) * u128::from(numerator)).checked_div(denominator.into())?;
+    Some(scaled.try_into().unwrap_or(u64::MAX))
 }
 
 /// What the first page of a listing has learned about the whole dataset.

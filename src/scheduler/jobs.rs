@@ -9,6 +9,7 @@
 //! a job's memory does not grow with its inputs: it has only ranges of inputs, called *splits*, and
 //! the small rows that are not in a Parquet file (a *part*) yet.
 
+mod estimate;
 mod held_rows;
 mod inputs;
 mod job;

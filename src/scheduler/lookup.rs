@@ -8,10 +8,11 @@
 //! the table and returns a *verdict* for each. A verdict *claims* the earlier rows of its input, by
 //! their *serials* (row ids), to record that the dataset still has that input.
 
+use std::slice::Iter;
 use std::time::Duration;
 
 use dlc_protocol::address::redact;
-use dlc_protocol::listing::{CursorId, ListedFile, ListedPage};
+use dlc_protocol::listing::{CursorId, ListedFile, ListedPage, scale};
 use dlc_protocol::parts::{
     Identity, IdentityKind, InputState, LookupReply, LookupRequest, Verdict,
 };
@@ -132,6 +133,13 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
         file.is_retained |= *state == InputState::Retained;
         *state != InputState::Unchanged
     });
+    drop_unchanged_shards(job, verdicts, page);
+}
+
+/// Removes the unchanged shards from `page`, and marks how the other shards must be read.
+/// `verdicts` has one verdict for each shard.
+fn drop_unchanged_shards(job: JobId, mut verdicts: Iter<Verdict>, page: &mut ListedPage) {
+    let listed_bytes = page.findings.shard_bytes();
     let mut shards = page.shard_identities.iter();
     page.findings.shards.retain_mut(|cursor| {
         let Some((verdict, shard)) = verdicts.next().zip(shards.next()) else { return true };
@@ -140,6 +148,15 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
         }
         // All members of a new or changed shard are computed, so they need no lookup of their own.
         cursor.needs_lookup = verdict.state == InputState::Incomplete || verdict.known_as.is_some();
+        // An incomplete shard needs no check. If the table has another revision too, the run that
+        // wrote the first rows of this revision has verified the shard.
+        cursor.needs_verification = verdict.state == InputState::Changed;
         verdict.state != InputState::Unchanged
     });
+    // The later shards are assumed to have changed as often as the shards of this page. Earlier
+    // pages would mislead, because a resumed job finds its unchanged shards first.
+    let changed_bytes = page.findings.shard_bytes();
+    if let Some(unlisted) = &mut page.findings.unlisted_bytes {
+        *unlisted = scale(*unlisted, changed_bytes, listed_bytes).unwrap_or(*unlisted);
+    }
 }

@@ -223,8 +223,14 @@ impl ShardReads {
         if let Some(failure) = self.last_failure.as_ref().filter(|_| !self.blame.is_empty()) {
             return Some(format!("some shards cannot be read, and are tried again: {failure}"));
         }
-        let node = self.nodes().next()?;
         let root = &job.inputs.listing()?.source.root;
+        let mut reads = self.pending.values();
+        if let Some(PendingRead { node, .. }) =
+            reads.find(|read| read.request.cursor.needs_verification)
+        {
+            return Some(format!("{node} is reading a changed shard of {root} to verify it"));
+        }
+        let node = self.nodes().next()?;
         Some(format!("{node} is reading the shards of {root}, which are slow or have few images"))
     }
 }

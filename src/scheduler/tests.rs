@@ -7,6 +7,7 @@
 
 mod cluster;
 mod endings;
+mod estimates;
 mod harness;
 mod held_rows;
 mod jobs;

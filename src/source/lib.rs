@@ -30,6 +30,7 @@ mod alternatives;
 mod backoff;
 mod braces;
 mod bucket;
+mod census;
 mod content;
 mod detection;
 mod directory;

@@ -17,6 +17,7 @@ use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity};
 use dlc_protocol::patterns::compare_natural;
 use dlc_protocol::selection::Format;
 
+use crate::census::Census;
 use crate::error::RootError;
 use crate::image_files::load_labels;
 use crate::labels::{Labels, is_labels_file};
@@ -30,6 +31,8 @@ use crate::{missing_paths, shards, witnesses};
 const FIRST_PAGE_TIME: Duration = Duration::from_secs(1);
 /// The time limit for filling each page of a listing after the first.
 const PAGE_TIME: Duration = Duration::from_secs(3);
+/// The time for which the [`Census`] may delay a page that the nodes are waiting for.
+const SHORT_CENSUS_TIME: Duration = Duration::from_millis(200);
 
 /// A listing of a source in progress, which yields pages of labelled inputs and shards. Keeping the
 /// listing between pages avoids reading a large directory again.
@@ -43,6 +46,8 @@ pub struct Listing {
     /// them.
     missing_paths: Vec<ListedFile>,
     tables: TableCheck,
+    /// The count of the shards after the cursor, once a page of shards has a successor.
+    census: Option<Census>,
 }
 
 impl Listing {
@@ -75,6 +80,7 @@ impl Listing {
             cursor,
             missing_paths,
             tables,
+            census: None,
         })
     }
 
@@ -117,7 +123,29 @@ impl Listing {
                 selection: shards::resolve_selection(&self.source, &self.surveyed(files)?)?,
             });
         }
+        if page.findings.next.is_some() && self.source.format() != Format::Images {
+            // With `--limit`, a page has only one shard, so the nodes soon need the next page.
+            let is_urgent = is_first || self.source.selection.limit.is_some();
+            let deadline = if is_urgent { Instant::now() + SHORT_CENSUS_TIME } else { deadline };
+            page.findings.unlisted_bytes = self.count_unlisted_bytes(&page, deadline);
+        }
         Ok(page)
+    }
+
+    /// Continues the census until `deadline`, and returns the size of the shards after `page` if
+    /// all are counted. A census that fails starts again with the next page.
+    fn count_unlisted_bytes(&mut self, page: &ListedPage, deadline: Instant) -> Option<u64> {
+        let mut census = match self.census.take() {
+            Some(mut census) => {
+                census.record_listed(page.findings.shard_bytes());
+                census
+            }
+            None => {
+                Census::start(&self.source, &RelativePath(self.cursor.position.clone())).ok()?
+            }
+        };
+        census.count_until(deadline).ok()?;
+        self.census.insert(census).unlisted_bytes()
     }
 
     /// Returns the shards from which the dataset's columns are detected, usually `first_page`. If

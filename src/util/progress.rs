@@ -27,7 +27,8 @@ enum Unit {
 /// The state of a bar at one moment.
 struct Reading {
     position: u64,
-    length: u64,
+    /// The total, or `None` while it is unknown.
+    length: Option<u64>,
     per_second: f64,
     time_left: Duration,
 }
@@ -36,7 +37,7 @@ impl From<&ProgressState> for Reading {
     fn from(state: &ProgressState) -> Reading {
         Reading {
             position: state.pos(),
-            length: state.len().unwrap_or_default(),
+            length: state.len(),
             per_second: state.per_sec(),
             time_left: state.eta(),
         }
@@ -47,7 +48,7 @@ impl From<&ProgressBar> for Reading {
     fn from(bar: &ProgressBar) -> Reading {
         Reading {
             position: bar.position(),
-            length: bar.length().unwrap_or_default(),
+            length: bar.length(),
             per_second: bar.per_sec(),
             time_left: bar.eta(),
         }
@@ -57,8 +58,10 @@ impl From<&ProgressBar> for Reading {
 impl Unit {
     /// Formats how much is done.
     fn amount(&self, reading: &Reading) -> String {
-        let Reading { position: done, length: total, .. } = *reading;
+        let done = reading.position;
+        let total = reading.length.unwrap_or_default();
         match self {
+            Unit::Files if reading.length.is_none() => format!("{done} files"),
             Unit::Files => format!("{done}/{total} files"),
             Unit::Steps => format!("{} %", 100 * done / total.max(1)),
             Unit::Bytes => format!("{}/{}", HumanBytes(done), HumanBytes(total)),
@@ -74,7 +77,7 @@ impl Unit {
             Unit::Steps => String::new(),
             Unit::Bytes => format!(", {}/s", HumanBytes(rate as u64)),
         };
-        if rate > 0.0 {
+        if rate > 0.0 && reading.length.is_some() {
             text += &format!(", {} left", HumanDuration(reading.time_left));
         }
         text

@@ -120,6 +120,32 @@ fn a_shard_that_loses_all_images_loses_its_rows_with_permission() {
 }
 
 #[test]
+fn a_shard_with_a_wrong_checksum_keeps_its_earlier_results() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    write_model_and_photos(home);
+    fs::create_dir(home.join("set")).unwrap();
+    fs::write(home.join("set/0.tar"), tar_shard(0)).unwrap();
+    fs::write(home.join("set/1.tar"), tar_shard(1)).unwrap();
+    let run = |status| {
+        let output = dlc(home, &infer("set/*.tar", "table/", &[])).output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        counts(&text(&output.stdout))
+    };
+    let images = SHARD_IMAGES as u64;
+    assert_eq!(run(0), [2 * images, 2 * images, 0, 0]);
+
+    let intact =
+        Command::new("gzip").arg("-c").arg(home.join("set/1.tar")).output().unwrap().stdout;
+    let mut damaged = intact.clone();
+    damaged[intact.len() - 8] ^= 1;
+    fs::write(home.join("set/1.tar"), damaged).unwrap();
+    assert_eq!(run(3), [2 * images, 0, 0, 0]);
+    fs::write(home.join("set/1.tar"), intact).unwrap();
+    assert_eq!(run(0), [2 * images, images, 0, 0]);
+}
+
+#[test]
 fn an_interrupted_run_keeps_its_rows_and_releases_its_lease() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();

@@ -127,15 +127,18 @@ class _Display:
         is_interactive = "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
         self._has_bars = is_interactive if progress is None else progress
         self._bar: Any = None
-        self._bar_id = None
+        self._bar_id: tuple[int, bool] | None = None
 
     def show_progress(self, reading: dict[str, Any]) -> None:
         if not self._has_bars:
             return
-        if reading["id"] != self._bar_id:
+        # A notebook's bar that has begun without a total cannot show a total later.
+        bar_id = (reading["id"], reading["total"] is None)
+        if bar_id != self._bar_id:
             self.close_bar()
-            self._bar_id = reading["id"]
+            self._bar_id = bar_id
             unit = reading["unit"]
+            is_step_clock = unit == " steps" and reading["total"] is None
             self._bar = _tqdm()(
                 desc=reading["action"],
                 initial=reading["done"],
@@ -143,8 +146,8 @@ class _Display:
                 unit=unit,
                 unit_scale=unit == "B",
                 leave=False,
-                # Without a total, as in the steps of an export, show the elapsed time and no bar.
-                bar_format="[{elapsed}] {desc}" if reading["total"] is None else None,
+                # The steps of an export have no total, so show the elapsed time and no bar.
+                bar_format="[{elapsed}] {desc}" if is_step_clock else None,
             )
         self._bar.set_description(reading["action"], refresh=False)
         self._bar.total = reading["total"]

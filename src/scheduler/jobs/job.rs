@@ -260,6 +260,7 @@ impl Job {
             job: self.id,
             count: self.row_count,
             total: self.total,
+            estimated_total: self.estimate_total(),
             served: self.row_count,
             errors: self.errors,
             mean: self.latency.mean(),
@@ -272,6 +273,11 @@ impl Job {
             seconds: run_time as f64 / 1_000.0,
             assigned_nodes: if self.is_final() { Vec::new() } else { Vec::from_iter(assigned) },
         }
+    }
+
+    /// Returns [`JobStats::estimated_total`].
+    pub(crate) fn estimate_total(&self) -> Option<u64> {
+        self.inputs.listing().filter(|_| self.is_listing())?.estimate_total(self.total)
     }
 
     /// Returns the queries per second in the 10 s before `uptime`, or since a job last began or

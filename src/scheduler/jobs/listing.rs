@@ -16,9 +16,12 @@ use dlc_protocol::listing::{Cursor, CursorId, Source};
 use dlc_protocol::omissions::Skipped;
 use dlc_protocol::selection::join_glob;
 use dlc_protocol::splits::{LoggedSplit, SplitContent};
+use dlc_protocol::stored::since;
 use dlc_protocol::types::{BlobId, Digest};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
+
+use super::estimate::InputEstimate;
 
 /// The progress of listing a shared directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +45,8 @@ pub struct Listing {
     /// The serial numbers of the rows that earlier jobs wrote to the same output table, and whose
     /// inputs this listing has found again.
     pub claimed: RangeSet<u64>,
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    estimate: InputEstimate,
 }
 
 /// Consecutive inputs of a listed directory or of a shard, and how to find them again.
@@ -70,7 +75,29 @@ impl Listing {
             skipped: Skipped::default(),
             page_count: 0,
             claimed: RangeSet::new(),
+            estimate: InputEstimate::default(),
         }
+    }
+
+    /// Estimates how many inputs the job will have in the end, if it has `listed` inputs so far.
+    /// Returns `None` if too little is known, or if the dataset has no shards.
+    ///
+    /// This visits the cursors, whose number is bounded however many shards the dataset has.
+    pub(super) fn estimate_total(&self, listed: u64) -> Option<u64> {
+        let limit = self.source.selection.limit.map(u64::from);
+        let mut bytes = 0;
+        if self.cursors.contains_key(&CursorId::ROOT) {
+            let Some(unlisted) = self.estimate.unlisted_bytes() else {
+                // A dataset whose shards take long to count is large enough to reach the limit.
+                return limit.filter(|_| self.shard_count > 0);
+            };
+            bytes = unlisted;
+        }
+        for (_, cursor) in self.shards() {
+            bytes = bytes.saturating_add(cursor.shard_bytes.saturating_sub(cursor.read_bytes));
+        }
+        let total = listed.saturating_add(self.estimate.inputs_in(bytes)?);
+        Some(total.min(limit.unwrap_or(u64::MAX)))
     }
 
     /// Iterates over the listed ranges that have some of `inputs`, in order.
@@ -135,6 +162,7 @@ impl Listing {
     pub(super) fn add(&mut self, split: &LoggedSplit, inputs: Range<u32>) {
         assert!(self.is_continued_by(split), "the split is out of date");
         self.advance(split);
+        self.estimate.add(split);
         let (page, digest) = match &split.content {
             SplitContent::Shard(digest) => (None, *digest),
             SplitContent::Page { file, .. } => {
@@ -144,7 +172,10 @@ impl Listing {
             }
         };
         if !inputs.is_empty() {
-            let cursor = split.cursor.clone();
+            let mut cursor = split.cursor.clone();
+            // A range of a shard is logged only after the shard has passed, so a node that takes
+            // over need not verify the shard again. A page may be the error row of a failed check.
+            cursor.needs_verification &= page.is_some();
             self.splits.insert(inputs.start, Split { inputs, page, digest, id: split.id, cursor });
         }
     }
@@ -155,7 +186,8 @@ impl Listing {
         self.cursors.remove(id);
         if let Some(next) = &findings.next {
             // What is known about the shard holds for its next range too.
-            self.cursors.insert(*id, Cursor { position: next.position.clone(), ..*cursor });
+            let Cursor { shard_bytes, needs_lookup, .. } = *cursor;
+            self.cursors.insert(*id, Cursor { shard_bytes, needs_lookup, ..next.clone() });
         }
         for shard in &findings.shards {
             self.shard_count = self.shard_count.saturating_add(1);

@@ -57,6 +57,7 @@ impl Shards {
     fn cursor(self, shard: u32, range: u32) -> Cursor {
         Cursor {
             shard_bytes: self.bytes,
+            read_bytes: self.bytes * u64::from(range) / u64::from(self.ranges),
             ..Cursor::at(dlc_protocol::encode(&(shard, range)).into())
         }
     }
@@ -67,6 +68,7 @@ impl Shards {
         let mut page = ListedPage::default();
         page.findings.shards = (first..end).map(|shard| self.cursor(shard, 0)).collect();
         page.findings.next = (end < self.count).then(|| self.cursor(end, 0));
+        page.findings.unlisted_bytes = Some(u64::from(self.count - end) * self.bytes);
         let selection = Selection::clone(&request.source.selection);
         page.findings.survey = (first == 0).then(|| Survey { selection, ..Survey::default() });
         page

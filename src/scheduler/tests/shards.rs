@@ -184,3 +184,19 @@ fn a_node_whose_task_hangs_keeps_no_split_that_it_reads_meanwhile() {
         cluster.finish();
     }
 }
+
+#[test]
+fn the_total_is_estimated_from_the_first_rows_on_and_survives_the_leader() {
+    // The listing pauses before it has found all of the 1,000 shards.
+    for shards in [Shards::large(1, 16, 8), Shards::large(1_000, 2, 4)] {
+        let total = u64::from(shards.count * shards.ranges * shards.images);
+        let mut cluster = Lockstep::new(table_job(None), shards, 2);
+        assert_eq!(cluster.job().estimate_total(), None);
+        for rows in [1, 32] {
+            cluster.run_until(|cluster| cluster.job().row_count >= rows);
+            assert!(cluster.job().total < total);
+            assert_eq!(cluster.job().estimate_total(), Some(total));
+            cluster.elect();
+        }
+    }
+}

@@ -12,7 +12,7 @@
 //! | [`parquet`] | a row | a row with an image or an address |
 //! | [`text_list`] | a byte offset | a line or a record with an address |
 //!
-//! Archives and text lists may be compressed: see [`decompression`].
+//! Archives and text lists may be compressed: see [`decompression`] and [`verification`].
 
 mod archive;
 mod columns;
@@ -28,6 +28,7 @@ mod survey;
 #[cfg(test)]
 pub(crate) mod tests;
 mod text_list;
+mod verification;
 
 use std::collections::BTreeMap;
 
@@ -91,7 +92,13 @@ pub fn list_shard(
     witnesses: &[Witness],
 ) -> Result<ShardPage, RootError> {
     let ShardCursor { file, position } = ShardCursor::decode(cursor)?;
-    let read = |selection: &Selection| read_section(&source.selecting(selection), &file, position);
+    let read = |selection: &Selection| {
+        let section = read_section(&source.selecting(selection), &file, position)?;
+        if section.is_compressed && verification::is_needed(selection, cursor, position) {
+            verification::verify(source, &file)?;
+        }
+        Ok(section)
+    };
     let error = match kept::read_section(source, &file, read) {
         Ok((section, kept)) => {
             let mut listed = ShardPage::new(source, &file, position, section);

@@ -6,7 +6,9 @@
 //! repeated run of the job finds its row. `kept` holds the values that `--keep` copies to the
 //! output.
 
-use dlc_protocol::listing::{ByteRange, FilePart, Findings, ListedFile, ListedPage, Locator};
+use dlc_protocol::listing::{
+    ByteRange, Cursor, FilePart, Findings, ListedFile, ListedPage, Locator,
+};
 use dlc_protocol::parts::{Identity, IdentityKind};
 use dlc_table::Record;
 
@@ -70,6 +72,7 @@ impl ShardPage {
             let is_end = section.next.is_none() && section.damage.is_none();
             identify(&mut files, file, start, is_end);
         }
+        let is_cut_short = section.next.is_none() && section.damage.is_some();
         if let Some(cause) = section.damage {
             let has_inputs = start != Position::START || !files.is_empty();
             let loss = if has_inputs { "some inputs of this file" } else { "this file" };
@@ -82,8 +85,12 @@ impl ShardPage {
         let next = section
             .next
             .map(|position| Position { records: records.max(position.records), ..position });
-        let next = next.map(|position| ShardCursor { file: file.clone(), position }.into());
-        let findings = Findings { next, skipped: section.skipped, ..Findings::default() };
+        let next = next.map(|position| Cursor {
+            read_bytes: section.read_bytes,
+            ..ShardCursor { file: file.clone(), position }.into()
+        });
+        let findings =
+            Findings { next, is_cut_short, skipped: section.skipped, ..Findings::default() };
         let page =
             ListedPage { files, findings, has_images: !images.is_empty(), ..ListedPage::default() };
         ShardPage { page, images, error: None }

@@ -79,6 +79,14 @@ impl<'a> SectionReader<'a> {
         self.decompressor.is_some()
     }
 
+    /// Returns roughly how many bytes of the file, as it is stored, lie before `offset`.
+    pub(super) fn stored_offset(&self) -> u64 {
+        match &self.decompressor {
+            Some(content) => content.compressed_offset(self.offset),
+            None => self.offset,
+        }
+    }
+
     /// Returns some of the next bytes, or none at the end.
     pub(super) fn peek(&mut self) -> Result<&[u8], ShardError> {
         self.fill(0)

@@ -123,6 +123,8 @@ pub(super) struct Section {
     pub(super) damage: Option<String>,
     /// Where the next range to read begins, or `None` at the end of the shard.
     pub(super) next: Option<Position>,
+    /// Roughly how many bytes of the file, as it is stored, lie before `next`.
+    pub(super) read_bytes: u64,
     /// Whether the shard is compressed, so that the ranges of members count decompressed bytes.
     pub(super) is_compressed: bool,
     /// The bytes that the samples' names, labels and values for `--keep` take in a page of the

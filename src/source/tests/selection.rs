@@ -269,3 +269,17 @@ fn only_a_private_node_follows_links_out_of_its_root_and_never_to_a_text_list() 
     let missing = read("c.png").unwrap_err();
     assert!(!private.is_final(&missing) && private.alone().is_final(&missing));
 }
+
+#[test]
+fn each_page_has_the_size_of_the_shards_after_it() {
+    let tree = Tree::with_files(&[]);
+    (0..600).for_each(|number| tree.write(&format!("share/{number}.tar"), b"abc"));
+    tree.write("share/notes.md", b"no shard");
+    let mut listing = tree.listing("share/*.tar", None);
+    let first = listing.next_page().unwrap().findings;
+    // The first page allows the count little time, which a busy machine may exceed.
+    assert!([None, Some(3 * 344)].contains(&first.unlisted_bytes));
+    assert_eq!(listing.next_page().unwrap().findings.unlisted_bytes, Some(3 * 88));
+    let other_node = tree.listing("share/*.tar", first.next).next_page().unwrap();
+    assert_eq!(other_node.findings.unlisted_bytes, Some(3 * 88));
+}

@@ -69,8 +69,8 @@ impl LoggedBar {
     fn due_line(&mut self, now: Instant) -> Option<String> {
         let bar = self.bar.upgrade().filter(|bar| now >= self.next_line && !bar.is_finished())?;
         self.next_line = now + LINE_PERIOD;
-        // A bar without a length, as in a `StepClock`, shows only its message and the elapsed time.
-        if bar.length().is_none() {
+        // A `StepClock` shows only its message and the elapsed time.
+        if matches!(self.unit, Unit::Steps) && bar.length().is_none() {
             return Some(with_clock(&bar.message(), bar.elapsed()));
         }
         let reading = Reading::from(&bar);
@@ -215,7 +215,12 @@ mod tests {
         assert!(first.starts_with("inference: 3/8 files, ") && first.contains("/s"), "{first}");
         assert_eq!(line(59), None);
         assert_eq!(line(60).unwrap(), "inference: 3/8 files, no progress for 30 s");
+        bar.unset_length();
+        bar.inc(1);
+        let open_ended = line(90).unwrap();
+        assert!(open_ended.starts_with("inference: 4 files, "), "{open_ended}");
+        assert!(!open_ended.contains("left"), "{open_ended}");
         bar.finish_and_clear();
-        assert_eq!(line(90), None);
+        assert_eq!(line(120), None);
     }
 }

@@ -8,6 +8,15 @@ export const formatNumber = (value) =>
 
 export const formatPercent = (fraction) => `${Math.round(100 * fraction)} %`;
 
+// Returns the exact or the estimated number of a job's inputs, or else the number listed so far.
+export const expectedTotal = (job) => job.estimated_total ?? job.total;
+
+export function formatTotal(job) {
+  const total = formatNumber(expectedTotal(job));
+  if (job.estimated_total != null) return `about ${total}`;
+  return job.listing ? `at least ${total}` : total;
+}
+
 export const formatCount = (count, noun) =>
   `${formatNumber(count)} ${noun}${count === 1 ? "" : "s"}`;
 

@@ -3,11 +3,13 @@
 import { $, element, update } from "../dom.js";
 import { linkTo } from "../location.js";
 import {
+  expectedTotal,
   formatCount,
   formatDataset,
   formatDuration,
   formatList,
   formatNumber,
+  formatTotal,
   hasEnded,
   jobColor,
 } from "./format.js";
@@ -42,7 +44,7 @@ function jobRow(job, className, ...children) {
 
 function progressBar(job) {
   const bar = element("progress", {
-    max: job.total || 1,
+    max: expectedTotal(job) || 1,
     value: job.count,
     ariaLabel: `job ${job.job}`,
   });
@@ -61,7 +63,7 @@ function compactRow(job) {
 }
 
 function detailedRow(job) {
-  const progress = `${formatNumber(job.count)} of ${formatNumber(job.total)}${details(job)}`;
+  const progress = `${formatNumber(job.count)} of ${formatTotal(job)}${details(job)}`;
   const remaining = job.eta_s == null ? "" : `, ${formatDuration(job.eta_s)} left`;
   const times = `${formatDuration(job.seconds)} so far${remaining}`;
   const nodes = formatList(job.assigned_nodes, ", ", NODES_NAMED);

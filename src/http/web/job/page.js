@@ -1,7 +1,14 @@
 // The page of one job. Its progress comes from the cluster's status, and needs no token.
 
 import { request } from "../api.js";
-import { formatDataset, formatDuration, formatNumber, hasEnded } from "../dashboard/format.js";
+import {
+  expectedTotal,
+  formatDataset,
+  formatDuration,
+  formatNumber,
+  formatTotal,
+  hasEnded,
+} from "../dashboard/format.js";
 import { $, element, update } from "../dom.js";
 import { currentJob, token } from "../location.js";
 import { renderActions } from "./actions.js";
@@ -19,8 +26,8 @@ function setNotice(text) {
 }
 
 function describeProgress(job) {
-  const total = `${job.listing ? "at least " : ""}${formatNumber(job.total)}`;
-  const parts = [`${formatNumber(job.count)} of ${total} ${job.total === 1 ? "image" : "images"}`];
+  const noun = expectedTotal(job) === 1 ? "image" : "images";
+  const parts = [`${formatNumber(job.count)} of ${formatTotal(job)} ${noun}`];
   if (job.errors) parts.push(`${formatNumber(job.errors)} with errors`);
   if (job.accuracy != null) parts.push(`accuracy ${(100 * job.accuracy).toFixed(1)} %`);
   const rate = hasEnded(job) ? job.rate_total : job.rate_10s;
@@ -37,7 +44,7 @@ function renderProgress(job) {
   update(
     $("job-progress"),
     element("p", {}, element("b", { id: "job-state" }, state), " · ", subject),
-    element("progress", { max: job.total || 1, value: job.count, ariaLabel: "Progress" }),
+    element("progress", { max: expectedTotal(job) || 1, value: job.count, ariaLabel: "Progress" }),
     element("p", { className: "dim" }, describeProgress(job)),
     element("p", { className: "warn" }, job.problem ? `${verb}: ${job.problem}` : ""),
   );

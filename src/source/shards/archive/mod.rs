@@ -91,6 +91,7 @@ pub(super) fn read_section(
     let end = scan.run();
     scan.skip_waiting();
     scan.section.is_compressed = scan.reader.is_compressed();
+    scan.section.read_bytes = scan.reader.stored_offset();
     let Scan { mut section, members, kept, .. } = scan;
     members.into_samples(&kept, |sample| section.push(sample, file.path.0.len()));
     section.finish(start, end)

@@ -77,6 +77,8 @@ pub(super) struct Decoder {
     output: Box<dyn Read + Send>,
     /// The compressed bytes that the latest call of `append_to` has read, as counted by [`Input`].
     step_input_bytes: Arc<AtomicU64>,
+    /// The compressed bytes that have been decoded, as counted by [`CountingReader`].
+    consumed_bytes: Arc<AtomicU64>,
     input_bytes: u64,
     output_bytes: u64,
 }
@@ -85,7 +87,11 @@ impl Decoder {
     pub(super) fn open(codec: Codec, file: FileReader) -> Result<Decoder, ShardError> {
         let step_input_bytes = Arc::new(AtomicU64::new(0));
         let input = Input { file, step_bytes: step_input_bytes.clone() };
-        let input = BufReader::with_capacity(STEP_BYTES, input);
+        let consumed_bytes = Arc::new(AtomicU64::new(0));
+        let input = CountingReader {
+            buffer: BufReader::with_capacity(STEP_BYTES, input),
+            consumed_bytes: consumed_bytes.clone(),
+        };
         let output: Box<dyn Read + Send> = match codec {
             Codec::Gzip => Box::new(GzipMembers(Some(GzDecoder::new(input)))),
             Codec::Zstd => {
@@ -94,7 +100,12 @@ impl Decoder {
                 Box::new(decoder)
             }
         };
-        Ok(Decoder { output, step_input_bytes, input_bytes: 0, output_bytes: 0 })
+        Ok(Decoder { output, step_input_bytes, consumed_bytes, input_bytes: 0, output_bytes: 0 })
+    }
+
+    /// Returns how many compressed bytes have been decoded.
+    pub(super) fn consumed_bytes(&self) -> u64 {
+        self.consumed_bytes.load(Ordering::Relaxed)
     }
 
     /// Appends up to `STEP_BYTES` decompressed bytes to `target`, and returns their number, which
@@ -136,6 +147,32 @@ impl Read for Input {
             ..=STEP_INPUT_BYTES_MAX => Ok(count),
             _ => Err(io::Error::other("a long part of it has no content")),
         }
+    }
+}
+
+/// Counts the compressed bytes that leave the buffer. The bytes that enter it are no measure of
+/// progress, because one buffer may hold several sections of a well compressed file.
+struct CountingReader {
+    buffer: BufReader<Input>,
+    consumed_bytes: Arc<AtomicU64>,
+}
+
+impl Read for CountingReader {
+    fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
+        let count = self.fill_buf()?.read(target)?;
+        self.consume(count);
+        Ok(count)
+    }
+}
+
+impl BufRead for CountingReader {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        self.buffer.fill_buf()
+    }
+
+    fn consume(&mut self, count: usize) {
+        self.consumed_bytes.fetch_add(count as u64, Ordering::Relaxed);
+        self.buffer.consume(count);
     }
 }
 

@@ -10,7 +10,7 @@ mod codec;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use dlc_protocol::listing::FilePart;
+use dlc_protocol::listing::{FilePart, scale};
 use parking_lot::Mutex;
 
 use self::codec::Decoder;
@@ -126,6 +126,16 @@ impl Decompressor {
             }
         }
         Ok(&self.window[(offset - self.window_start) as usize..])
+    }
+
+    /// Estimates the position in the file of `offset` in the decompressed stream, from the ratio of
+    /// compression so far.
+    pub(super) fn compressed_offset(&self, offset: u64) -> u64 {
+        let consumed_bytes = match &self.state {
+            State::Open(decoder) => decoder.consumed_bytes(),
+            State::Ended | State::Failed(_) => self.file.stamp.bytes,
+        };
+        scale(consumed_bytes, offset, self.window_end()).unwrap_or(0)
     }
 
     fn window_end(&self) -> u64 {

@@ -11,8 +11,9 @@
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use dlc_protocol::listing::{ByteRange, PAGE_INPUTS_MAX};
+use dlc_protocol::listing::{ByteRange, PAGE_INPUTS_MAX, scale};
 use dlc_protocol::selection::Selection;
+use parquet::file::reader::Length as _;
 
 use super::file::{Group, ParquetFile, Scan};
 use super::layout::Layout;
@@ -95,7 +96,10 @@ impl Decoder {
             self.file.remote.release();
         }
         let offset = rows.start + lost;
-        if self.file.groups.last().is_some_and(|last| offset < last.rows.end) {
+        let file_rows = self.file.groups.last().map_or(0, |last| last.rows.end);
+        if offset < file_rows {
+            // All rows count alike, which makes the estimate of a single file's inputs exact.
+            section.read_bytes = scale(self.file.remote.len(), offset, file_rows).unwrap_or(0);
             let records = start.records + section.samples.len() as u64 + lost;
             section.next = Some(Position { offset, budget: SECTION_BYTES, records, ..*start });
         }

@@ -99,6 +99,8 @@ fn parquet_rows_come_once_whatever_the_size_of_their_groups() {
             sections.len() > 2
                 && sections.iter().all(|section| section.samples.len() < PAGE_INPUTS_MAX)
         );
+        let first_rows = sections[0].samples.len() as u64;
+        assert_eq!(sections[0].read_bytes, file.len() as u64 * first_rows / 25_000);
         let samples = Vec::from_iter(sections.iter().flat_map(|section| &section.samples));
         assert_eq!(samples.len(), 25_000);
         for (row, sample) in samples.into_iter().enumerate() {

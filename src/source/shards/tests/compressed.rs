@@ -2,6 +2,10 @@
 
 use std::io::Write as _;
 
+use dlc_protocol::parts::{IdentityKind, SettingsTag};
+use dlc_protocol::selection::Run;
+use dlc_protocol::types::Digest;
+
 use super::*;
 
 fn gzip(content: &[u8]) -> Vec<u8> {
@@ -120,4 +124,106 @@ fn a_compression_that_cannot_be_read_is_named() {
         assert_rows(name, b"\xfd7zXZ\0\0\x04", &[], &["compressed with xz"]);
         assert_rows(name, b"BZh91AY&SY", &[], &["compressed with bzip2"]);
     }
+}
+
+#[test]
+fn a_cursor_knows_how_much_of_the_stored_file_lies_before_it() {
+    const INPUTS: usize = 30_000;
+    let archive = tar_of((0..INPUTS).map(|number| (format!("{number}.png"), image(number, 99))));
+    // Hashes compress alike throughout the list, unlike consecutive numbers.
+    let hashes = (0..INPUTS).map(|number| Digest::of(&number.to_le_bytes()));
+    let list = String::from_iter(hashes.map(|hash| format!("{hash}.png\n")));
+    let list = list.into_bytes();
+    for (name, content) in [("s.tar", archive), ("l.txt", list)] {
+        for stored in [gzip(&content), zstd(&content), content] {
+            let shard = Shard::new(name, stored, &[]);
+            let cursor = shard.root_page().unwrap().findings.shards.remove(0);
+            let page = list_shard(&shard.source, &cursor, &[]).unwrap().page;
+            let read_bytes = page.findings.next.unwrap().read_bytes as usize;
+            let estimate = page.files.len() * cursor.shard_bytes as usize / read_bytes;
+            assert!(estimate.abs_diff(INPUTS) < INPUTS / 4, "{name}: {estimate}");
+        }
+    }
+}
+
+fn zstd_with_checksum(content: &[u8]) -> Vec<u8> {
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+    encoder.include_checksum(true).unwrap();
+    encoder.write_all(content).unwrap();
+    encoder.finish().unwrap()
+}
+
+/// Returns `file` with a flipped bit in the byte that is `distance` bytes before its end.
+fn flipped(mut file: Vec<u8>, distance: usize) -> Vec<u8> {
+    let index = file.len() - distance;
+    file[index] ^= 1;
+    file
+}
+
+impl Shard {
+    /// Lists the first section in a rerun, and returns its page with the number of bytes read.
+    fn begin_rerun(&self, needs_verification: bool) -> (ListedPage, u64) {
+        let first = self.root_page().unwrap().findings.shards.remove(0);
+        let run = Some(Run { tag: SettingsTag(0), is_repeated: true, earlier_format: None });
+        let selection = Selection { run, ..Selection::clone(&self.source.selection) };
+        let source = self.source.selecting(&selection).resuming(&Decompressors::default());
+        self.meter.bytes.store(0, Ordering::Relaxed);
+        let listed = list_shard(&source, &Cursor { needs_verification, ..first }, &[]).unwrap();
+        (listed.page, self.meter.bytes.load(Ordering::Relaxed))
+    }
+}
+
+#[track_caller]
+fn assert_wholly_unread(page: &ListedPage) {
+    let kinds = Vec::from_iter(page.files.iter().map(|file| file.identity.unwrap().kind));
+    assert_eq!(kinds, [IdentityKind::Unread]);
+    assert!(page.findings.next.is_none() && page.findings.is_cut_short && page.failure.is_none());
+}
+
+#[test]
+fn a_changed_archive_with_a_wrong_checksum_gives_no_input() {
+    // The first archive has one section, and the second archive has several.
+    for archive in [web_dataset(2, 100), web_dataset(6, 1 << 20)] {
+        let (start, end) = archive.split_at(archive.len() - 2_000);
+        for damaged in [
+            flipped(gzip(&archive), 8),
+            flipped(gzip(&archive), 1),
+            [flipped(gzip(start), 8), gzip(end)].concat(),
+            [gzip(start), flipped(gzip(end), 8)].concat(),
+            flipped(zstd_with_checksum(&archive), 1),
+            [zstd_with_checksum(start), flipped(zstd_with_checksum(end), 1)].concat(),
+        ] {
+            assert_wholly_unread(&Shard::new("s.tar", damaged, &[]).begin_rerun(true).0);
+        }
+    }
+}
+
+#[test]
+fn a_rerun_verifies_every_compressed_list() {
+    let list = String::from_iter((0..30_000).map(|number| format!("{number}.png\n")));
+    let shard = Shard::new("l.txt.gz", flipped(gzip(list.as_bytes()), 8), &[]);
+    assert_wholly_unread(&shard.begin_rerun(false).0);
+}
+
+#[test]
+fn only_a_changed_compressed_archive_is_read_ahead_and_it_may_be_truncated() {
+    let archive = web_dataset(30, 1 << 20);
+    let whole = gzip(&archive);
+    let truncated = whole[..whole.len() - 5_000].to_vec();
+    for (content, is_compressed) in [(whole, true), (truncated, true), (archive, false)] {
+        let size = content.len() as u64;
+        let shard = Shard::new("s.tar", content, &[]);
+        let (unverified, bytes) = shard.begin_rerun(false);
+        assert!(bytes < size / 2);
+        let (verified, verified_bytes) = shard.begin_rerun(true);
+        assert!(verified == unverified);
+        assert_eq!(verified_bytes, if is_compressed { size } else { bytes });
+    }
+}
+
+#[test]
+fn an_outage_during_the_verification_is_retried() {
+    let shard = Shard::new("s.tar.gz", gzip(&web_dataset(30, 1 << 20)), &[]);
+    shard.meter.readable_bytes.store(20 << 20, Ordering::Relaxed);
+    assert!(shard.begin_rerun(true).0.failure.is_some());
 }

@@ -81,6 +81,8 @@ pub(super) fn read_section(
     let mut scan = Scan { records, layout, file, start, section: Section::default() };
     let end = scan.run();
     let mut section = scan.section.finish(start, end)?;
+    section.is_compressed = scan.records.reader.is_compressed();
+    section.read_bytes = scan.records.reader.stored_offset();
     section.next = section.next.map(|next| Position { lines: scan.records.lines, ..next });
     if let Layout::Json(columns) = scan.layout {
         let kinds = columns.kept.into_iter().map(|column| column.kind);

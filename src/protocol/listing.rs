@@ -425,9 +425,9 @@ pub struct Findings {
     /// read. `None` while the node has not counted them all.
     #[serde(deserialize_with = "since::<4, _, _>")]
     pub unlisted_bytes: Option<u64>,
-    /// Whether the shard ends with this page because the rest of the shard is unreadable.
+    /// Whether the page has only the error row of a shard of which nothing could be read.
     #[serde(deserialize_with = "since::<4, _, _>")]
-    pub is_cut_short: bool,
+    pub is_unreadable: bool,
 }
 
 impl Findings {

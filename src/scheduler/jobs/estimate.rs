@@ -28,7 +28,8 @@ impl InputEstimate {
     pub(super) fn add(&mut self, split: &LoggedSplit) {
         if split.id == CursorId::ROOT {
             self.add_root_page(split);
-        } else if !split.findings.is_cut_short {
+        } else if !split.findings.is_unreadable {
+            // The size of an unreadable shard says nothing about the inputs per byte.
             self.add_range(split);
         }
     }

@@ -80,7 +80,7 @@ fn look_up(states: &[InputState]) -> Findings {
 fn shards_count_by_their_size_and_an_unreadable_shard_says_nothing_about_the_others() {
     let mut log = Log::new(None, shards_of(&[100, 1_000_000, 9_000]));
     log.add_range(1, 10, Findings::default());
-    log.add_range(2, 1, Findings { is_cut_short: true, ..Findings::default() });
+    log.add_range(2, 1, Findings { is_unreadable: true, ..Findings::default() });
     assert_eq!(log.job().estimate_total(), Some(911));
     log.add_range(3, 950, Findings::default());
     assert_eq!((log.job().estimate_total(), log.job().total), (None, 961));

@@ -72,9 +72,9 @@ impl ShardPage {
             let is_end = section.next.is_none() && section.damage.is_none();
             identify(&mut files, file, start, is_end);
         }
-        let is_cut_short = section.next.is_none() && section.damage.is_some();
+        let has_inputs = start != Position::START || !files.is_empty();
+        let is_unreadable = !has_inputs && section.next.is_none() && section.damage.is_some();
         if let Some(cause) = section.damage {
-            let has_inputs = start != Position::START || !files.is_empty();
             let loss = if has_inputs { "some inputs of this file" } else { "this file" };
             let locator = Err(format!("cannot read {loss}: {cause}"));
             files.push(ListedFile { identity: unread_identity, ..ListedFile::new(shard, locator) });
@@ -90,7 +90,7 @@ impl ShardPage {
             ..ShardCursor { file: file.clone(), position }.into()
         });
         let findings =
-            Findings { next, is_cut_short, skipped: section.skipped, ..Findings::default() };
+            Findings { next, is_unreadable, skipped: section.skipped, ..Findings::default() };
         let page =
             ListedPage { files, findings, has_images: !images.is_empty(), ..ListedPage::default() };
         ShardPage { page, images, error: None }

@@ -177,7 +177,7 @@ impl Shard {
 fn assert_wholly_unread(page: &ListedPage) {
     let kinds = Vec::from_iter(page.files.iter().map(|file| file.identity.unwrap().kind));
     assert_eq!(kinds, [IdentityKind::Unread]);
-    assert!(page.findings.next.is_none() && page.findings.is_cut_short && page.failure.is_none());
+    assert!(page.findings.next.is_none() && page.findings.is_unreadable && page.failure.is_none());
 }
 
 #[test]

@@ -75,6 +75,13 @@ impl Minio {
         self.agent.put(url.as_str()).send(content).expect("MinIO stores the object");
     }
 
+    /// Returns the content of an object.
+    pub fn get(&self, key: &str) -> Vec<u8> {
+        let url = self.bucket().get_object(Some(&credentials()), key).sign(TIMEOUT);
+        let mut reply = self.agent.get(url.as_str()).call().expect("MinIO has the object");
+        reply.body_mut().with_config().read_to_vec().expect("MinIO sends the object")
+    }
+
     /// Returns the XML that lists the bucket's objects, and then its open multipart uploads.
     pub fn listing(&self) -> String {
         let bucket = self.bucket();

@@ -10,13 +10,17 @@
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;
 //! - `lease-holder`: the CPU time that the holder of a table's lease needs per embedding;
 //! - `rerun`: the same command again over a million inputs, with 1 % new ones;
-//! - `many-rows`: the memory of a job over 20 million rows of shards, and of its second run.
+//! - `many-rows`: the memory of a job over 20 million rows of shards, and of its second run;
+//! - `many-parts`: reruns of a table of 10,000 parts in MinIO, and their cost per part;
+//! - `table-rows`: reruns of a table of a million embeddings in MinIO, and their cost per row;
+//! - `throttling`: a job that rewrites 1,000 parts, while 30 % of the requests get SlowDown.
 
 mod accuracy;
 mod extra_models;
 mod fairness;
 mod feed;
 mod large_node;
+mod large_tables;
 mod lease_holder;
 mod linked_images;
 mod reruns;
@@ -38,5 +42,8 @@ fn main() -> ExitCode {
         ("lease-holder", lease_holder::measure),
         ("rerun", reruns::measure_rerun),
         ("many-rows", reruns::measure_many_rows),
+        ("many-parts", large_tables::measure_many_parts),
+        ("table-rows", large_tables::measure_rows),
+        ("throttling", large_tables::measure_throttling),
     ])
 }

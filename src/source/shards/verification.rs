@@ -19,7 +19,7 @@ use crate::source::Source;
 
 /// Returns whether the section at `position` begins a shard whose rows may replace earlier results.
 pub(super) fn is_needed(selection: &Selection, cursor: &Cursor, position: Position) -> bool {
-    // A row does not record its list, so any list may replace the label or the kept values of a row.
+    // A row does not record its list, so any list may replace its label or its kept values.
     let is_repeated_list = selection.is_repeated() && selection.format().is_text_list();
     position == Position::START && (cursor.needs_verification || is_repeated_list)
 }

@@ -312,6 +312,9 @@ pub struct WriterStatus {
     /// The number of the table's current lease file, while workers may store their Parquet files in
     /// the output directory. Otherwise `None`.
     pub staging_epoch: Option<u32>,
+    /// How many parts the writer has yet to read or to rewrite in its current pass over the table.
+    /// It is rounded up to one significant digit, so that it seldom changes the status.
+    pub parts_left: usize,
     /// Whether the table writer is working, waiting, failing or finished.
     pub activity: WriterActivity,
 }

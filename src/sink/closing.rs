@@ -47,6 +47,16 @@ impl Closing {
         Closing::Reconciling(Reconciling::new(editor.destination, completion).into())
     }
 
+    /// Returns how many parts the current pass has yet to read or to rewrite.
+    pub(crate) fn parts_left(&self) -> usize {
+        match self {
+            Closing::Pruning(pruning) => pruning.parts_left(),
+            Closing::Reconciling(reconciling) => reconciling.parts_left(),
+            Closing::Undoing { own, .. } => own.len(),
+            Closing::Merging(_) | Closing::Verifying(_) => 0,
+        }
+    }
+
     /// Takes one step: works on one batch of files, or moves on to the next stage. After the last
     /// stage, it queues the changes that end the run.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {

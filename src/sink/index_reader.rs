@@ -30,8 +30,12 @@ impl<T: Send> IndexReader<T> {
         IndexReader { unread: files.into(), begun: VecDeque::new(), finished: Vec::new() }
     }
 
+    pub(crate) fn parts_left(&self) -> usize {
+        self.unread.len() + self.begun.len()
+    }
+
     pub(crate) fn is_done(&self) -> bool {
-        self.unread.is_empty() && self.begun.is_empty()
+        self.parts_left() == 0
     }
 
     /// Calls `read` for the next parts, and returns the results in any order.

@@ -35,6 +35,16 @@ impl Opening {
         Opening::Listing(Lister::new("", IfForeign::Continue))
     }
 
+    /// Returns how many parts the current pass has yet to read or to rewrite.
+    pub(crate) fn parts_left(&self) -> usize {
+        match self {
+            Opening::Listing(_) => 0,
+            Opening::Loading { parts, .. } => parts.parts_left(),
+            Opening::Discarding(names) => names.len(),
+            Opening::Pruning(pruning) => pruning.parts_left(),
+        }
+    }
+
     pub(crate) fn is_done(&self) -> bool {
         matches!(self, Opening::Pruning(pruning) if pruning.is_done())
     }

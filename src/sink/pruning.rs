@@ -92,8 +92,12 @@ impl Pruning {
         }
     }
 
+    pub(crate) fn parts_left(&self) -> usize {
+        self.candidates.len() + self.unread.len()
+    }
+
     pub(crate) fn is_done(&self) -> bool {
-        self.candidates.is_empty() && self.unread.is_empty()
+        self.parts_left() == 0
     }
 
     /// Reads one batch of indexes or of parts, and queues the rewriting of those parts. `unclaimed`

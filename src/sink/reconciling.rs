@@ -99,6 +99,15 @@ impl Reconciling {
         }
     }
 
+    /// Returns how many parts the current stage has yet to search or to rewrite, if it may be long.
+    pub(crate) fn parts_left(&self) -> usize {
+        match &self.stage {
+            Stage::Carrying(names) if !self.carried.is_empty() => names.len(),
+            Stage::Removing(pruning, _) => pruning.parts_left(),
+            _ => 0,
+        }
+    }
+
     /// Advances the current stage by about one file's worth of work. Returns the summary once
     /// nothing is left to do. A file leaves its stage only once it has been read, so that a step
     /// can be repeated.

@@ -69,6 +69,15 @@ impl Session {
         }
     }
 
+    /// Returns how many parts the current pass over the table has yet to read or to rewrite.
+    pub(crate) fn parts_left(&self) -> usize {
+        match &self.phase {
+            Phase::Opening(opening) => opening.parts_left(),
+            Phase::Appending(_) => 0,
+            Phase::Closing(closing) => closing.parts_left(),
+        }
+    }
+
     /// Performs one queued file operation, or queues the next operations. `pending` are the Parquet
     /// files of `orders` that this writer has neither added to the table nor found lost.
     pub(crate) fn step(

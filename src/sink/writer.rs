@@ -120,6 +120,8 @@ impl Writer {
             State::Session(session) if !self.is_staging_broken => session.staging_epoch(),
             _ => None,
         };
+        let left = if let State::Session(session) = &self.state { session.parts_left() } else { 0 };
+        self.status.parts_left = left.next_multiple_of(10_usize.pow(left.max(1).ilog10()));
         if let Some((status, reported_at)) = &self.reported
             && *status == self.status
             && now < *reported_at + REPORT_INTERVAL

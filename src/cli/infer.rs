@@ -9,7 +9,7 @@
 
 pub(crate) mod dataset;
 pub(crate) mod destination;
-mod local_table;
+mod submission;
 
 use std::io::IsTerminal as _;
 use std::num::NonZero;
@@ -33,6 +33,7 @@ use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
+use self::submission::Submission;
 use crate::arguments::{self, InferenceOptions, positive};
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::precision::Suggestion;
@@ -226,16 +227,18 @@ pub(crate) fn infer(
     };
     if destination::is_destination(out) {
         let root = destination::resolve(client, out)?;
-        let local = local_table::LocalTable::observe(out);
         let sink = jobs::parts_sink(root, arguments.append, arguments.allow_change.clone());
-        let job = prepare(client, arguments, sink, caller.node)?.submit(client)?;
+        let prepared = prepare(client, arguments, sink, caller.node)?;
+        // An existing table refuses another precision.
+        let suggestion = if destination::has_table(out) { Suggestion::None } else { suggestion };
+        let submission = Submission::new(client, prepared, caller.node)?;
         if arguments.detach {
-            return destination::await_opening(client, job).and_then(|()| announce(job));
+            return announce(submission.detach(client, out)?);
         }
         if caller.node == NodeKind::Lasting {
-            notice(&format!("submitted job {job}"));
+            notice(&format!("submitted job {}", submission.job()));
         }
-        return destination::wait_for_parts(client, job, out, local, report, suggestion, caller);
+        return destination::wait_for_parts(client, submission, out, report, suggestion, caller);
     }
     let path = TablePath::new(out, caller)?;
     path.check(arguments.options.known_columns())?;

@@ -5,8 +5,11 @@
 //! *vanished* if its input has left the dataset.
 
 use std::fmt;
+use std::path::Path;
 
 use dlc_protocol::client::JobSummary;
+use dlc_protocol::parts::{Landmark, PartsSpec};
+use dlc_util::progress;
 use dlc_util::terminal::counted;
 use dlc_util::units::{format_bytes, format_number, format_seconds};
 use indicatif::HumanCount;
@@ -71,6 +74,32 @@ pub(crate) fn of_parts(
         text += &format!(", {}", format_bytes(table.bytes));
     }
     text
+}
+
+/// Returns a further line that says where the table of a completed job is, if the user may not see
+/// it. Otherwise returns an empty string.
+pub(crate) fn locate_table(ended: &JobSummary) -> String {
+    let Some((parts, progress)) = &ended.info.parts else { return String::new() };
+    match &progress.writer {
+        Some(writer) if !is_where_client_looked(parts) => format!(
+            "\nThe table is in {} as node {writer} sees it, which may differ from this machine. \
+             `results {} FILE` downloads its rows",
+            parts.root, ended.info.job
+        ),
+        _ => String::new(),
+    }
+}
+
+fn is_where_client_looked(parts: &PartsSpec) -> bool {
+    match &parts.landmark {
+        None => false,
+        // The nodes disregard the marker of a machine that lacks their whole writable directory.
+        Some(Landmark::Marker { directory }) if *directory != parts.root => {
+            let _watch = progress::watch(parts.root.as_ref());
+            Path::new(&parts.root).exists()
+        }
+        Some(_) => true,
+    }
 }
 
 /// Extrapolates the time and size of a trial with `--limit` to a million images. The job's startup

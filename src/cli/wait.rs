@@ -164,6 +164,7 @@ pub(crate) fn describe(ended: &JobSummary) -> Value {
     stages::add_to_json(&mut json, ended);
     if let Some((parts, progress)) = &info.parts {
         json["out"] = json!(parts.root);
+        json["writer"] = json!(progress.writer);
         json["rows"] = json!(progress.table.as_ref().map(|table| table.rows));
         json["bytes"] = json!(progress.table.as_ref().map(|table| table.bytes));
         let run = progress.run();
@@ -223,6 +224,7 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
             "Job {job} has ended. {}",
             summary::of_parts(ended, &parts.root, stats.seconds)
         );
+        text += &summary::locate_table(ended);
     }
     if info.accuracy.is_some() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");

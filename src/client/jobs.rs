@@ -26,6 +26,7 @@ use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId};
+pub use dlc_source::ClientView;
 use dlc_util::terminal::notice;
 
 pub use self::error::ResultsError;
@@ -109,30 +110,46 @@ impl PreparedJob {
     ///
     /// # Errors
     /// As for [`submit`].
-    pub fn submit(mut self, client: &mut Client) -> Result<JobId, ClientError> {
+    pub fn submit(self, client: &mut Client) -> Result<JobId, ClientError> {
+        self.submit_with(client, submit)
+    }
+
+    /// Stores the job's files like [`PreparedJob::submit`], and then lets `send` submit the job.
+    ///
+    /// # Errors
+    /// A file cannot be stored, or `send` fails.
+    pub fn submit_with(
+        mut self,
+        client: &mut Client,
+        send: impl FnOnce(&mut Client, JobSpec) -> Result<JobId, ClientError>,
+    ) -> Result<JobId, ClientError> {
         match self.unshared.take() {
-            None => self.submit_with_labels(client),
+            None => self.submit_with_labels(client, send),
             Some(Unshared::List(list)) => {
                 registry::with_stored_file(client, list, "list", |client, file| {
                     self.spec.uploaded = Some(file);
-                    self.submit_with_labels(client)
+                    self.submit_with_labels(client, send)
                 })
             }
             Some(Unshared::Images(images)) => {
                 self.spec.source = SourceSpec::Temporary(images.name.clone());
-                images.upload_for(client, |client| self.submit_with_labels(client))
+                images.upload_for(client, |client| self.submit_with_labels(client, send))
             }
         }
     }
 
-    fn submit_with_labels(self, client: &mut Client) -> Result<JobId, ClientError> {
+    fn submit_with_labels(
+        self,
+        client: &mut Client,
+        send: impl FnOnce(&mut Client, JobSpec) -> Result<JobId, ClientError>,
+    ) -> Result<JobId, ClientError> {
         let PreparedJob { mut spec, zero_shot, .. } = self;
         let Some(labels) = zero_shot else {
-            return submit(client, spec);
+            return send(client, spec);
         };
         registry::with_stored_file(client, labels.to_bytes(), "toml", |client, file| {
             spec.output.parameters = Some(file);
-            submit(client, spec)
+            send(client, spec)
         })
     }
 }

@@ -32,6 +32,7 @@
 //! | `fetch` | in the wheel, one for each library or model that is being downloaded | `dlc_util::fetch` |
 //! | `part` | one for each part that this node is encoding and storing | `parts::part_threads` |
 //! | `writer` | one for each job whose output directory this node manages | `parts::writer_threads` |
+//! | `inspect` | up to 256: each looks at a job's destination. Others remove the markers afterwards | `parts::inspection_threads` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
 //! | `share` | access one location of `--share`, and may hang. The limit is 1 per core (at least 16) for a directory, and 8 per core (at least 64) for a bucket | `dlc_source::IoThreads` |
 //! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_source::Downloader` |
@@ -90,7 +91,7 @@
 //! | `share`, `compute-N` | `preprocess` | files read in place | 2 per `share` thread | `preprocess` starts no further read |
 //! | `preprocess` | `infer` | tasks | 1 | never full |
 //! | `preprocess` | `infer` | the decoded images of a task (`dlc_predictor::Feed`) | 48 MiB or more | `preprocess` starts no further read |
-//! | `log`, `disk`, `fetch-N`, `job-files`, `part`, `writer`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
+//! | `log`, `disk`, `fetch-N`, `job-files`, `part`, `writer`, `inspect`, `sources`, `share`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
 //! | any | main | the exit reason | 1 | dropped: the first reason wins |
 //!
 //! # Deadlock freedom

@@ -28,7 +28,7 @@ use crate::driver_request::DriverRequest;
 use crate::history::Topic;
 use crate::net::peers::{Peer, PeerHandle};
 use crate::parts::job_files::JobFileCommand;
-use crate::parts::{PartThreads, WriterThreads};
+use crate::parts::{InspectionThreads, PartThreads, WriterThreads};
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
 use crate::storage::writers::DiskCommand;
@@ -107,6 +107,7 @@ pub(crate) struct OutputChannels {
     pub(crate) sources: Sender<SourceCommand>,
     pub(crate) parts: PartThreads,
     pub(crate) writers: WriterThreads,
+    pub(crate) inspections: InspectionThreads,
     pub(crate) load: Sender<LoadCommand>,
     pub(crate) preprocess: Sender<AssignedTask>,
     /// The sender of the `node` thread's own result channel. Each `peer-N` thread gets a clone.
@@ -384,6 +385,10 @@ impl NodeDriver {
             }
             Output::LimitParts(job) => self.outputs.parts.limit(job),
             Output::StopWriter(job) => self.outputs.writers.stop(job),
+            Output::Inspect(request) => {
+                self.failures.extend(self.outputs.inspections.inspect(*request))
+            }
+            Output::RemoveMarkers(markers) => self.outputs.inspections.remove(markers),
             Output::Load { files, needed } => {
                 self.load_commands.push_back(LoadCommand::Load { files: Box::new(files), needed });
             }

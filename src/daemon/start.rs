@@ -32,7 +32,7 @@ use crate::node_driver;
 use crate::node_driver::{InputChannels, InputSenders, NodeDriver, OutputChannels};
 use crate::node_service::NodeService;
 use crate::parts::job_files::{JobFileCommand, JobFileThread};
-use crate::parts::{PartThreads, WriterThreads};
+use crate::parts::{InspectionThreads, PartThreads, WriterThreads};
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::process::{Daemon, StartError};
 use crate::shared::Shared;
@@ -251,6 +251,10 @@ impl Wiring<'_> {
             writers: WriterThreads::new(
                 self.writable.clone(),
                 self.scrubber(),
+                self.to_node.results.clone(),
+            ),
+            inspections: InspectionThreads::new(
+                self.writable.clone(),
                 self.to_node.results.clone(),
             ),
             preprocess: self.start_inference(models, sources)?,

@@ -17,6 +17,7 @@ use dlc_protocol::held::{PartFormat, PartOrder, PartReport};
 use dlc_protocol::listing::{Access, ListRequest, ListedFile, Source};
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::model::{ModelFiles, ModelKey};
+use dlc_protocol::parts::{Inspection, InspectionRequest, PlacedMarker};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::results::{ResultSummary, Row};
 use dlc_protocol::scheduler::{DeviceName, LoadFailure};
@@ -174,6 +175,13 @@ pub enum NodeEvent {
     Downloads(DownloadReport),
     /// The state of the writer of an output table, which an [`Output::Write`] has started.
     Writer(WriterReport),
+    /// Completes an [`Output::Inspect`].
+    Inspected {
+        /// The job whose destination was inspected.
+        job: JobId,
+        /// What the node has found.
+        inspection: Box<Inspection>,
+    },
     /// Completes an [`Output::Load`].
     ModelLoaded {
         /// The version that was to be loaded.
@@ -305,6 +313,11 @@ pub enum Output {
     /// Stop the writer of this job's output table, once its current storage operation returns.
     /// There is no reply.
     StopWriter(JobId),
+    /// Inspect a job's destination. Completes with [`NodeEvent::Inspected`], unless the destination
+    /// hangs.
+    Inspect(Box<InspectionRequest>),
+    /// Delete these markers, if they exist. There is no reply.
+    RemoveMarkers(Vec<PlacedMarker>),
     /// Fetch, load and warm up a model. Completes with [`NodeEvent::ModelLoaded`].
     Load {
         /// The model and the locations of its files.

@@ -18,6 +18,7 @@
 //! | `replicas` | executes the coordinator's replication commands |
 //! | `held_rows` | has the rows of this node's tasks written as parts |
 //! | `writers` | drives this node's writers of Parquet parts |
+//! | `inspections` | tells the coordinator what this node sees at a destination |
 //! | `salvage` | salvages the files of a log that `rebuild` has replaced |
 //! | `joining`, `leaving`, `shutdown` | joining, decommissioning and graceful shutdown |
 //! | `rate_history` | keeps the recent rates and failures for the dashboard |
@@ -37,6 +38,7 @@ mod coordinator;
 mod gateway;
 mod health;
 mod held_rows;
+mod inspections;
 pub mod io;
 mod joining;
 mod leaving;
@@ -74,6 +76,7 @@ use self::context::Context;
 use self::gateway::Gateway;
 use self::health::Loss;
 use self::held_rows::Drain;
+use self::inspections::Inspections;
 use self::io::{NodeEvent, Output, RequestToken, StartupState};
 use self::joining::Joining;
 use self::leaving::Leaving;
@@ -97,6 +100,7 @@ pub struct Node {
     rebuild_waiters: Vec<RequestToken>,
     worker: Worker,
     writers: Writers,
+    inspections: Inspections,
     gateway: Gateway,
     rate_history: RateHistory,
     replicas: LocalReplicas,
@@ -172,6 +176,7 @@ impl Node {
             rebuild_waiters: Vec::new(),
             worker,
             writers: Writers::default(),
+            inspections: Inspections::default(),
             gateway: Gateway::new(seeds.next_u64(), now),
             rate_history: RateHistory::default(),
             replicas,
@@ -265,6 +270,9 @@ impl Node {
             }
             NodeEvent::Downloads(report) => self.worker.handle_downloads(now, report),
             NodeEvent::Writer(report) => self.writers.handle_report(&self.ctx, report),
+            NodeEvent::Inspected { job, inspection } => {
+                self.inspections.handle_result(&mut self.ctx, job, *inspection)
+            }
             NodeEvent::TaskDone(result) => self.worker.handle_result(now, result),
             NodeEvent::ModelLoaded { model, result } => {
                 self.worker.models.handle_loaded(now, model, result);
@@ -301,6 +309,7 @@ impl Node {
             disk_deadline.filter(|deadline| *deadline > self.ctx.now),
             self.worker.poll_timeout(),
             self.writers.poll_timeout(),
+            self.inspections.poll_timeout(),
             self.gateway.poll_timeout(raft.leader().is_some()),
             self.joining.poll_timeout(),
             self.drain_deadline(),
@@ -441,6 +450,8 @@ impl Node {
     }
 
     fn advance_writers(&mut self) {
+        self.worker.is_spot = self.is_worker();
+        self.inspections.advance(&mut self.ctx);
         if let Some(statuses) = self.writers.advance(&mut self.ctx) {
             self.worker.writers = statuses;
             self.worker.report_now();
@@ -521,6 +532,11 @@ impl Node {
             SchedulerMessage::PartReport(report) => self
                 .with_coordinator(|coordinator, ctx| coordinator.handle_part_report(ctx, *report)),
             SchedulerMessage::Drained => self.handle_drained(),
+            SchedulerMessage::Inspect(request) => {
+                self.inspections.handle_request(&mut self.ctx, from, *request)
+            }
+            SchedulerMessage::Inspected(reply) => self
+                .with_coordinator(|coordinator, _| coordinator.handle_inspected(&from.node, reply)),
             SchedulerMessage::Lookup(request) => self.writers.handle_lookup(from, request),
             SchedulerMessage::LookupReply(reply) => {
                 self.with_coordinator(|coordinator, _| coordinator.handle_lookup_reply(reply))

@@ -167,7 +167,7 @@ impl WriterRecord {
     }
 
     /// Frees what the job no longer needs, and marks a writer that has stopped reporting as
-    /// failing. Returns whether the status has changed.
+    /// stalled. Returns whether the status has changed.
     fn refresh(&mut self, ctx: &Context) -> bool {
         let is_open = self.orders.first_epoch.is_some();
         let is_listing = ctx.state.jobs.job(self.orders.job).is_some_and(Job::is_listing);
@@ -175,14 +175,22 @@ impl WriterRecord {
             self.earlier = None;
         }
         // A writer that is blocked cannot report that itself, and its node still answers pings.
+        // Throttling that was followed by silence no longer shows that the node reaches the storage.
         let is_stuck = ctx.now.since(self.reported_at) >= SILENCE_MAX
-            && matches!(self.status.activity, WriterActivity::Working | WriterActivity::Waiting(_));
+            && matches!(
+                self.status.activity,
+                WriterActivity::Working
+                    | WriterActivity::Waiting(_)
+                    | WriterActivity::Stalled { is_throttled: true, .. }
+            );
         if is_stuck {
-            self.status.activity = WriterActivity::Failing(format!(
-                "cannot write to {}, which has not responded for {} s: check its disk, mount or link",
+            let reason = format!(
+                "waits for the storage of {}: it has not responded for {} s. Check its disk, mount \
+                 or link",
                 self.orders.parts.root,
                 SILENCE_MAX.as_secs()
-            ));
+            );
+            self.status.activity = WriterActivity::Stalled { reason, is_throttled: false };
         }
         // The log has recorded `opened` by now. Its per-file bitmaps can be large, so stop sending
         // it with every status.

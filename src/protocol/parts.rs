@@ -19,9 +19,11 @@
 //! that cannot write to the destination stores its part in SDFS, and the writer copies the part.
 //!
 //! A *run* is one job in the history of a destination. Each row has an [`Identity`], by which a
-//! later run recognizes its input. The crate `dlc-sink` has the writer.
+//! later run recognizes its input. The crate `dlc-sink` has the writer. Only a node that sees the
+//! client's [`Landmark`] becomes the writer.
 
 mod identity;
+mod inspection;
 mod names;
 mod signatures;
 
@@ -33,6 +35,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::identity::{Identity, IdentityKind, hash};
+pub use self::inspection::{
+    AccessFault, Inspection, InspectionReply, InspectionRequest, Landmark, LeaseStamp, MarkerId,
+    Observation, PlacedMarker, Sight,
+};
 pub use self::names::{DestinationFile, PartName, SettingsTag};
 pub(crate) use self::signatures::without_signature;
 use crate::encode;
@@ -40,6 +46,7 @@ use crate::kept::KeptColumn;
 use crate::model::ModelIdentity;
 use crate::omissions::Tally;
 use crate::selection::Format;
+use crate::stored::since;
 use crate::types::{BlobId, Digest, JobId, NodeId};
 
 /// The output directory of a job with `--out DIR/`, and the settings that are compared with earlier
@@ -62,6 +69,9 @@ pub struct PartsSpec {
     pub is_appending: bool,
     /// What may differ from the earlier runs.
     pub allowed_changes: Vec<TableChange>,
+    /// What the client has seen at the destination, if anything.
+    #[serde(deserialize_with = "since::<4, _, _>")]
+    pub landmark: Option<Landmark>,
 }
 
 /// A value of `--allow-change`.
@@ -244,6 +254,8 @@ impl PartFile {
 /// How far a job with `--out DIR/` has come in writing its table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsProgress {
+    /// The job's last writer, or `None` until the coordinator has found a node that may write.
+    pub writer: Option<NodeId>,
     /// Whether a table writer has accepted the output directory. No work starts before that.
     pub is_open: bool,
     /// The number of inputs skipped so far, because the table has their rows from an earlier run.

@@ -22,7 +22,9 @@ use crate::listing::{Access, ListRequest, ListedPage};
 use crate::model::{Model, ModelKey};
 use crate::omissions::Tally;
 use crate::outcome::{Outcome, RowBytes};
-use crate::parts::{LookupReply, LookupRequest, WriterEvent, WriterStatus};
+use crate::parts::{
+    InspectionReply, InspectionRequest, LookupReply, LookupRequest, WriterEvent, WriterStatus,
+};
 use crate::precision::ArithmeticChoice;
 use crate::results::LoggedPart;
 use crate::sdfs::{LocatedBlob, UploadedFile};
@@ -358,6 +360,8 @@ pub struct WorkerStatus {
     pub sources: BTreeMap<JobId, Access>,
     /// The directories and S3 addresses below which the node may write Parquet files.
     pub writable: Vec<String>,
+    /// Whether the node has `--worker`, as on a spot machine. It is the last choice for a writer.
+    pub is_spot: bool,
     /// The status of each output table that the node manages.
     pub writers: BTreeMap<JobId, WriterStatus>,
     /// The jobs for which this process holds rows in memory, or has held some. The leader takes a
@@ -444,4 +448,8 @@ pub enum SchedulerMessage {
     PartReport(Box<PartReport>),
     /// To a worker that is about to stop or to leave: its rows are stored, so it may go.
     Drained,
+    /// To a worker: say what you see at a job's destination. Repeated until the job has a writer.
+    Inspect(Box<InspectionRequest>),
+    /// To the leader: the reply to `Inspect`.
+    Inspected(InspectionReply),
 }

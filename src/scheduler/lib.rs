@@ -25,7 +25,7 @@
 //! | find the inputs | `listing` for the root, `shard_reads` for shards, and `new_splits` for the log |
 //! | lease them | `leases` has the four states of an input; `leasing` and `stealing` change them |
 //! | compute them | `dispatch`, `fairness` and `load_waits` assign tasks, and `results` accepts their rows |
-//! | store the rows | [`part_orders`] for held rows, `sealing` for all others, `writers` for a table |
+//! | store the rows | [`part_orders`] for held rows, `sealing` for all others, `writers` and `writer_search` for a table |
 //! | survive failures | `retries`, `blame` and `controls` for inputs, `suspects` for crashes, `failing_runners` for devices |
 //! | recover files | `losses` detects the parts, pages and models that have lost all replicas |
 //! | explain a wait | `problem` tells the user why a job is waiting |
@@ -85,6 +85,7 @@ mod tests;
 mod timer;
 mod visit;
 pub mod worker;
+mod writer_search;
 mod writers;
 
 use crate::active_job::NodeStats;
@@ -105,7 +106,7 @@ use dlc_protocol::job::Decoding;
 use dlc_protocol::leases::LeaseUpdate;
 use dlc_protocol::listing::{Access, ListRequest};
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::parts::LookupRequest;
+use dlc_protocol::parts::{InspectionRequest, LookupRequest};
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, WorkerStatus,
 };
@@ -158,6 +159,8 @@ pub enum SchedulerOutput {
     /// Send the request to the node that manages the job's output table, which may be the leader
     /// itself.
     Lookup(NodeId, LookupRequest),
+    /// Send the request to this node, which may be the leader itself.
+    Inspect(NodeId, InspectionRequest),
     /// Send the change of its leased inputs to this node, which may be the leader itself.
     Lease(NodeId, LeaseUpdate),
     /// Send the request to read ranges of shards to this node, which may be the leader itself.

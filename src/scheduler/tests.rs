@@ -17,6 +17,7 @@ mod sealing;
 mod shards;
 mod sizes;
 mod transcript;
+mod writers;
 
 use std::time::Duration;
 

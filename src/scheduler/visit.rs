@@ -27,8 +27,7 @@ impl Scheduler {
             self.outputs.extend(remedies.into_iter().map(SchedulerOutput::Log));
             self.outputs.extend(files.plan_load(now, job, needed_page, &mut timer));
             self.outputs.extend(files.plan_store(now, job, active, &mut timer));
-            let command = files.supervisor.plan(now, job, jobs, &self.nodes, &mut timer);
-            self.outputs.extend(command.map(SchedulerOutput::Log));
+            self.supervise_writer(now, job, jobs, &mut timer);
             self.plan_part_orders(now, job, jobs.uptime, &mut timer);
             self.plan_listing(now, job, &mut timer);
             self.plan_leases(now, job, holders, &mut timer);

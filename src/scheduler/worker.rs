@@ -102,6 +102,8 @@ pub struct Worker {
     pub sources: Sources,
     /// The directories and S3 addresses below which the node may write Parquet files.
     pub writable: Vec<String>,
+    /// Whether the node has `--worker`.
+    pub is_spot: bool,
     /// Whether the node runs models and decoders without their sandbox.
     pub is_unconfined: bool,
     /// The state of each output table that this node manages. Call [`Worker::report_now`] after
@@ -407,6 +409,7 @@ impl Worker {
             shares: self.sources.shares.clone(),
             sources: self.sources.answers(),
             writable: self.writable.clone(),
+            is_spot: self.is_spot,
             writers: self.writers.clone(),
             held_jobs: self.rows.jobs(),
             is_draining: self.is_draining,

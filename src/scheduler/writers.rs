@@ -7,19 +7,24 @@
 //! SDFS for the writer to copy.
 //!
 //! A writer is replaced when its node is gone, or when it keeps failing and another node may write.
+//! A replacement discards the staged parts, and opens the table again. So a stalled writer stays
+//! unless another node shows that the storage works. [`crate::writer_search`] finds the successor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::address::is_below;
 use dlc_protocol::held::StagingArea;
-use dlc_protocol::parts::{WriterActivity, WriterEvent, WriterStatus};
+use dlc_protocol::parts::{
+    InspectionReply, InspectionRequest, PartsSpec, WriterActivity, WriterEvent, WriterStatus,
+};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{BlobId, Digest, NodeId, Time};
 
 use crate::jobs::{Job, Jobs};
 use crate::timer::Timer;
-use crate::{Nodes, Scheduler, WorkerRecord};
+use crate::writer_search::{Candidate, Finding, Vacancy, WriterSearch};
+use crate::{Nodes, Scheduler, SchedulerOutput, WorkerRecord};
 
 /// How long the leader waits before it proposes the same command to the Raft log again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,7 +32,17 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 /// The time doubles with each replacement, so that a storage outage causes few replacements.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Maximum number of times that [`PATIENCE`] doubles.
-const PATIENCE_DOUBLINGS_MAX: u32 = 7;
+const PATIENCE_DOUBLINGS_MAX: usize = 7;
+/// The least patience with a writer whose storage asks for fewer requests. That writer reaches the
+/// storage, and its successor would begin with a burst of requests.
+const THROTTLED_PATIENCE: Duration = Duration::from_secs(60);
+/// How long another node must keep reaching the storage before it replaces a stalled writer. After
+/// an outage for everybody, the writer needs this time to notice that the outage is over.
+const EVIDENCE_TIME: Duration = Duration::from_secs(5);
+/// A stall that is shorter than this causes no inspections.
+const STALL_TIME_MIN: Duration = Duration::from_secs(1);
+/// How often a new leader checks whether it knows all nodes that may write.
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a cancelled job waits for a node that can close its output table, before it ends
 /// anyway.
 const CLOSING_PATIENCE: Duration = Duration::from_secs(15);
@@ -39,25 +54,31 @@ pub(crate) struct Supervisor {
     proposed: Option<(JobCommand, Time)>,
     /// The generation (assignment number) of the failing writer, and since when it has failed.
     failing: Option<(u32, Time)>,
-    /// The number of writers that were replaced for failing.
-    replaced: u32,
+    /// The generations that were replaced for failing or stalling, since a part was last written.
+    replaced: BTreeSet<u32>,
     /// Since when a cancelled job has had no working writer.
     without_writer_since: Option<Time>,
     /// Why each node has not been able to open the destination.
     denials: BTreeMap<NodeId, String>,
+    /// The search for the next writer, while the job needs a writer.
+    search: Option<WriterSearch>,
+    /// Since when the search has had a node that could replace the stalled writer.
+    replaceable_since: Option<Time>,
+    /// The requests of the search that have yet to be sent, each with its receiver.
+    requests: Vec<(NodeId, InspectionRequest)>,
 }
 
 /// What the leader knows about the writer of a job, and about the nodes that could replace it.
 struct WriterView<'a> {
     job: &'a Job,
+    parts: &'a PartsSpec,
+    nodes: &'a Nodes,
     generation: u32,
     /// The writer's node. `None` if no writer is assigned yet, or its node is gone.
     writer: Option<&'a NodeId>,
     /// The last status of the writer, the node that manages the job's output table. `None` if that
     /// node has not reported since it was last assigned this role.
     status: Option<&'a WriterStatus>,
-    /// The live nodes that may write to the job's output directory, in order of their names.
-    candidates: Vec<&'a NodeId>,
 }
 
 impl<'a> WriterView<'a> {
@@ -69,11 +90,12 @@ impl<'a> WriterView<'a> {
         let status = writer.and_then(|writer| nodes[writer].status.as_ref()?.writers.get(&job.id));
         Some(WriterView {
             job,
+            parts: job.spec.parts()?,
+            nodes,
             generation: writing.generation,
             writer,
             // A node that is assigned again may still report the failure of its earlier turn.
             status: status.filter(|status| status.generation == writing.generation),
-            candidates: candidates(nodes, &job.spec.parts()?.root).collect(),
         })
     }
 
@@ -83,6 +105,14 @@ impl<'a> WriterView<'a> {
 
     fn is_failing(&self) -> bool {
         matches!(self.activity(), Some(WriterActivity::Failing(_) | WriterActivity::Denied(_)))
+    }
+
+    fn is_stalled(&self) -> bool {
+        matches!(self.activity(), Some(WriterActivity::Stalled { .. }))
+    }
+
+    fn has_candidates(&self) -> bool {
+        candidates(self.nodes, &self.parts.root).next().is_some()
     }
 
     /// Returns the Raft log command that records `event` for the current writer generation.
@@ -135,21 +165,40 @@ impl<'a> WriterView<'a> {
         parts.iter().copied().filter(|id| self.job.parts.contains_key(id)).collect()
     }
 
-    /// Returns the command that makes the next candidate the writer. Without a current writer, a
-    /// hash of the destination chooses the candidate, which spreads jobs over the nodes.
-    fn assign_next(&self) -> Option<JobCommand> {
-        let next = match self.writer {
-            Some(writer) => {
-                let others = self.candidates.iter().filter(|node| **node != writer);
-                // Round robin: `false` sorts first, so this is the next name, or else the first.
-                others.min_by_key(|node| **node < writer)
+    /// Returns the nodes that could succeed the writer, the most preferred first. Ordinary nodes
+    /// come before spot workers. Within each group, the nodes take turns after the current writer.
+    /// Without a writer, a hash of the destination picks the first, which spreads jobs over them.
+    fn ranked_candidates(&self, denials: &BTreeMap<NodeId, String>) -> Vec<Candidate<'a>> {
+        let mut ranked = Vec::new();
+        for name in candidates(self.nodes, &self.parts.root) {
+            let Some(status) = &self.nodes[name].status else { continue };
+            let is_writer = self.writer == Some(name);
+            let is_denied = self.job.awaits_destination() && denials.contains_key(name);
+            // A stalled writer would not answer, or would add to the load of its storage.
+            if !(is_writer && self.is_stalled()) {
+                let is_eligible = !is_writer && !is_denied;
+                let writable = &status.writable;
+                ranked.push(Candidate { name, writable, is_spot: status.is_spot, is_eligible });
             }
-            None => {
-                let hash = Digest::of(self.job.spec.parts()?.root.as_bytes()).0[0];
-                self.candidates.get(usize::from(hash).checked_rem(self.candidates.len())?)
-            }
+        }
+        let first = match self.writer {
+            Some(writer) => ranked.partition_point(|candidate| candidate.name <= writer),
+            None => usize::from(Digest::of(self.parts.root.as_bytes()).0[0]) % ranked.len().max(1),
         };
-        Some(self.log(WriterEvent::Assigned((*next?).clone())))
+        ranked.rotate_left(first);
+        ranked.sort_by_key(|candidate| candidate.is_spot);
+        ranked
+    }
+
+    fn vacancy(&self, denials: &BTreeMap<NodeId, String>) -> Vacancy<'a> {
+        Vacancy {
+            job: self.job.id,
+            parts: self.parts,
+            generation: self.generation,
+            first_epoch: self.job.writing.as_ref().and_then(|writing| writing.first_epoch),
+            candidates: self.ranked_candidates(denials),
+            is_writer_stalled: self.is_stalled(),
+        }
     }
 }
 
@@ -166,24 +215,14 @@ fn may_write(node: &WorkerRecord, root: &str) -> bool {
 impl Supervisor {
     /// Returns the next log command about the output table of `job`: it records the progress of the
     /// node that writes the table, replaces that node, or fails the job.
-    pub(crate) fn plan(
-        &mut self,
-        now: Time,
-        job: &Job,
-        jobs: &Jobs,
-        nodes: &Nodes,
-        timer: &mut Timer,
-    ) -> Option<JobCommand> {
-        let view = WriterView::new(job, nodes)?;
-        let command = match job.writing.as_ref()?.writer {
-            // No writer was ever assigned, so none holds the destination's lease (the expiring lock
-            // that keeps other jobs from writing there), and the job can end at once.
-            None if job.cancelled => view.log(WriterEvent::Closed(None)),
-            // An older job that was cancelled may still be closing this destination. Its renewals
-            // of the lease would get this job refused.
-            None if jobs.writing_to(&job.spec.parts()?.root).next()?.id != job.id => return None,
-            _ => view.unlogged_progress().or_else(|| self.remedy(now, &view, timer))?,
-        };
+    fn plan(&mut self, now: Time, view: &WriterView, timer: &mut Timer) -> Option<JobCommand> {
+        if self.search.as_ref().is_some_and(|search| search.generation() != view.generation) {
+            self.end_search();
+        }
+        if view.status.is_some_and(|status| !status.written.is_empty()) {
+            self.replaced.clear();
+        }
+        let command = view.unlogged_progress().or_else(|| self.remedy(now, view, timer))?;
         // Every call arrives at the same command until the log has applied it.
         if let Some((proposed, resend_at)) = &self.proposed
             && *proposed == command
@@ -197,9 +236,10 @@ impl Supervisor {
         Some(command)
     }
 
-    /// Replaces a writer that is missing or failing, or ends the job if that cannot help.
+    /// Replaces a writer that is missing, failing or stalled, or ends the job if that cannot help.
     fn remedy(&mut self, now: Time, view: &WriterView, timer: &mut Timer) -> Option<JobCommand> {
-        if view.writer.is_some() && !view.is_failing() {
+        if view.writer.is_some() && !view.is_failing() && !view.is_stalled() {
+            self.end_search();
             // A new writer that has not reported yet is no sign that the fault is over.
             if view.status.is_some() {
                 self.without_writer_since = None;
@@ -207,42 +247,153 @@ impl Supervisor {
             }
             return None;
         }
-        // A cancelled job must end even if its destination never works again (guarantee P19).
-        if view.job.cancelled {
-            let give_up_at = *self.without_writer_since.get_or_insert(now) + CLOSING_PATIENCE;
-            if give_up_at <= now {
-                return Some(view.log(WriterEvent::Closed(None)));
-            }
-            timer.wake_at(give_up_at);
+        if view.job.cancelled && self.must_close(now, view, timer) {
+            return Some(view.log(WriterEvent::Closed(None)));
         }
-        let Some(writer) = view.writer else { return view.assign_next() };
+        let Some(writer) = view.writer else { return self.fill_vacancy(now, view, timer) };
         // Before the job has started, each node gets one try, so that a wrong permission fails it
         // at once. Later it has rows to lose, and waits for a repair instead.
         if let Some(WriterActivity::Denied(reason)) = view.activity()
             && view.job.awaits_destination()
         {
             self.denials.insert(writer.clone(), format!("{writer} {reason}"));
-            let is_hopeless = view.candidates.iter().all(|node| self.denials.contains_key(*node));
-            return if is_hopeless {
-                Some(view.give_up(&self.denials[writer]))
-            } else {
-                view.assign_next()
-            };
+            return self.fill_vacancy(now, view, timer);
         }
-        if self.failing.take_if(|(generation, _)| *generation != view.generation).is_some() {
-            self.replaced += 1;
+        self.replace_after_patience(now, view, timer)
+    }
+
+    /// Returns whether a cancelled job must end without its writer. It must end even if its
+    /// destination never works again (guarantee P19).
+    fn must_close(&mut self, now: Time, view: &WriterView, timer: &mut Timer) -> bool {
+        // A new writer would have nothing to close.
+        if view.writer.is_none() && view.job.awaits_destination() {
+            return true;
         }
+        let give_up_at = *self.without_writer_since.get_or_insert(now) + CLOSING_PATIENCE;
+        if now < give_up_at {
+            timer.wake_at(give_up_at);
+        }
+        give_up_at <= now
+    }
+
+    /// Assigns a writer as soon as a node qualifies. Fails a job that has not started if none can.
+    fn fill_vacancy(
+        &mut self,
+        now: Time,
+        view: &WriterView,
+        timer: &mut Timer,
+    ) -> Option<JobCommand> {
+        match self.find_successor(now, view, timer) {
+            Finding::Chosen(node) => Some(view.log(WriterEvent::Assigned(node))),
+            Finding::Hopeless if view.job.awaits_destination() => {
+                let denial = self.denials.values().next().map(String::as_str);
+                Some(view.give_up(denial.or(self.search.as_ref()?.problem())?))
+            }
+            Finding::Hopeless | Finding::Pending => None,
+        }
+    }
+
+    /// Replaces a writer that has been failing or stalled for too long, if another node qualifies.
+    fn replace_after_patience(
+        &mut self,
+        now: Time,
+        view: &WriterView,
+        timer: &mut Timer,
+    ) -> Option<JobCommand> {
+        self.failing.take_if(|(generation, _)| *generation != view.generation);
         let (_, since) = *self.failing.get_or_insert((view.generation, now));
-        let patience = PATIENCE * (1 << self.replaced.min(PATIENCE_DOUBLINGS_MAX));
-        if now < since + patience {
-            timer.wake_at(since + patience);
+        let search_at = since + self.time_until_search(view);
+        if now < search_at {
+            self.end_search();
+            timer.wake_at(search_at);
             return None;
         }
-        view.assign_next()
+        let Finding::Chosen(node) = self.find_successor(now, view, timer) else {
+            self.replaceable_since = None;
+            return None;
+        };
+        // The search's own timer brings the leader back here.
+        if view.is_stalled() && now < *self.replaceable_since.get_or_insert(now) + EVIDENCE_TIME {
+            return None;
+        }
+        self.replaced.insert(view.generation);
+        Some(view.log(WriterEvent::Assigned(node)))
+    }
+
+    /// Returns how long the writer may fail or stall before the search for a successor begins.
+    fn time_until_search(&self, view: &WriterView) -> Duration {
+        let doublings = self.replaced.range(..view.generation).take(PATIENCE_DOUBLINGS_MAX).count();
+        let patience = PATIENCE * (1 << doublings);
+        let Some(WriterActivity::Stalled { is_throttled, .. }) = view.activity() else {
+            return patience;
+        };
+        let patience = if *is_throttled { patience.max(THROTTLED_PATIENCE) } else { patience };
+        patience.saturating_sub(EVIDENCE_TIME).max(STALL_TIME_MIN)
+    }
+
+    /// Begins or continues the search for the next writer.
+    fn find_successor(&mut self, now: Time, view: &WriterView, timer: &mut Timer) -> Finding {
+        let vacancy = view.vacancy(&self.denials);
+        if vacancy.candidates.is_empty() {
+            self.end_search();
+            return Finding::Pending;
+        }
+        if let Some(node) = vacancy.unopposed_candidate() {
+            return Finding::Chosen(node.clone());
+        }
+        let search = self.search.get_or_insert_with(|| WriterSearch::new(now, view.generation));
+        let finding = search.evaluate(now, &vacancy);
+        // A stalled writer is replaced only while the evidence against it stays fresh.
+        let needs_replies = view.is_stalled() || !matches!(finding, Finding::Chosen(_));
+        if needs_replies && vacancy.candidates.iter().any(|candidate| candidate.is_eligible) {
+            self.requests.extend(search.poll_requests(now, &vacancy, timer));
+        }
+        finding
+    }
+
+    fn end_search(&mut self) {
+        self.search = None;
+        self.replaceable_since = None;
     }
 }
 
 impl Scheduler {
+    /// Queues the log command and the inspections that the table of `job` needs now.
+    pub(crate) fn supervise_writer(
+        &mut self,
+        now: Time,
+        job: &Job,
+        jobs: &Jobs,
+        timer: &mut Timer,
+    ) {
+        let Some(view) = WriterView::new(job, &self.nodes) else { return };
+        if view.generation == 0 && !job.cancelled {
+            // An older job that was cancelled may still be closing this destination. Its renewals
+            // of the lease would get this job refused.
+            if jobs.writing_to(&view.parts.root).next().is_some_and(|first| first.id != job.id) {
+                return;
+            }
+            // The first node to report to a new leader must not be taken for the only candidate.
+            if !self.knows_all_shares(now) {
+                return timer.wake_at(now + REPORT_POLL_INTERVAL);
+            }
+        }
+        let supervisor = &mut self.files.entry(job.id).or_default().supervisor;
+        let command = supervisor.plan(now, &view, timer);
+        let requests = supervisor.requests.drain(..);
+        self.outputs.extend(requests.map(|(to, request)| SchedulerOutput::Inspect(to, request)));
+        self.outputs.extend(command.map(SchedulerOutput::Log));
+    }
+
+    /// Handles the reply of `node` to a [`SchedulerOutput::Inspect`].
+    pub fn handle_inspected(&mut self, node: &NodeId, reply: InspectionReply) {
+        let files = self.files.get_mut(&reply.job);
+        if let Some(search) = files.and_then(|files| files.supervisor.search.as_mut()) {
+            search.handle_reply(node, reply);
+            self.needs_visit = true;
+        }
+    }
+
     /// Returns the members that may write to `root`. Returns `None` if no such member is known, but
     /// some members have yet to report to this new leader.
     pub fn writers_of<'a>(&'a self, now: Time, root: &'a str) -> Option<Vec<&'a NodeId>> {
@@ -262,10 +413,11 @@ impl Scheduler {
         // but not for those of a node that stays. Such a node must use SDFS.
         let is_writer_going =
             self.nodes[view.writer?].is_draining() && !self.nodes[node].is_draining();
-        if view.is_failing() || is_writer_going || !view.candidates.contains(&node) {
+        let parts = view.parts;
+        // A stalled writer keeps its lease, so the workers go on staging.
+        if view.is_failing() || is_writer_going || !may_write(&self.nodes[node], &parts.root) {
             return None;
         }
-        let parts = job.spec.parts()?;
         let epoch = view.status?.staging_epoch?;
         Some(StagingArea { root: parts.root.clone(), run: parts.run, epoch })
     }
@@ -276,10 +428,11 @@ impl Scheduler {
         let view = WriterView::new(job, &self.nodes)?;
         let Some(writer) = view.writer else {
             // A node that has not reported yet may still turn out to be a candidate.
-            if !view.candidates.is_empty() || self.grace_end().is_some() {
-                return None;
+            if view.has_candidates() || self.grace_end().is_some() {
+                let search = self.files.get(&job.id)?.supervisor.search.as_ref()?;
+                return search.problem().map(String::from);
             }
-            let root = &job.spec.parts()?.root;
+            let root = &view.parts.root;
             return Some(format!("no live node may write to {root}: start one with `--writable`"));
         };
         match view.activity()? {

@@ -83,6 +83,10 @@ impl Admission {
         let mut record = new_record(orders, contents.next_epoch());
         match latest {
             Some(latest) if latest.run == record.run => record = take_over(latest, orders)?,
+            // This node sees an old copy of the table, as after a restart without its mount.
+            Some(latest) if orders.first_epoch.is_some_and(|epoch| latest.first_epoch < epoch) => {
+                return Err(WriteError::LeaseMissing);
+            }
             // The job has held the lease before. Another run may have changed the table since, so
             // the Raft log's record of which inputs have rows there no longer holds.
             Some(_) if orders.first_epoch.is_some() => return Err(WriteError::TakenOver),

@@ -83,7 +83,7 @@ impl Contents {
                 self.staged.push((epoch, file));
             }
             DestinationFile::Deferred { epoch, .. } => self.deferred.push((epoch, file)),
-            DestinationFile::Removed { .. } => {}
+            DestinationFile::Removed { .. } | DestinationFile::Marker { .. } => {}
         }
     }
 

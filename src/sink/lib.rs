@@ -13,6 +13,7 @@
 //! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `deferred` |
 //! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
+//! | `.dlc-marker-RUN-ID` | nothing; it exists only while a writer is being chosen | `inspection` |
 //!
 //! `EPOCH` is the number of a *lease*, the table's lock file, and rises with each acquisition.
 //! `TAG` is a hash of the settings of the table's first run.
@@ -55,6 +56,7 @@ mod earlier;
 mod environment;
 mod error;
 mod index;
+mod inspection;
 mod lease;
 mod manifest;
 mod merging;
@@ -80,6 +82,7 @@ pub use self::earlier::EarlierRows;
 pub use self::environment::{
     Cause, Encoder, Environment, Listing, Rename, Storage, StorageError, StoredFile, TableLayout,
 };
+pub use self::inspection::{Site, describe_fault, newest_lease};
 pub use self::orders::{Completion, Goal, PendingPart, WriterOrders};
 pub use self::staging::{Staging, StagingError};
 pub use self::writer::{Writer, WriterReport};

@@ -530,6 +530,8 @@ impl Sim {
             // Encoding takes no time here.
             Output::LimitParts(_) => {}
             Output::StopWriter(job) => self.stop_writer(id, job),
+            Output::Inspect(request) => self.inspect(id, *request),
+            Output::RemoveMarkers(markers) => self.remove_markers(id, markers),
             Output::Load { files, needed } => self.load_model(id, files, needed),
             Output::Unload(model) => {
                 self.hosts[id].process_mut().expect("node is running").loaded_models.remove(&model);

@@ -5,11 +5,13 @@
 //! exclusive right to change its files. A *lasting* node belongs to a running cluster, whereas a
 //! *temporary* node ends with this command.
 
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::Instant;
 
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::address::{is_in_bucket, normalize_root};
 use dlc_protocol::client::Refusal;
+use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use dlc_util::atomic_file::WriteError;
@@ -18,16 +20,11 @@ use dlc_util::terminal::{counted, notice};
 use dlc_util::{parent, progress};
 
 use super::UsageError;
-use super::local_table::LocalTable;
+use super::submission::Submission;
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::precision::Suggestion;
 use crate::report::ReportFile;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, summary, wait};
-
-/// How long `--detach` waits to learn whether the job may write to the directory of `--out`. This
-/// is long enough to see another job renew its exclusive lease on that directory.
-const OPENING_TIME_MAX: Duration = Duration::from_secs(8);
-const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// Returns whether the value of `--out` names a directory or a prefix in a bucket.
 pub(super) fn is_destination(out: &str) -> bool {
@@ -78,52 +75,37 @@ fn check_links(out: &str) -> Result<(), WriteError> {
     }
 }
 
-/// Waits until a node has accepted the output directory of `job`, for at most [`OPENING_TIME_MAX`].
-/// A timeout is not an error.
-pub(super) fn await_opening(client: &mut Client, job: JobId) -> Result<(), CommandError> {
-    let deadline = Instant::now() + OPENING_TIME_MAX;
-    loop {
-        let latest = jobs::progress(client, job)?;
-        wait::check_completed(&latest)?;
-        if latest.info.parts.as_ref().is_none_or(|(_, progress)| progress.is_open) {
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            if let Some(problem) = &latest.info.problem {
-                notice(&format!("job {job} waits: {problem}"));
-            }
-            return Ok(());
-        }
-        std::thread::sleep(POLL_PERIOD);
-    }
+/// Returns whether this machine sees a table in the directory `out`.
+pub(super) fn has_table(out: &str) -> bool {
+    let _watch = progress::watch(out.as_ref());
+    !is_in_bucket(out) && Path::new(out).join(DestinationFile::Manifest.to_string()).exists()
 }
 
-/// Shows the progress of `job` until it ends, and then summarizes the table in `out`. `local` is
-/// what this machine saw there before the job, or `None` if `out` is in a bucket.
+/// Shows the progress of the submitted job until it ends, and then summarizes the table in `out`.
 pub(super) fn wait_for_parts(
     client: &mut Client,
-    job: JobId,
+    mut submission: Submission,
     out: &str,
-    local: Option<LocalTable>,
     report: Option<ReportFile>,
     suggestion: Suggestion,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
-    // An existing table refuses another precision.
-    let exists = local.as_ref().is_some_and(LocalTable::exists);
-    let suggestion = if exists { Suggestion::None } else { suggestion };
+    let job = submission.job();
     let started = Instant::now();
-    let ended = match (wait::follow(client, job, caller.node, suggestion), caller.node) {
-        (Err(CommandError::Client(ClientError::Interrupted)), NodeKind::Lasting) => {
-            return Err(DestinationError::JobLeftWriting { job, out: out.into() }.into());
-        }
+    let followed = submission.check_interrupt().map_err(CommandError::from);
+    let followed = followed.and_then(|()| wait::follow(client, job, caller.node, suggestion));
+    let ended = match (followed, caller.node) {
+        (Ok(ended), _) => ended,
+        (Err(error), NodeKind::Lasting) => return Err(submission.leave(client, error, out)),
         (Err(CommandError::Client(ClientError::Interrupted)), NodeKind::Temporary) => {
+            drop(submission);
             notice("writing the rows so far; press Ctrl-C again to discard them");
             cancel(client, job);
             return Err(DestinationError::JobSuspended { out: out.into() }.into());
         }
-        (ended, _) => ended?,
+        (Err(error), NodeKind::Temporary) => return Err(error),
     };
+    drop(submission);
     wait::announce_limit(&ended);
     let seconds = started.elapsed().as_secs_f64();
     let mut json = wait::describe(&ended);
@@ -136,11 +118,6 @@ pub(super) fn wait_for_parts(
         }
         return wait::finish(Err(error), json, caller);
     }
-    if let Some(local) = local
-        && let Err(error) = local.check_changed(job)
-    {
-        return wait::finish(Err(error.into()), json, caller);
-    }
     if let Some(report) = report {
         report.write_job(client, job)?;
     }
@@ -149,7 +126,10 @@ pub(super) fn wait_for_parts(
     if verdict.is_ok() && errors > 0 {
         verdict = Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into());
     }
-    let text = summary::of_parts(&ended, out, seconds);
+    let mut text = summary::of_parts(&ended, out, seconds);
+    if caller.node == NodeKind::Lasting {
+        text += &summary::locate_table(&ended);
+    }
     // Print the summary on standard error if the command ends with an error instead of its text, or
     // if Python reads standard output.
     if verdict.is_err() || parent::is_program() {
@@ -158,16 +138,16 @@ pub(super) fn wait_for_parts(
     wait::finish(verdict.map(|()| text), json, caller)
 }
 
-/// Cancels a job on this command's temporary node, and waits until the rows so far are written.
-/// Errors are ignored, because the next run computes any missing rows.
-fn cancel(client: &mut Client, job: JobId) {
+/// Cancels a job, and waits until the rows so far are written. Errors are ignored, because the next
+/// run computes any missing rows.
+pub(super) fn cancel(client: &mut Client, job: JobId) {
     let _ = client.change(JobCommand::Control { job, control: JobControl::Cancel });
     let _ = jobs::await_summary(client, job);
 }
 
 /// Why `infer --out DIR/` has not written a result for each input.
 #[derive(Debug, thiserror::Error)]
-enum DestinationError {
+pub(super) enum DestinationError {
     /// A job has written its table, but some of the rows are errors.
     #[error(
         "{out} has {} for this dataset: see the column `error`. The same command tries those inputs \
@@ -184,6 +164,9 @@ enum DestinationError {
     /// just for this command.
     #[error("interrupted: {out} keeps the rows that were written, and the same command continues")]
     JobSuspended { out: String },
+    /// The user has interrupted `infer --out DIR/` before any node was found to see the directory.
+    #[error("interrupted: job {job} is cancelled, because no node has found {out} yet")]
+    JobWithdrawn { job: JobId, out: String },
 }
 
 impl Failure for DestinationError {
@@ -194,7 +177,9 @@ impl Failure for DestinationError {
     fn exit_status(&self) -> u8 {
         match self {
             Self::PartsErrorRows { .. } => EXIT_BAD_ROWS,
-            Self::JobLeftWriting { .. } | Self::JobSuspended { .. } => EXIT_INTERRUPTED,
+            Self::JobLeftWriting { .. } | Self::JobSuspended { .. } | Self::JobWithdrawn { .. } => {
+                EXIT_INTERRUPTED
+            }
         }
     }
 }

@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | [`part_threads`] | every worker | encodes its own rows, and stages or uploads the part |
 //! | [`writer_threads`] | the writer | renames the parts, and closes the table |
+//! | [`inspection_threads`] | every node with `--writable` | looks at a destination before it gets a writer |
 //! | [`job_files`] | the coordinator | stores input listings, summaries and some result rows |
 //!
 //! The coordinator stores only the result rows that were replicated through the Raft log.
@@ -16,6 +17,7 @@ mod cancellation;
 mod decoder;
 mod encoder;
 mod environment;
+mod inspection_threads;
 pub(crate) mod job_files;
 mod labels;
 mod part_threads;
@@ -24,5 +26,6 @@ mod uploader;
 mod writer_threads;
 
 pub use self::decoder::run_if_sandboxed;
+pub(crate) use self::inspection_threads::InspectionThreads;
 pub(crate) use self::part_threads::PartThreads;
 pub(crate) use self::writer_threads::WriterThreads;

@@ -21,6 +21,7 @@ use dlc_source::Writable;
 use super::cancellation::Cancellation;
 use super::encoder::PartEncoder;
 use super::environment::NodeEnvironment;
+use super::inspection_threads::check_mount;
 use super::labels::read_labels;
 use crate::channels::send_latest;
 use crate::clock::Clock;
@@ -114,6 +115,13 @@ struct WriterThread {
 
 impl WriterThread {
     fn run(mut self, mut orders: WriterOrders, mailbox: &Receiver<WriterOrders>) {
+        while let Some(denial) = check_mount(&self.environment.writable, &orders) {
+            // Fails only during shutdown.
+            let _ = self.results.send(NodeEvent::Writer(denial));
+            let Ok(newer) = mailbox.recv() else { return };
+            self.writer.handle_orders(newer.clone());
+            orders = newer;
+        }
         loop {
             let wait = match self.load_labels(&orders) {
                 Ok(()) => self.step(),

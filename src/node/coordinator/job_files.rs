@@ -14,7 +14,7 @@ use dlc_protocol::client::Refusal;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
-use dlc_protocol::parts::LookupReply;
+use dlc_protocol::parts::{InspectionReply, LookupReply};
 use dlc_protocol::peer::ForwardId;
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
 use dlc_protocol::splits::ReadReply;
@@ -176,6 +176,11 @@ impl Coordinator {
     /// Handles the reply that says which inputs of a listed page have rows from an earlier run.
     pub(crate) fn handle_lookup_reply(&mut self, reply: LookupReply) {
         self.scheduler.handle_lookup_reply(reply);
+    }
+
+    /// Handles what `node` has seen at the destination of a job.
+    pub(crate) fn handle_inspected(&mut self, node: &NodeId, reply: InspectionReply) {
+        self.scheduler.handle_inspected(node, reply);
     }
 
     /// Handles the ranges of shards that a node has read.

@@ -432,6 +432,9 @@ impl Coordinator {
             SchedulerOutput::Lookup(to, request) => {
                 send_to_worker(ctx, &to, SchedulerMessage::Lookup(request))
             }
+            SchedulerOutput::Inspect(to, request) => {
+                send_to_worker(ctx, &to, SchedulerMessage::Inspect(request.into()))
+            }
             SchedulerOutput::Propose(tasks) => ctx.propose(None, JobCommand::TasksFinished(tasks)),
             SchedulerOutput::Log(command) => ctx.propose(None, command),
             SchedulerOutput::LoadPage(job, first) => self.load_page(ctx, job, first),

@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::RunId;
+use super::{MarkerId, RunId};
 use crate::types::{BlobId, Term};
 
 /// The exclusive limit of the numbers in file names. A name with a larger number counts as a file
@@ -76,11 +76,21 @@ pub enum DestinationFile {
         /// The run's id, which keeps the name unique even if someone has deleted the leases.
         run: RunId,
     },
+    /// An empty file by which machines find out whether they see the same directory. It is hidden,
+    /// and is not a file of the table, so [`DestinationFile::parse`] does not know it.
+    Marker {
+        /// The run that needs a writer.
+        run: RunId,
+        /// Who has written the marker.
+        id: MarkerId,
+    },
 }
 
 impl DestinationFile {
     /// The name prefix of the table's lock files (leases).
     pub const LEASE_PREFIX: &str = "_lease-";
+    /// The name prefix of [`DestinationFile::Marker`].
+    pub const MARKER_PREFIX: &str = ".dlc-marker-";
     /// The subdirectory of [`DestinationFile::Removed`].
     pub const REMOVED_DIRECTORY: &str = "_removed";
 
@@ -149,6 +159,9 @@ impl fmt::Display for DestinationFile {
             }
             DestinationFile::Removed { epoch, sequence, run } => {
                 write!(f, "{}/part-{epoch:05}-{sequence:05}-{run}.parquet", Self::REMOVED_DIRECTORY)
+            }
+            DestinationFile::Marker { run, id } => {
+                write!(f, "{}{:016x}", MarkerId::prefix(*run), id.0)
             }
         }
     }

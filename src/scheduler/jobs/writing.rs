@@ -106,8 +106,8 @@ impl Job {
     }
 
     pub(crate) fn parts_progress(&self) -> Option<PartsProgress> {
-        let Writing { first_epoch, unchanged, table, .. } = self.writing.clone()?;
-        Some(PartsProgress { is_open: first_epoch.is_some(), unchanged, table })
+        let Writing { writer, first_epoch, unchanged, table, .. } = self.writing.clone()?;
+        Some(PartsProgress { writer, is_open: first_epoch.is_some(), unchanged, table })
     }
 
     /// Applies an `event` of the node that manages the output table, unless `generation` shows that

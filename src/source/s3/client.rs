@@ -105,6 +105,16 @@ impl Client {
         })
     }
 
+    /// Returns whether the user has configured credentials. The role of an EC2 instance does not
+    /// count, because any other machine would wait for the metadata service in vain.
+    pub(crate) fn has_own_credentials(&self) -> bool {
+        self.config().is_ok_and(|config| match &config.provider {
+            Provider::Keys(_) => true,
+            Provider::Role(role) => !matches!(**role, super::roles::Role::Instance(_)),
+            Provider::Anonymous => false,
+        })
+    }
+
     fn config(&self) -> Result<Arc<Config>, ConfigError> {
         let mut cached = self.config.lock();
         if cached.0.elapsed() >= CONFIG_TTL {

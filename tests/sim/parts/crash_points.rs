@@ -36,7 +36,7 @@ pub struct CrashPoint {
     fault: FaultKind,
 }
 
-const NEVER: CrashPoint =
+pub(super) const NEVER: CrashPoint =
     CrashPoint { step: u64::MAX, victim: Victim::Worker, fault: Fault::Crash };
 const STEPS: &str = "steps of parts";
 

@@ -6,12 +6,14 @@
 //! `dataset` has the inputs, `storage` the destination, and `checks` what must hold for it.
 //! `lone_writer` runs a writer without a cluster, `scripts` shows each of its steps, and
 //! `takeovers` stops the writer at every step. `staging` has the threads that write the parts of
-//! workers, and `crash_points` stops a node at each step of such a part.
+//! workers, and `crash_points` stops a node at each step of such a part. `mounts` has the
+//! inspections, and the nodes that have a disk of their own at the destination.
 
 mod checks;
 mod crash_points;
 mod dataset;
 mod lone_writer;
+mod mounts;
 mod scripts;
 mod staging;
 mod storage;
@@ -48,6 +50,8 @@ const NIGHTS: [u64; 7] = [11, 16, 22, 28, 35, 44, 50];
 #[derive(Default)]
 pub struct Parts {
     storage: MemoryStorage,
+    /// What the nodes that lack the shared mount have at the destination.
+    own_disks: BTreeMap<HostId, MemoryStorage>,
     history: History,
     threads: BTreeMap<u64, WriterThread>,
     thread_count: u64,
@@ -107,11 +111,13 @@ fn job_spec(night: Night) -> JobSpec {
 
 impl Sim {
     pub fn run_night(&mut self, host: HostId, night: Night) {
-        self.submit_job(host, job_spec(night));
+        let spec = self.record_landmark(night, job_spec(night));
+        self.submit_job(host, spec);
     }
 
     pub fn send_orders(&mut self, id: HostId, orders: WriterOrders) {
         self.trace.host_event(self.now, id, "orders", || format!("{orders:?}"));
+        self.check_shared_mount(id);
         let boot = self.boot_id(id);
         let parts = &mut self.parts;
         let key = *parts.mailboxes.entry((boot, orders.job)).or_insert_with(|| {

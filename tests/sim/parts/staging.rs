@@ -52,7 +52,7 @@ impl Sim {
 
     fn step_staging(&mut self, id: HostId, mut thread: StagingThread) {
         self.plan_mishap();
-        let step = thread.staging.step(&self.parts.storage);
+        let step = thread.staging.step(self.parts.storage_of(id));
         if let Some(change) = self.parts.storage.take_change() {
             self.trace.host_event(self.now, id, "part", || change);
         }

@@ -1,29 +1,86 @@
-"""`infer --out DIR/` if the nodes have another directory at that path than the user has."""
+"""`infer --out DIR/` if the user and the nodes have different directories at that path."""
 
+import os
 import shutil
+import signal
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
-from conftest import in_mount_namespace
+import pytest
+from conftest import in_mount_namespace, start_server, wait_until
 
 
-def infer_with_view(node, directory):
-    """Runs a job from a mount namespace in which `directory` takes the place of `tables`."""
-    infer = ["dlc", "--node", node, "infer", "colors.onnx", "photos", "--out", "tables/colors/"]
-    prefix = in_mount_namespace(directory, "tables")
-    return subprocess.run([*prefix, *infer], capture_output=True, text=True)
+def infer(node, *options, out="disk/tables/new/colors/"):
+    return ["dlc", "--node", node, "infer", "colors.onnx", "photos", "--out", out, *options]
 
 
-def test_an_old_local_table_is_not_taken_for_the_result(node):
-    # A laptop may submit jobs without mounting the cluster's disk.
-    Path("empty").mkdir()
-    result = infer_with_view(node, "empty")
-    assert result.returncode == 0 and "does not see it" in result.stderr
+def run(*words):
+    return subprocess.run(words, capture_output=True, text=True)
 
-    result = infer_with_view(node, "tables")
-    assert result.returncode == 0 and "this machine" not in result.stderr
 
-    shutil.copytree("tables", "old")
-    shutil.copy("photos/00.png", "photos/new.png")
-    result = infer_with_view(node, "old")
-    assert result.returncode == 1 and "still sees an earlier table" in result.stderr
+def entries(directory):
+    return sorted(str(path.relative_to(directory)) for path in Path(directory).rglob("*"))
+
+
+def markers(directory):
+    return [name for name in entries(directory) if ".dlc-marker" in name]
+
+
+@pytest.fixture
+def start_nodes(tmp_path):
+    """Starts one node per argument, which is the directory that the node sees as `disk`."""
+    for directory in ["disk/tables", "own/tables"]:
+        Path(directory).mkdir(parents=True)
+    with ExitStack() as stack:
+        options = ["--join", "--introducer", start_server(stack, "introducer"), "--http", "off"]
+        options += ["--share", "photos", "--writable", "disk/tables"]
+
+        def start(*disks):
+            for number, disk in enumerate(disks):
+                data = ["--name", f"n{number}", "--data-dir", str(tmp_path / f"n{number}")]
+                prefix = in_mount_namespace(disk, "disk")
+                address = start_server(stack, "node", *options, *data, prefix=prefix)
+            members = ["dlc", "--node", address, "--json", "list_mem"]
+            wait_until(lambda: run(*members).stdout.count("standby") == len(disks) - 1)
+            wait_until(lambda: run("dlc", "--node", address, "ls").returncode == 0)
+            return address
+
+        yield start
+
+
+def test_a_job_fails_before_its_first_row_if_no_node_sees_the_directory(start_nodes):
+    node = start_nodes("own")
+    result = run(*infer(node, "--detach"))
+    assert result.returncode == 1 and "A mount is probably missing" in result.stderr
+    assert entries("disk") == entries("own") == ["tables"]
+
+    with subprocess.Popen(infer(node), stderr=subprocess.PIPE, text=True) as command:
+        wait_until(lambda: markers("disk"))
+        command.send_signal(signal.SIGINT)
+        assert command.wait() == 130 and "job 1 is cancelled" in command.stderr.read()
+    assert entries("disk") == entries("own") == ["tables"]
+
+
+def test_a_client_that_may_only_read_does_not_accept_another_table(start_nodes):
+    node = start_nodes("disk")
+    assert run(*infer(node)).returncode == 0
+    shutil.copytree("disk", "old")
+    read_only = ["sh", "-c", 'mount -o remount,bind,ro disk && exec "$@"', "sh"]
+    result = run(*in_mount_namespace("disk", "disk"), *read_only, *infer(node))
+    assert result.returncode == 0 and "as node" not in result.stdout
+    result = run(*in_mount_namespace("old", "disk"), *read_only, *infer(node))
+    assert result.returncode == 1 and "A mount is probably missing" in result.stderr
+
+
+def test_the_table_goes_to_the_shared_disk_even_if_the_client_lacks_the_path(start_nodes):
+    node = start_nodes("disk", "own", "disk")
+    Path("laptop").mkdir()
+    for number in range(4):
+        for view in ["disk", "laptop"]:
+            out = f"disk/tables/{view}-{number}/"
+            result = run(*in_mount_namespace(view, "disk"), *infer(node, out=out))
+            assert result.returncode == 0 and "_manifest.json" in os.listdir(out)
+            assert ("as node" in result.stdout) == (view == "laptop")
+    wait_until(lambda: not markers("disk") and entries("own") == ["tables"])
+    assert entries("laptop") == []

@@ -175,7 +175,7 @@ impl WriterRecord {
             self.earlier = None;
         }
         // A writer that is blocked cannot report that itself, and its node still answers pings.
-        // Throttling that was followed by silence no longer shows that the node reaches the storage.
+        // Throttling that is followed by silence no longer shows that the node reaches the storage.
         let is_stuck = ctx.now.since(self.reported_at) >= SILENCE_MAX
             && matches!(
                 self.status.activity,

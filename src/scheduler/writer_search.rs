@@ -297,7 +297,7 @@ impl<'a> Ballot<'a> {
         None
     }
 
-    /// Returns the node that is to write although none has a majority, once waiting no longer helps.
+    /// Returns the node that writes although none has a majority, once waiting no longer helps.
     fn best_remaining(&self) -> Option<&'a NodeId> {
         let has_silent_node = self.entries.iter().any(|entry| entry.reply.is_none());
         if self.elapsed < if has_silent_node { VISIBILITY_TIME } else { PREFERENCE_TIME } {

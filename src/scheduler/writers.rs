@@ -367,16 +367,16 @@ impl Scheduler {
         timer: &mut Timer,
     ) {
         let Some(view) = WriterView::new(job, &self.nodes) else { return };
-        if view.generation == 0 && !job.cancelled {
-            // An older job that was cancelled may still be closing this destination. Its renewals
-            // of the lease would get this job refused.
-            if jobs.writing_to(&view.parts.root).next().is_some_and(|first| first.id != job.id) {
-                return;
-            }
-            // The first node to report to a new leader must not be taken for the only candidate.
-            if !self.knows_all_shares(now) {
-                return timer.wake_at(now + REPORT_POLL_INTERVAL);
-            }
+        // An older job that was cancelled may still be closing this destination. Its renewals of
+        // the lease would get this job refused.
+        let is_queued = view.generation == 0
+            && jobs.writing_to(&view.parts.root).next().is_some_and(|first| first.id != job.id);
+        if is_queued && !job.cancelled {
+            return;
+        }
+        // The first node to report to a new leader must not be taken for the only candidate.
+        if view.writer.is_none() && !job.cancelled && !self.knows_all_shares(now) {
+            return timer.wake_at(now + REPORT_POLL_INTERVAL);
         }
         let supervisor = &mut self.files.entry(job.id).or_default().supervisor;
         let command = supervisor.plan(now, &view, timer);

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | [`part_threads`] | every worker | encodes its own rows, and stages or uploads the part |
 //! | [`writer_threads`] | the writer | renames the parts, and closes the table |
-//! | [`inspection_threads`] | every node with `--writable` | looks at a destination before it gets a writer |
+//! | [`inspection_threads`] | nodes that may write | says what the node sees at a destination |
 //! | [`job_files`] | the coordinator | stores input listings, summaries and some result rows |
 //!
 //! The coordinator stores only the result rows that were replicated through the Raft log.

@@ -134,7 +134,9 @@ impl Contents {
                 self.staged.push((epoch, file));
             }
             DestinationFile::Deferred { epoch, .. } => self.deferred.push((epoch, file)),
-            DestinationFile::Removed { .. } | DestinationFile::Damaged(_) => {}
+            DestinationFile::Removed { .. }
+            | DestinationFile::Damaged(_)
+            | DestinationFile::Marker { .. } => {}
         }
     }
 

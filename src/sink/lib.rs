@@ -15,6 +15,7 @@
 //! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
 //! | `_damaged/part-….parquet` | a damaged part whose rows were computed again | `damage` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
+//! | `.dlc-marker-RUN-ID` | nothing; it exists only while a writer is being chosen | `inspection` |
 //!
 //! `EPOCH` is the number of a *lease*, the table's lock file, and rises with each acquisition.
 //! `TAG` is a hash of the settings of the table's first run.
@@ -61,6 +62,7 @@ mod error;
 mod footer;
 mod index;
 mod index_reader;
+mod inspection;
 mod lease;
 mod manifest;
 mod merging;
@@ -89,6 +91,7 @@ pub use self::earlier::EarlierRows;
 pub use self::environment::{
     Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout, Task,
 };
+pub use self::inspection::{Site, describe_fault, newest_lease};
 pub use self::orders::{Completion, Goal, PendingPart, WriterOrders};
 pub use self::staging::{Staging, StagingError};
 pub use self::writer::{Writer, WriterReport};

@@ -7,7 +7,8 @@ use crate::batches::Batches;
 use crate::environment::Environment;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause, which leaves several attempts to renew a lease before it expires.
+/// The longest pause. After an outage, a writer must notice the recovery before the coordinator has
+/// seen another node write for 5 s, because that node would then replace the writer.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// How fast a writer may access its storage. By default it uses the storage's full speed.

@@ -52,6 +52,21 @@ fn a_rerun_with_nothing_new_reads_many_indexes_at_once() {
 }
 
 #[test]
+fn a_part_with_a_large_index_is_opened_with_two_requests() {
+    const LARGE_PARTS: usize = 12;
+    let storage = MemoryStorage::new(2);
+    let mut files = loose_files();
+    files.truncate(LARGE_PARTS * PART_ROWS);
+    // The index has the true labels.
+    for file in &mut files {
+        file.truth = Some("a long label ".repeat(1_000));
+    }
+    run(&storage, 1, files.clone());
+    // The size of the indexes is not known in the first batch, whose parts need a third request.
+    assert_eq!(run(&storage, 2, files).part_reads, 1 + 2 + 2 * LARGE_PARTS);
+}
+
+#[test]
 fn deletions_rewrite_several_parts_at_once() {
     let storage = MemoryStorage::new(CONCURRENCY);
     let mut files = loose_files();

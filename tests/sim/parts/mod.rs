@@ -7,7 +7,8 @@
 //! `lone_writer` runs a writer without a cluster, `scripts` shows each of its steps, and
 //! `takeovers` stops the writer at every step. `staging` has the threads that write the parts of
 //! workers, and `crash_points` stops a node at each step of such a part. `slow_storage`, `costs`
-//! and `damage` give a lone writer a throttled storage, many parts, and damaged parts.
+//! and `damage` give a lone writer a throttled storage, many parts, and damaged parts. `mounts` has
+//! the inspections, and the nodes that have a disk of their own at the destination.
 
 mod checks;
 mod costs;
@@ -15,6 +16,7 @@ mod crash_points;
 mod damage;
 mod dataset;
 mod lone_writer;
+mod mounts;
 mod scripts;
 mod slow_storage;
 mod staging;
@@ -55,6 +57,8 @@ pub struct Parts {
     /// The share of the requests that the storage throttles, in percent, until `throttled_until`.
     throttled_percent: u64,
     throttled_until: Time,
+    /// What the nodes that lack the shared mount have at the destination.
+    own_disks: BTreeMap<HostId, MemoryStorage>,
     history: History,
     threads: BTreeMap<u64, WriterThread>,
     thread_count: u64,
@@ -121,11 +125,13 @@ fn job_spec(night: Night) -> JobSpec {
 
 impl Sim {
     pub fn run_night(&mut self, host: HostId, night: Night) {
-        self.submit_job(host, job_spec(night));
+        let spec = self.record_landmark(night, job_spec(night));
+        self.submit_job(host, spec);
     }
 
     pub fn send_orders(&mut self, id: HostId, orders: WriterOrders) {
         self.trace.host_event(self.now, id, "orders", || format!("{orders:?}"));
+        self.check_shared_mount(id);
         let boot = self.boot_id(id);
         let parts = &mut self.parts;
         let key = *parts.mailboxes.entry((boot, orders.job)).or_insert_with(|| {

@@ -311,7 +311,8 @@ impl<'a> Ballot<'a> {
         if best.sight() == Some(Sight::Same) {
             return Some(best.candidate.name);
         }
-        // Half of the voters are enough if the others mostly cannot look, as in a cluster of two.
+        // A voter that is silent or has a fault can support nobody. So half of all voters are
+        // enough, if they are a majority of the voters that have seen the destination.
         let support = self.support(best);
         let seeing =
             self.entries.iter().filter(|entry| entry.is_voter() && entry.sight().is_some());

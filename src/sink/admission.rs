@@ -6,6 +6,8 @@
 //! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
 //! whose number (*epoch*) rises with each acquisition.
 
+use std::collections::BTreeSet;
+
 use dlc_protocol::model::{HubCommit, ModelSlot};
 use dlc_protocol::parts::PartFile;
 use dlc_protocol::types::Time;
@@ -29,6 +31,8 @@ pub(crate) struct Admission {
     decided: Option<(u32, LeaseRecord)>,
     /// The listing of the destination, while it is in progress.
     lister: Option<Lister>,
+    /// The complete listing, if a later access has failed and is to be repeated.
+    listed: Option<Contents>,
 }
 
 /// The result of one [`Admission::step`].
@@ -59,12 +63,44 @@ impl Admission {
                 None => Ok(Decision::Undecided),
             };
         }
+        let Some(contents) = self.list(orders, environment)? else {
+            return Ok(Decision::Undecided);
+        };
+        let decision = self.decide(now, orders, storage, &contents);
+        if decision.is_err() {
+            self.listed = Some(contents);
+        }
+        decision
+    }
+
+    /// Continues to list the destination, and returns its contents once they are complete.
+    fn list(
+        &mut self,
+        orders: &WriterOrders,
+        environment: &dyn Environment,
+    ) -> Result<Option<Contents>, WriteError> {
+        if self.listed.is_some() {
+            return Ok(self.listed.take());
+        }
         let lister = match &mut self.lister {
             Some(lister) => lister,
             None => self.lister.insert(begin_listing(orders, environment)?),
         };
-        let Some(contents) = lister.step(storage)? else { return Ok(Decision::Undecided) };
-        self.lister = None;
+        let contents = lister.step(environment.storage())?;
+        if contents.is_some() {
+            self.lister = None;
+        }
+        Ok(contents)
+    }
+
+    /// Checks that the job may write to a destination with these `contents`, and chooses its lease.
+    fn decide(
+        &mut self,
+        now: Time,
+        orders: &WriterOrders,
+        storage: &dyn Storage,
+        contents: &Contents,
+    ) -> Result<Decision, WriteError> {
         let manifest = if contents.has_manifest { Manifest::read(storage)? } else { None };
         // The version comes first, because the files of a later release may look foreign.
         if let Some(manifest) = &manifest
@@ -76,9 +112,9 @@ impl Admission {
         // the next two checks apply only to a job that has not started. A mistyped `--out` must not
         // put parts among someone else's files.
         if orders.first_epoch.is_none()
-            && let Some(name) = contents.foreign
+            && let Some(name) = &contents.foreign
         {
-            return Err(WriteError::Foreign(name));
+            return Err(WriteError::Foreign(name.clone()));
         }
         // Release 0.2 has rewritten the parts of release 0.1 from the oldest to the newest. So if
         // any part is still outdated, the newest part is.
@@ -104,7 +140,8 @@ impl Admission {
                 if contents.has_manifest && manifest.is_none() {
                     return Err(WriteError::ForeignManifest);
                 }
-                if let Some(settings) = recorded_settings(storage, &contents)? {
+                if let Some(settings) = recorded_settings(storage, contents)? {
+                    record.previous_settings = Some(settings.clone().into());
                     record.settings = settings.continued(orders)?;
                 }
                 check_tags(&contents.parts, &record.settings)?;
@@ -175,7 +212,8 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
         table: None,
         removed: Removals::default(),
         summary: None,
-        damaged: Vec::new(),
+        damaged: BTreeSet::new(),
+        previous_settings: None,
         settings: Settings::new(orders),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use dlc_protocol::parts::{DestinationFile, PartFile, PartName, RunSummary};
 
 use crate::contents::{IfForeign, Lister};
-use crate::damage::{find_irreplaceable, set_aside};
+use crate::damage::{find_irreplaceable, refuse_run};
 use crate::destination::{Destination, Editor};
 use crate::error::WriteError;
 use crate::manifest;
@@ -20,6 +20,8 @@ pub(crate) enum Closing {
     /// Removes only the rows that newer rows replace. Closing starts here if the job has not
     /// completed, or if the table was already made to match the dataset before a failover.
     Pruning(Box<Pruning>),
+    /// Moves these damaged parts to `_damaged/`, because a completed job has replaced their rows.
+    SettingAside(VecDeque<PartName>),
     /// Makes the table match the dataset of a completed job.
     Reconciling(Box<Reconciling>),
     /// Joins small Parquet files.
@@ -38,13 +40,12 @@ impl Closing {
             Goal::Complete(completion) if lease.record.summary.is_none() => completion,
             _ => return Closing::Pruning(Pruning::of_all_parts(editor).into()),
         };
-        // No earlier row has been removed yet, so the run's own parts are all that it has changed.
+        // No earlier result has been removed yet, so deleting the run's own parts undoes the run.
         if let Some(damaged) = find_irreplaceable(editor, completion) {
             let own = table.own(lease.record.first_epoch).map(|part| part.file.name).collect();
             return Closing::Undoing { own, damaged };
         }
-        set_aside(editor.destination);
-        Closing::Reconciling(Reconciling::new(editor.destination, completion).into())
+        Closing::SettingAside(editor.give_up_damaged_parts())
     }
 
     /// Returns how many parts the current pass has yet to read or to rewrite.
@@ -52,7 +53,7 @@ impl Closing {
         match self {
             Closing::Pruning(pruning) => pruning.parts_left(),
             Closing::Reconciling(reconciling) => reconciling.parts_left(),
-            Closing::Undoing { own, .. } => own.len(),
+            Closing::SettingAside(names) | Closing::Undoing { own: names, .. } => names.len(),
             Closing::Merging(_) | Closing::Verifying(_) => 0,
         }
     }
@@ -62,6 +63,16 @@ impl Closing {
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         let is_reconciled = editor.destination.lease.record.summary.is_some();
         match self {
+            Closing::SettingAside(names) if !names.is_empty() => editor.discard_some(names)?,
+            Closing::SettingAside(_) => {
+                let Goal::Complete(completion) = &editor.orders.goal else {
+                    // The job has been cancelled meanwhile.
+                    *self = Closing::new(editor);
+                    return Ok(());
+                };
+                *self =
+                    Closing::Reconciling(Reconciling::new(editor.destination, completion).into());
+            }
             Closing::Reconciling(reconciling) => {
                 let Some(summary) = reconciling.step(editor)? else { return Ok(()) };
                 record_summary(editor, summary);
@@ -104,6 +115,7 @@ fn record_summary(editor: &mut Editor, summary: RunSummary) {
     if summary.protected == 0 {
         lease.record.settings.baseline_results = Some(count_results(table.parts()));
     }
+    lease.record.previous_settings = None;
     lease.record.summary = Some(summary);
     lease.save_record();
 }
@@ -117,10 +129,15 @@ fn finish(editor: &mut Editor, lister: &mut Lister) -> Result<(), WriteError> {
         lease.release(Some(table.summary(None)));
         return Ok(());
     };
-    match lister.step(editor.batches.environment().storage())? {
-        Some(contents) => publish_manifest(editor.destination, &contents.parts, completion),
-        None => Ok(()),
+    let storage = editor.batches.environment().storage();
+    let Some(contents) = lister.step(storage)? else { return Ok(()) };
+    // A copy in a bucket that has timed out may have taken effect much later. The listing is then
+    // repeated after the deletion.
+    if !contents.superseded.is_empty() {
+        editor.destination.delete_superseded(contents.superseded);
+        return Ok(());
     }
+    publish_manifest(editor.destination, &contents.parts, completion)
 }
 
 fn publish_manifest(
@@ -149,5 +166,5 @@ fn finish_undoing(destination: &mut Destination, damaged: PartName) -> Result<()
     if let Some(manifest) = destination.original_manifest.take() {
         destination.lease.publish(DestinationFile::Manifest, manifest);
     }
-    if destination.lease.is_idle() { Err(WriteError::Irreplaceable(damaged)) } else { Ok(()) }
+    if destination.lease.is_idle() { Err(refuse_run(destination, damaged)) } else { Ok(()) }
 }

@@ -1,5 +1,5 @@
-//! The changes that a writer makes to the files of its table. They are made in the order in which
-//! they are queued, and each one is durable before the next begins.
+//! The changes that a writer makes to the files of its table. They are queued in batches of
+//! independent files, and each batch is durable before the next batch begins.
 //!
 //! # A part never changes
 //!
@@ -24,20 +24,18 @@ use dlc_protocol::results::Row;
 use dlc_protocol::stored::Stored as _;
 
 use crate::batches::Batches;
-use crate::damage::Damage;
 use crate::deferred::DeferredRows;
 use crate::environment::TableLayout;
 use crate::error::WriteError;
 use crate::index::{Lengths, PartIndex};
-use crate::lease::Lease;
+use crate::lease::{Lease, Rename};
 use crate::manifest;
 use crate::orders::WriterOrders;
 use crate::part::PART_BYTES_MAX;
 use crate::recipe::describe_lengths;
 use crate::table::{Part, Table, common_columns, widen};
 
-/// The maximum number of parts that are decoded or encoded at once. Each full part needs about
-/// 200 MB meanwhile.
+/// The maximum number of parts that are decoded at once, each in a sandbox process of its own.
 pub(crate) const DECODED_PARTS_MAX: usize = 8;
 
 /// An output table whose lease this node holds. The fields describe the table as it will be once
@@ -48,8 +46,9 @@ pub(crate) struct Destination {
     /// The temporary files with the rows of unchanged or unreadable images, oldest first. These
     /// rows stay out of the table until this job ends, so that they replace no earlier result.
     pub(crate) deferred: BTreeSet<DestinationFile>,
-    /// The [damaged](crate::damage) parts, which are not in `table`.
-    pub(crate) damaged: BTreeMap<PartName, Damage>,
+    /// The [damaged](crate::damage) parts, which are not in `table`. A part is `None` if its index
+    /// is damaged too.
+    pub(crate) damaged: BTreeMap<PartName, Option<Part>>,
     /// The manifest that a run has found beside damaged parts, and restores if it fails.
     pub(crate) original_manifest: Option<Vec<u8>>,
     /// Whether the table has a `_manifest.json` that must be marked as incomplete before any
@@ -109,12 +108,22 @@ impl Destination {
         }
     }
 
-    /// Queues the deletion of files for which the table has a higher version.
-    pub(crate) fn delete_superseded(&mut self, names: Vec<PartName>) {
-        if !names.is_empty() {
-            self.mark_incomplete();
-            self.lease.delete_all(names.into_iter().map(DestinationFile::Part));
+    /// Queues the deletion of files for which the table has a higher version. A damaged file moves
+    /// to `_damaged/` instead.
+    pub(crate) fn delete_superseded(&mut self, mut names: Vec<PartName>) {
+        if names.is_empty() {
+            return;
         }
+        self.mark_incomplete();
+        let mut renames = Vec::new();
+        for name in names.extract_if(.., |name| self.lease.record.damaged.contains(name)) {
+            let to = DestinationFile::Damaged(name);
+            renames.push(Rename { from: DestinationFile::Part(name), to });
+        }
+        if !renames.is_empty() {
+            self.lease.rename_all(renames);
+        }
+        self.lease.delete_all(names.into_iter().map(DestinationFile::Part));
     }
 
     /// Queues the deletion of the files of deferred rows.
@@ -298,8 +307,23 @@ impl Editor<'_> {
     }
 
     fn is_deletable(&self, part: &PartRows) -> bool {
-        let is_empty = self.destination.table.part(part.name).serials.is_empty();
+        let Destination { table, lease, .. } = &*self.destination;
+        let is_empty =
+            table.part(part.name).serials.is_empty() && !lease.record.damaged.contains(&part.name);
         part.rows.is_empty() && (is_empty || failpoints::is_active(Failpoint::PartDeletedUnfenced))
+    }
+
+    /// Adds the damaged parts to the table without their rows, so that they can be discarded like
+    /// any other part. Returns their names.
+    pub(crate) fn give_up_damaged_parts(&mut self) -> VecDeque<PartName> {
+        let names = VecDeque::from_iter(std::mem::take(&mut self.destination.damaged).into_keys());
+        let schema = self.common_schema();
+        for &name in &names {
+            let mut index = PartIndex::new(&[], schema.columns.clone(), Lengths::None);
+            index.declared_length = schema.embedding_length;
+            self.destination.table.insert(Part::new(PartFile { name, bytes: 0 }, index));
+        }
+        names
     }
 
     /// Takes one batch of parts from `names`, and queues their deletion with all their rows.

@@ -18,10 +18,11 @@ use std::fmt;
 use dlc_protocol::parts::{Identity, IdentityKind, InputState, NamedIdentity, Verdict};
 use rangemap::RangeSet;
 
+use crate::destination::Destination;
 use crate::index::{ShardId, Span};
+use crate::lease::LeaseRecord;
 use crate::roots::{Alias, Roots};
-use crate::settings::Settings;
-use crate::table::{Table, covers, range_set, result_serials};
+use crate::table::{covers, range_set, result_serials};
 
 /// The average number of rows per hash bucket.
 const BUCKET_ROWS: usize = 4;
@@ -83,11 +84,15 @@ fn unclaimed(state: InputState) -> Verdict {
 }
 
 impl EarlierRows {
-    /// Indexes the rows that earlier jobs have left in `table`. `first_epoch` is the sequence
-    /// number of this job's first write lease on the table, so files with lower epochs are from
-    /// earlier jobs. Replaced rows must have been removed already.
-    pub(crate) fn new(table: &Table, first_epoch: u32, settings: &Settings) -> EarlierRows {
-        let spans = || table.earlier(first_epoch).flat_map(|part| &part.index.spans);
+    /// Indexes the rows that earlier jobs have left in `destination`. Replaced rows must have been
+    /// removed already. The rows of [damaged](crate::damage) parts count as errors.
+    pub(crate) fn new(Destination { table, damaged, lease, .. }: &Destination) -> EarlierRows {
+        let LeaseRecord { first_epoch, ref settings, .. } = lease.record;
+        let spans = || {
+            let intact = table.earlier(first_epoch).flat_map(|part| &part.index.spans).copied();
+            let damaged = damaged.values().flatten().flat_map(|part| &part.index.spans);
+            intact.chain(damaged.map(Span::as_failed))
+        };
         let mut rows = Vec::new();
         let mut shards: BTreeMap<ShardId, BTreeSet<u64>> = BTreeMap::new();
         // No input claims the error row of an invalid record, or of an unread or missing path,
@@ -97,7 +102,7 @@ impl EarlierRows {
                 Some(shard) => {
                     shards.entry(shard).or_default().insert(span.first.revision);
                 }
-                None => rows.push(*span),
+                None => rows.push(span),
             }
         }
         rows.sort_unstable_by_key(|row| (row.first.key, class(row), row.first.serial()));
@@ -112,8 +117,8 @@ impl EarlierRows {
             rows,
             starts,
             results: result_serials(table.earlier(first_epoch)),
-            lasting: range_set(spans().filter(|span| span.is_lasting()).map(Span::serials)),
-            errors: range_set(spans().filter(|span| span.is_error).map(Span::serials)),
+            lasting: range_set(spans().filter(|span| span.is_lasting()).map(|span| span.serials())),
+            errors: range_set(spans().filter(|span| span.is_error).map(|span| span.serials())),
             shards,
             last_members: last_members.map(|span| span.first.serial()).collect(),
             is_appending: settings.append,

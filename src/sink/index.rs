@@ -85,6 +85,11 @@ impl Span {
         self.refused_by == NonZero::new(DECODER_VERSION)
     }
 
+    /// Returns the span that these rows would have if they were errors that the next run retries.
+    pub(crate) fn as_failed(&self) -> Span {
+        Span { is_error: true, refused_by: None, ..*self }
+    }
+
     /// Returns whether the rows are results, or errors that a new attempt would only repeat.
     pub(crate) fn is_lasting(&self) -> bool {
         !self.is_error || self.is_undecodable()

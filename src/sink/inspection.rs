@@ -120,7 +120,8 @@ fn list_markers(storage: &dyn Storage, run: RunId) -> Result<BTreeSet<MarkerId>,
 pub fn describe_fault(root: &str, error: &StorageError) -> AccessFault {
     AccessFault {
         reason: format!("cannot write to {root}: {:.TEXT_MAX$}", error.to_string()),
-        // An entry that exists is missing only if it is a broken link.
+        // The inspected directory exists, so `Missing` means that it is a broken link, which no
+        // retry repairs.
         is_denied: matches!(error, StorageError::Denied(_) | StorageError::Missing),
     }
 }

@@ -26,7 +26,7 @@
 //! An access that fails transiently stays at the front of the queue. The fence holds for a pause of
 //! any length, so the access can be repeated without a new lease.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
@@ -72,7 +72,10 @@ pub(crate) struct LeaseRecord {
     pub(crate) summary: Option<RunSummary>,
     /// The parts that were damaged when the run opened the table, and whose rows it computes again.
     #[serde(default)]
-    pub(crate) damaged: Vec<PartName>,
+    pub(crate) damaged: BTreeSet<PartName>,
+    /// The settings of the previous run, while this run may still fail because of a damaged part.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) previous_settings: Option<Box<Settings>>,
 }
 
 /// What a run has copied so far to `_removed/`, the backup of the results that it removes from the
@@ -82,7 +85,7 @@ pub(crate) struct LeaseRecord {
 pub(crate) struct Removals {
     pub(crate) results: u64,
     pub(crate) files: u32,
-    /// The parts whose leaving results are copied already, and which may not be rewritten yet.
+    /// The parts whose leaving results are copied already. A crash may have prevented their rewrite.
     #[serde(default)]
     pub(crate) saved_parts: Vec<PartName>,
 }
@@ -119,6 +122,13 @@ pub(crate) struct Rename {
     pub(crate) to: DestinationFile,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    /// An earlier attempt has seemed to fail, but may still have taken effect.
+    Repeated,
+}
+
 /// A queued access to the destination. The files of one action are independent of each other, so
 /// several are accessed at once.
 enum Action {
@@ -128,8 +138,7 @@ enum Action {
     Check,
     Rename {
         renames: VecDeque<Rename>,
-        /// Whether an attempt has failed, and may still have taken effect.
-        is_repeated: bool,
+        attempt: Attempt,
     },
     Delete(VecDeque<DestinationFile>),
     /// Fails unless this lease is the highest, and queues the deletion of the files that were
@@ -206,7 +215,7 @@ impl Lease {
             staged.push_back((from, content));
             renames.push_back(Rename { from, to });
         }
-        let rename = Action::Rename { renames, is_repeated: false };
+        let rename = Action::Rename { renames, attempt: Attempt::First };
         self.actions.extend([Action::Stage(staged), Action::Check, rename]);
     }
 
@@ -215,7 +224,7 @@ impl Lease {
         if !failpoints::is_active(Failpoint::RenameAfterLeaseLost) {
             self.actions.push_back(Action::Check);
         }
-        self.actions.push_back(Action::Rename { renames: renames.into(), is_repeated: false });
+        self.actions.push_back(Action::Rename { renames: renames.into(), attempt: Attempt::First });
     }
 
     /// Queues the deletion of `files`, in any order.
@@ -293,13 +302,16 @@ impl Lease {
             Action::Stage(files) => batches
                 .run(files, &mut Vec::new(), |(file, content)| Ok(stage(storage, *file, content)?)),
             Action::Check => self.check(storage),
-            Action::Rename { renames, is_repeated } => {
-                let may_be_done = *is_repeated;
-                let result = batches
-                    .run(renames, &mut Vec::new(), |item| rename(storage, item, may_be_done));
-                *is_repeated |= result.is_err();
-                // A missing source has counted as renamed, but a successor may have swept it.
-                if may_be_done && renames.is_empty() {
+            Action::Rename { renames, attempt } => {
+                let current = *attempt;
+                let result =
+                    batches.run(renames, &mut Vec::new(), |item| rename(storage, item, current));
+                if result.is_err() {
+                    *attempt = Attempt::Repeated;
+                }
+                // A missing source has counted as renamed, but a successor may have swept it. The
+                // check takes the place of this action, which is complete.
+                if current == Attempt::Repeated && renames.is_empty() {
                     self.actions.push_front(Action::Check);
                 }
                 result
@@ -422,16 +434,18 @@ fn stage(storage: &dyn Storage, file: DestinationFile, content: &[u8]) -> Result
         Err(StorageError::Exists) => {}
         result => return result,
     }
-    if storage.read(file, ByteRange { offset: 0, length: content.len() as u64 + 1 })? == content {
-        return Ok(());
+    match storage.read(file, ByteRange { offset: 0, length: content.len() as u64 + 1 }) {
+        Ok(stored) if stored == content => return Ok(()),
+        Ok(_) => storage.delete(file)?,
+        // S3 also reports a conflict with a write that is still in progress, and then fails.
+        Err(StorageError::Missing) => {}
+        Err(error) => return Err(error),
     }
-    storage.delete(file)?;
     storage.create(file, content)
 }
 
-/// Renames a file. If the rename `may_be_done` by an attempt that has seemed to fail, it is enough
-/// that the target exists.
-fn rename(storage: &dyn Storage, rename: &Rename, may_be_done: bool) -> Result<(), WriteError> {
+fn rename(storage: &dyn Storage, rename: &Rename, attempt: Attempt) -> Result<(), WriteError> {
+    let may_be_done = attempt == Attempt::Repeated;
     match storage.rename(rename.from, rename.to) {
         Err(StorageError::Missing) if may_be_done && exists(storage, rename.to)? => Ok(()),
         // A successor has swept the staged file since the check. This is the fence.

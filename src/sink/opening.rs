@@ -1,14 +1,14 @@
 //! Opens a table under a new lease: reads the index of each part, and removes the superseded files
 //! and the replaced rows that a killed run has left behind.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns};
 
 use crate::admission::check_tags;
 use crate::contents::{Contents, IfForeign, Lister, read_whole};
-use crate::damage::{Damage, Inspection, inspect};
+use crate::damage::{Condition, DAMAGED_PARTS_MAX, examine, refuse_run};
 use crate::destination::{Destination, Editor};
 use crate::error::WriteError;
 use crate::index_reader::IndexReader;
@@ -21,7 +21,7 @@ pub(crate) enum Opening {
     Listing(Lister),
     /// Each step reads the indexes and the footers of several parts.
     Loading {
-        parts: IndexReader<Inspection>,
+        parts: IndexReader<Condition>,
         superseded: Vec<PartName>,
     },
     /// Deletes these parts of earlier runs, which could read no input.
@@ -66,9 +66,9 @@ impl Opening {
             }
             Opening::Loading { parts, .. } => {
                 let read =
-                    parts.step(editor.batches, |file, part| inspect(environment, file, part));
-                for (file, inspection) in read? {
-                    load(editor, file, inspection)?;
+                    parts.step(editor.batches, |file, part| examine(environment, file, part));
+                for (file, condition) in read? {
+                    load(editor, file, condition)?;
                 }
             }
             // A killed run leaves both a row and its replacement. The old row is removed, so that
@@ -104,24 +104,23 @@ fn begin_loading(destination: &mut Destination, contents: Contents) -> Result<Op
 }
 
 /// Adds a part to the in-memory table, or to the damaged parts.
-fn load(editor: &mut Editor, file: PartFile, inspection: Inspection) -> Result<(), WriteError> {
+fn load(editor: &mut Editor, file: PartFile, condition: Condition) -> Result<(), WriteError> {
     let Destination { lease, table, damaged, .. } = editor.destination;
-    let is_running = editor.orders.first_epoch.is_some();
-    match inspection {
-        Inspection::Damaged(damage) => {
-            damaged.insert(file.name, damage);
-        }
-        // Someone has restored the part, but the job has begun to compute its rows again.
-        Inspection::Intact(part) if is_running && lease.record.damaged.contains(&file.name) => {
-            damaged.insert(file.name, Damage::with_index(part.index));
-        }
-        // Only the names are compared, because the job takes the types from these parts.
-        Inspection::Intact(part)
-            if !has_same_names(&part.index.columns, &editor.orders.columns) =>
-        {
-            return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
-        }
-        Inspection::Intact(part) => table.insert(*part),
+    // Only the names are compared, because the job takes the types from these parts.
+    if let Some(part) = &condition.part
+        && !has_same_names(&part.index.columns, &editor.orders.columns)
+    {
+        return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
+    }
+    // Someone may have restored the part after the job had begun to compute its rows again.
+    let was_damaged =
+        editor.orders.first_epoch.is_some() && lease.record.damaged.contains(&file.name);
+    match condition.part {
+        Some(part) if !condition.is_damaged && !was_damaged => table.insert(part),
+        part => drop(damaged.insert(file.name, part)),
+    }
+    if damaged.len() > DAMAGED_PARTS_MAX {
+        return Err(refuse_run(editor.destination, file.name));
     }
     Ok(())
 }
@@ -132,42 +131,47 @@ fn has_same_names(first: &SourceColumns, second: &SourceColumns) -> bool {
 
 /// Records in the lease which parts are damaged. Fails if the run is certain not to replace one.
 fn record_damage(editor: &mut Editor, superseded: &[PartName]) -> Result<(), WriteError> {
-    let storage = editor.batches.environment().storage();
     let destination = &mut *editor.destination;
     let record = &destination.lease.record;
-    let is_running = editor.orders.first_epoch.is_some();
-    for (name, damage) in &destination.damaged {
-        // A running job relies on the rows that it has found or written. And a part's lower version
-        // may be the only good copy of its rows, so it must not be deleted.
-        if is_running && !record.damaged.contains(name)
-            || superseded.iter().any(|lower| lower.original() == name.original())
-        {
-            return Err(WriteError::Damaged(*name, DamagedPart::Changed));
-        }
+    let names = BTreeSet::from_iter(destination.damaged.keys().copied());
+    // A running job relies on the rows that it has found or written.
+    if editor.orders.first_epoch.is_some() {
+        return match names.difference(&record.damaged).next() {
+            Some(name) => Err(WriteError::Damaged(*name, DamagedPart::Changed)),
+            None => Ok(()),
+        };
+    }
+    for (&name, part) in &destination.damaged {
         // Nothing says which inputs the part had, and with `--append` they may be gone.
-        if record.settings.append && !damage.has_index() {
-            return Err(WriteError::Irreplaceable(*name));
+        let is_unknown = record.settings.append && part.is_none();
+        // A lower version may be the only good copy of the rows, so it must not be deleted.
+        if is_unknown || superseded.iter().any(|lower| lower.original() == name.original()) {
+            return Err(refuse_run(destination, name));
         }
     }
-    let names = Vec::from_iter(destination.damaged.keys().copied());
-    if is_running || names == record.damaged {
-        return Ok(());
-    }
-    if destination.has_manifest {
+    if names.is_empty() {
+        destination.lease.record.previous_settings = None;
+    } else if destination.has_manifest {
+        let storage = editor.batches.environment().storage();
         destination.original_manifest = Some(read_whole(storage, DestinationFile::Manifest)?);
     }
-    destination.lease.record.damaged = names;
-    destination.lease.save_record();
+    if names != destination.lease.record.damaged {
+        destination.lease.record.damaged = names;
+        destination.lease.save_record();
+    }
     Ok(())
 }
 
 /// Returns all parts of earlier runs if those runs could read no input. Such parts have only error
 /// rows and a guessed schema, which this run must not inherit.
 fn find_parts_without_inputs(editor: &Editor) -> VecDeque<PartName> {
-    let Destination { lease, table, .. } = &*editor.destination;
+    let Destination { lease, table, damaged, .. } = &*editor.destination;
     let earlier = table.earlier(lease.record.first_epoch);
     // Once the Raft log records that the job has opened the table, the job has its schema.
-    if editor.orders.first_epoch.is_some() || earlier.clone().any(Part::has_inputs) {
+    if editor.orders.first_epoch.is_some()
+        || !damaged.is_empty()
+        || earlier.clone().any(Part::has_inputs)
+    {
         return VecDeque::new();
     }
     earlier.map(|part| part.file.name).collect()

@@ -1,4 +1,4 @@
-//! Reads pieces of a stored part, without requesting any bytes twice.
+//! Reads ranges of a stored part, without requesting any bytes twice.
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;

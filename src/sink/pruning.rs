@@ -11,6 +11,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::held::PART_BYTES;
 use dlc_protocol::parts::{Identity, PartName};
 use dlc_protocol::results::Row;
 use rangemap::RangeSet;
@@ -22,6 +23,10 @@ use crate::revisions::{ReplacedRecords, RevisionMatching};
 use crate::table::{Part, count, covers, result_serials};
 use crate::unclaimed::{Fate, Unclaimed};
 
+/// A batch takes no further part once its rows have this size, which is three full parts. The writer
+/// needs about five times as much memory to rewrite them.
+const BATCH_ROW_BYTES: u64 = 3 * PART_BYTES;
+
 /// A pass over the parts of a table that removes the rows that newer rows replace.
 pub(crate) struct Pruning {
     /// The search for replaced rows of shards, which ends before the first part changes.
@@ -32,7 +37,8 @@ pub(crate) struct Pruning {
     unread: VecDeque<Rewrite>,
     /// The other parts of the current batch, with their rows.
     read: Vec<(Rewrite, Vec<Row>)>,
-    schema: Schema,
+    /// The schema that all parts get, or `None` if each part keeps its schema.
+    schema: Option<Schema>,
 }
 
 /// A part that may have rows to remove.
@@ -58,9 +64,10 @@ struct Rewrite {
 }
 
 impl Pruning {
-    /// Plans a pass over all parts.
+    /// Plans a pass over all parts, which also gives them one schema.
     pub(crate) fn of_all_parts(editor: &Editor) -> Pruning {
-        Pruning::new(editor, &Vec::from_iter(editor.destination.table.parts()))
+        let parts = Vec::from_iter(editor.destination.table.parts());
+        Pruning { schema: Some(editor.common_schema()), ..Pruning::new(editor, &parts) }
     }
 
     /// Plans a pass over the parts of earlier runs.
@@ -88,7 +95,7 @@ impl Pruning {
             candidates,
             unread: VecDeque::new(),
             read: Vec::new(),
-            schema: editor.common_schema(),
+            schema: None,
         }
     }
 
@@ -125,14 +132,20 @@ impl Pruning {
     /// Moves the oldest parts that must change to `unread`.
     fn select_batch(&mut self, editor: &Editor, unclaimed: Option<&Unclaimed>) {
         let mut decoded = 0;
+        let mut row_bytes = 0;
         while self.unread.len() < editor.batches.size_max()
             && decoded < DECODED_PARTS_MAX
+            && row_bytes < BATCH_ROW_BYTES
             && let Some(candidate) = self.candidates.pop_front()
         {
-            if let Some(rewrite) = candidate.plan(editor, unclaimed, &self.schema) {
-                decoded += usize::from(rewrite.needs_rows);
-                self.unread.push_back(rewrite);
+            let Some(rewrite) = candidate.plan(editor, unclaimed, self.schema.as_ref()) else {
+                continue;
+            };
+            if rewrite.needs_rows {
+                decoded += 1;
+                row_bytes += u64::from(editor.destination.table.part(rewrite.name).index.row_bytes);
             }
+            self.unread.push_back(rewrite);
         }
     }
 
@@ -151,7 +164,7 @@ impl Pruning {
             let index = &editor.destination.table.part(name).index;
             let is_unchanged = !staying.is_empty()
                 && staying.len() as u64 == index.rows()
-                && self.schema.is_declared_by(index);
+                && self.schema.iter().all(|schema| schema.is_declared_by(index));
             if !is_unchanged {
                 changed.push(PartRows { name, rows: staying });
             }
@@ -159,7 +172,7 @@ impl Pruning {
         }
         // The copies are queued first, so that a crash between the two changes loses no result.
         editor.save_removed(all_removed)?;
-        editor.rewrite(changed, Some(&self.schema))
+        editor.rewrite(changed, self.schema.as_ref())
     }
 }
 
@@ -196,7 +209,7 @@ impl Candidate {
         mut self,
         editor: &Editor,
         unclaimed: Option<&Unclaimed>,
-        schema: &Schema,
+        schema: Option<&Schema>,
     ) -> Option<Rewrite> {
         if failpoints::is_active(Failpoint::ReplacedRowKept) {
             self.replaced.clear();
@@ -216,7 +229,8 @@ impl Candidate {
         // A part of release 0.2 may contain both a row and its replacement, and then has fewer
         // serials than rows.
         let has_surplus = !replaced.is_empty() || count(&part.serials) < part.index.rows();
-        if needs_rows && !has_surplus && !has_unclaimed && schema.is_declared_by(&part.index) {
+        let has_schema = schema.is_none_or(|schema| schema.is_declared_by(&part.index));
+        if needs_rows && !has_surplus && !has_unclaimed && has_schema {
             return None;
         }
         Some(Rewrite { name, replaced, overwritten, needs_rows, has_unclaimed })

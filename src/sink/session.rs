@@ -141,7 +141,7 @@ impl Session {
     /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept Parquet
     /// files.
     fn open(&mut self) -> Progress {
-        let Destination { lease, table, .. } = &mut self.destination;
+        let Destination { lease, table, damaged, .. } = &mut self.destination;
         let first_epoch = lease.record.first_epoch;
         // The run's own parts do not count, so that all of its writers report the same.
         let parts = table.earlier(first_epoch);
@@ -156,7 +156,7 @@ impl Session {
         let opened = Opened {
             first_epoch,
             tag: lease.record.settings.tag(),
-            earlier_columns: common_columns(parts),
+            earlier_columns: common_columns(damaged.values().flatten().chain(parts)),
             unchanged_files: Arc::default(),
             retained_files: Vec::new(),
             claimed: Vec::new(),
@@ -164,7 +164,7 @@ impl Session {
             root_index: lease.record.settings.roots().current,
             replaced: Vec::new(),
         };
-        let earlier = Arc::new(EarlierRows::new(table, first_epoch, &lease.record.settings));
+        let earlier = Arc::new(EarlierRows::new(&self.destination));
         self.phase = Phase::Appending(earlier.clone());
         Progress::Opened(opened, earlier)
     }

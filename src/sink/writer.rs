@@ -188,8 +188,8 @@ impl Writer {
     /// Updates the status with the `progress` of the last step, and returns the time of the next
     /// step.
     ///
-    /// A failure stays in the status until rows are written. A new lease does not clear it, because
-    /// a full disk may still have room for a lease file.
+    /// A failure that is not transient stays in the status until rows are written, or a stall
+    /// replaces it. A new lease does not clear it, because a full disk may have room for a lease.
     fn handle_progress(&mut self, now: Time, progress: Progress) -> Time {
         // A renewal may succeed while the storage still refuses the step that has failed.
         if !matches!(progress, Progress::Renewing) {

@@ -182,10 +182,18 @@ impl Storage for DirectoryDestination {
     }
 
     fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError> {
-        let mut file = Self::open_file(&self.open(&self.path)?, file, open::READ)?;
-        file.seek(SeekFrom::Start(range.offset)).map_err(of_io)?;
+        let mut opened = Self::open_file(&self.open(&self.path)?, file, open::READ)?;
+        opened.seek(SeekFrom::Start(range.offset)).map_err(of_io)?;
         let mut content = Vec::new();
-        file.take(range.length).read_to_end(&mut content).map_err(of_io)?;
+        // A bad sector affects only this file, so the user must learn its name.
+        opened.take(range.length).read_to_end(&mut content).map_err(|error| {
+            match of_io(error) {
+                StorageError::Unavailable(cause) => {
+                    StorageError::Unavailable(format!("{file}: {cause}").into())
+                }
+                error => error,
+            }
+        })?;
         Ok(content)
     }
 

@@ -128,6 +128,44 @@ fn a_damaged_result_of_an_unreadable_input_fails_the_run() {
 }
 
 #[test]
+fn a_refused_run_leaves_the_settings_as_they_were() {
+    for (damage, files) in [(ZEROED, images("abcdef")), (FLIPPED_FOOTER, images("bcdef"))] {
+        let storage = Case::new(images("abcdef"), damage, Mode::Mirror).storage;
+        let end = Run::new(job(2, files.clone(), Mode::Append)).finish(&storage);
+        assert!(matches!(end, WriterActivity::Refused(_)), "{end:?}");
+        let end = Run::new(job(3, files, Mode::Mirror)).finish(&storage);
+        assert!(matches!(end, WriterActivity::Closed(Some(_))), "{end:?}");
+    }
+}
+
+/// A run is paused at each step in turn. The user then restores the part and runs the job again,
+/// and finally the first writer wakes up.
+#[test]
+fn a_restored_part_neither_duplicates_nor_loses_rows() {
+    let case = Case::new(images("abcdef"), FLIPPED_FOOTER, Mode::Append);
+    let file = DestinationFile::Part(case.damaged);
+    let mut backup = case.storage.files.read()[&file].clone();
+    FLIPPED_FOOTER(&mut backup);
+    for steps in 0.. {
+        let storage = case.storage.copy();
+        let mut paused = Run::new(job(2, images("abcdef"), Mode::Append));
+        for _ in 0..steps {
+            paused.coordinator.update_orders(&storage, paused.staging_epoch);
+            paused.step_writer(&storage);
+        }
+        storage.files.write().insert(file, backup.clone());
+        Run::new(job(3, images("abcdef"), Mode::Append)).finish(&storage);
+        for _ in 0..10 {
+            paused.step_writer(&storage);
+        }
+        assert_eq!(storage.rows().len(), 6, "step {steps}");
+        if matches!(paused.activity, WriterActivity::Closed(_)) {
+            break;
+        }
+    }
+}
+
+#[test]
 fn a_staged_part_with_a_damaged_footer_is_not_adopted() {
     let storage = MemoryStorage::default();
     let mut run = Run::new(job(1, images("abc"), Mode::Mirror));

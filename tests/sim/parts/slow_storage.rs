@@ -6,7 +6,7 @@ use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
 use dlc_sink::Storage as _;
 
 use super::checks::History;
-use super::dataset::{Night, members};
+use super::dataset::{Night, images, members};
 use super::lone_writer::{Coordinator, Run};
 use super::storage::{MemoryStorage, Mishap};
 
@@ -74,6 +74,22 @@ fn wait_out_outage(run: &mut Run, storage: &MemoryStorage) {
     let is_stalled = matches!(run.activity, WriterActivity::Stalled { is_throttled: true, .. });
     assert!(is_stalled || run.has_ended(), "{:?}", run.activity);
     storage.throttle(0, 0);
+}
+
+#[test]
+fn a_superseded_file_that_reappears_is_deleted_before_the_table_is_complete() {
+    let storage = MemoryStorage::default();
+    Run::new(Coordinator::of_files(RunId(1), images("abc"))).finish(&storage);
+    let old = DestinationFile::Part(storage.part_names()[0]);
+    let content = storage.files.read()[&old].clone();
+    let mut run = Run::new(Coordinator::of_files(RunId(2), images("ab")));
+    while storage.files.read().contains_key(&old) {
+        run.coordinator.update_orders(&storage, run.staging_epoch);
+        run.step_writer(&storage);
+    }
+    storage.files.write().insert(old, content);
+    run.finish(&storage);
+    assert_eq!(storage.rows().len(), 2);
 }
 
 #[test]

@@ -213,6 +213,7 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
         removed: Removals::default(),
         summary: None,
         damaged: BTreeSet::new(),
+        pending_deletions: BTreeSet::new(),
         previous_settings: None,
         settings: Settings::new(orders),
     }

@@ -12,6 +12,9 @@
 //! thus delete a file at any later time. That loses no row, because it deletes only superseded
 //! files, which no successor uses, and empty parts. A part that loses all its rows therefore first
 //! gets an empty version, as a tombstone.
+//!
+//! If a user deletes the new version, the superseded file belongs to the table again. So the lease
+//! lists the pending deletions, and a successor that needs such a file first rewrites it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -106,6 +109,22 @@ impl Destination {
         if std::mem::take(&mut self.has_manifest) {
             self.lease.publish(DestinationFile::Manifest, manifest::incomplete(&self.lease.record));
         }
+    }
+
+    /// Records in the lease that the superseded files `names` are about to be deleted.
+    fn announce_deletions(&mut self, names: &[PartName]) {
+        if names.is_empty() {
+            return;
+        }
+        let pending = &mut self.lease.record.pending_deletions;
+        pending.retain(|name| self.table.has_version(*name));
+        pending.extend(names);
+        self.lease.save_record();
+    }
+
+    /// Returns whether a deposed writer may still delete the part `name`.
+    pub(crate) fn is_endangered(&self, name: PartName) -> bool {
+        self.lease.record.pending_deletions.contains(&name)
     }
 
     /// Queues the deletion of files for which the table has a higher version. A damaged file moves
@@ -301,6 +320,7 @@ impl Editor<'_> {
             empty.extend(Some(name).filter(|_| part.rows.is_empty()));
         }
         self.destination.lease.publish_all(files);
+        self.destination.announce_deletions(&superseded);
         self.destination.delete_superseded(superseded);
         self.destination.delete_empty(empty);
         Ok(())

@@ -88,9 +88,9 @@ pub(crate) enum WriteError {
     )]
     Damaged(PartName, DamagedPart),
     #[error(
-        "{0} is damaged, and this run cannot compute all of its rows again. The table is \
-         unchanged: restore the part from a backup, or make its inputs readable again, or delete \
-         the part to give up its rows"
+        "{0} is damaged, and may hold results that this run cannot compute again. The table is \
+         unchanged: restore the part from a backup. Or delete it, and the next run computes the \
+         rows of those inputs that it can still read"
     )]
     Irreplaceable(PartName),
     #[error(

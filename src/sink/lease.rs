@@ -73,6 +73,9 @@ pub(crate) struct LeaseRecord {
     /// The parts that were damaged when the run opened the table, and whose rows it computes again.
     #[serde(default)]
     pub(crate) damaged: BTreeSet<PartName>,
+    /// The superseded files that this writer or an earlier writer may still delete.
+    #[serde(default)]
+    pub(crate) pending_deletions: BTreeSet<PartName>,
     /// The settings of the previous run, while this run may still fail because of a damaged part.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) previous_settings: Option<Box<Settings>>,
@@ -387,8 +390,14 @@ impl Lease {
     fn inherit(&mut self, storage: &dyn Storage, epochs: &[u32]) -> Result<(), StorageError> {
         let files = epochs.iter().copied().map(DestinationFile::Lease);
         for file in files.clone() {
-            if let Some(earlier) = read_json::<LeaseRecord>(storage, file)?
-                && earlier.run == self.record.run
+            let Some(mut earlier) = read_json::<LeaseRecord>(storage, file)? else { continue };
+            // A writer of any unfinished run may be paused before a deletion.
+            let pending = &mut self.record.pending_deletions;
+            if earlier.table.is_none() && !earlier.pending_deletions.is_subset(pending) {
+                pending.append(&mut earlier.pending_deletions);
+                self.save_record();
+            }
+            if earlier.run == self.record.run
                 && earlier.first_epoch == self.record.first_epoch
                 && earlier.progress() > self.record.progress()
             {

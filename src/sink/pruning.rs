@@ -163,6 +163,7 @@ impl Pruning {
             let name = rewrite.name;
             let index = &editor.destination.table.part(name).index;
             let is_unchanged = !staying.is_empty()
+                && !editor.destination.is_endangered(name)
                 && staying.len() as u64 == index.rows()
                 && self.schema.iter().all(|schema| schema.is_declared_by(index));
             if !is_unchanged {
@@ -230,7 +231,8 @@ impl Candidate {
         // serials than rows.
         let has_surplus = !replaced.is_empty() || count(&part.serials) < part.index.rows();
         let has_schema = schema.is_none_or(|schema| schema.is_declared_by(&part.index));
-        if needs_rows && !has_surplus && !has_unclaimed && has_schema {
+        let may_stay = needs_rows && !editor.destination.is_endangered(name);
+        if may_stay && !has_surplus && !has_unclaimed && has_schema {
             return None;
         }
         Some(Rewrite { name, replaced, overwritten, needs_rows, has_unclaimed })

@@ -201,6 +201,24 @@ fn a_job_fails_if_no_node_sees_the_marker_but_waits_for_a_late_cache() {
 }
 
 #[test]
+fn a_job_shows_how_many_parts_its_writer_has_yet_to_read() {
+    let mut cluster = Cluster::new("S", None);
+    cluster.run(100);
+    let writer = WriterStatus { generation: 1, parts_left: 60_000, ..WriterStatus::default() };
+    let status = WorkerStatus {
+        writable: vec!["/out".into()],
+        writers: [(JOB, writer)].into(),
+        ..cluster.leader.status(0)
+    };
+    cluster.leader.report('a', status, None);
+    let problem = cluster.leader.scheduler.explain_slow_writer(cluster.job()).expect("a reason");
+    assert!(
+        problem.ends_with("is reading /out/table, and has up to 60000 parts left"),
+        "{problem}"
+    );
+}
+
+#[test]
 fn a_hung_mount_delays_a_job_briefly_and_never_fails_it() {
     for (disks, writer) in [("-S", 'b'), ("S-", 'a')] {
         assert_eq!(Cluster::new(disks, marker()).run(2_500).writer(), Some(writer));

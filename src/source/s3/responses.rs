@@ -148,7 +148,9 @@ impl Refusal<'_> {
             (403, code) if self.action == Action::Write && !CREDENTIAL_CODES.contains(&code) => {
                 "check this node's rights to s3:PutObject, s3:GetObject and s3:DeleteObject there"
             }
-            (408 | 429 | 500.., _) => "it is overloaded or failing, so check its logs",
+            (408 | 429 | 500.., _) | (400, "RequestTimeout") => {
+                "it is overloaded or failing, so check its logs"
+            }
             (400 | 401 | 403, _) if !self.is_signed => {
                 "this node has no credentials, so give it a role, or set AWS_ACCESS_KEY_ID and \
                  AWS_SECRET_ACCESS_KEY"
@@ -179,7 +181,8 @@ impl Refusal<'_> {
                 "check the object's permissions, and this node's rights to s3:GetObject and, for an \
                  encrypted object, kms:Decrypt"
             }
-            (408 | 429 | 500.., _) => {
+            (429, _) | (503, "SlowDown") => "the store asks for fewer requests",
+            (408 | 500.., _) => {
                 "the store is overloaded or the object is damaged, so check the store's logs"
             }
             _ => "try to download the object with another S3 client",

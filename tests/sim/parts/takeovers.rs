@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::parts::{DestinationFile, WriterActivity};
+use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
 use dlc_protocol::types::Time;
 use dlc_sink::{Goal, Writer, WriterOrders};
 
 use super::checks::History;
-use super::dataset::Night;
+use super::dataset::{Night, images};
 use super::lone_writer::{Coordinator, Run};
 use super::storage::{MemoryEnvironment, MemoryStorage};
 
@@ -157,6 +157,31 @@ fn fencing_failpoints_are_caught() {
 
     activate(Some(Failpoint::DeposedWriterPublishes));
     a_paused_writer_changes_nothing_after_its_job_has_completed();
+}
+
+/// A writer is paused at each step in turn. The user deletes the part that it has rewritten, and
+/// restores the vanished image, so the next run needs the file that the first writer would delete.
+#[test]
+fn a_late_deletion_loses_no_row_after_the_user_has_deleted_the_new_version() {
+    let earlier = MemoryStorage::default();
+    Run::new(Coordinator::of_files(RunId(1), images("abc"))).finish(&earlier);
+    for steps in 0.. {
+        let storage = earlier.copy();
+        let mut paused = Run::new(Coordinator::of_files(RunId(2), images("ab")));
+        for _ in 0..steps {
+            paused.coordinator.update_orders(&storage, paused.staging_epoch);
+            paused.step_writer(&storage);
+        }
+        if paused.has_ended() {
+            break;
+        }
+        for name in storage.part_names().into_iter().filter(|name| name.version.is_some()) {
+            storage.files.write().remove(&DestinationFile::Part(name));
+        }
+        Run::new(Coordinator::of_files(RunId(3), images("abc"))).finish(&storage);
+        paused.step_writer(&storage);
+        assert_eq!(storage.rows().len(), 3, "step {steps}");
+    }
 }
 
 /// Each failpoint breaks one of the rules by which a part is rewritten.

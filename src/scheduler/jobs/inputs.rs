@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 /// The inputs of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "there is only one value per job")]
 pub enum Inputs {
     /// Files in SDFS. Jobs over the same files share one list, so snapshots store it separately.
     Stored(#[serde(skip)] Arc<StoredInputs>),

@@ -154,16 +154,22 @@ impl ActiveJob {
         self.shard_reads.nodes().chain(uncommitted).cloned().collect()
     }
 
-    /// Updates the job's count of served queries for fair sharing. The count includes the leased
-    /// inputs that nodes have begun, so call this after every change of the leases. Returns whether
-    /// the cached flags `runnable` and `competing`, which depend on the nodes that could start a
-    /// task of the job, may be out of date.
-    pub(crate) fn sync_fairness(&mut self) -> bool {
-        self.fairness.set_served(self.row_count + self.leases.served() as u64);
-        // While the job has free inputs that are not URLs, every node has work, so a competing job
-        // stays competing unless it is throttled. Otherwise one node can run out of inputs while
-        // other nodes still have some.
-        self.has_urls || !self.has_leasable() || !self.competing || self.is_throttled()
+    /// Returns the number of inputs that have a row, or on which a node has begun.
+    pub(crate) fn served(&self) -> u64 {
+        self.row_count + self.leases.served() as u64
+    }
+
+    pub(crate) fn sync_fairness(&mut self) {
+        self.fairness.set_served(self.served());
+    }
+
+    /// Returns whether a task on `node` leaves the job as it is: the job has inputs for every node,
+    /// and no lease needs an update.
+    pub(crate) fn is_steady_on(&self, name: &NodeId, node: &WorkerRecord) -> bool {
+        let is_plentiful = self.competing && self.has_leasable() && !self.is_throttled();
+        let has_incident = node.failed_reads.contains_key(&self.id) || self.has_unfinished(name);
+        let has_unsent = self.leases.by_node.values().any(|lease| lease.unsent.is_some());
+        is_plentiful && !self.reads_ahead() && !has_incident && !has_unsent
     }
 
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.

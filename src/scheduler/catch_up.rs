@@ -9,6 +9,7 @@ use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::selection::Format;
 use dlc_protocol::types::JobId;
 
+use crate::agenda::Change;
 use crate::jobs::{Job, Jobs, Listing};
 use crate::{ActiveJob, Scheduler, WorkerRecord};
 
@@ -25,21 +26,19 @@ impl Scheduler {
     /// their listings.
     pub(crate) fn refresh(&mut self, jobs: &Jobs) {
         self.files.retain(|id, _| jobs.job(*id).is_some_and(|job| job.completed.is_none()));
-        self.needs_visit = true;
+        self.agenda.record(Change::Major);
         // A cancelled job loses its leases here, so it gets no further task or row.
         let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled);
         let unfinished: BTreeSet<JobId> = active_jobs().map(|job| job.id).collect();
         let count_before = self.jobs.len();
         self.jobs.retain(|id, _| unfinished.contains(id));
         if self.jobs.len() < count_before {
-            self.competition_stale = true;
             for node in self.nodes.values_mut() {
                 node.failed_reads.retain(|job, _| unfinished.contains(job));
                 node.has_read.retain(|job| unfinished.contains(job));
             }
         }
         active_jobs().for_each(|job| self.refresh_job(job));
-        self.wake();
     }
 
     fn refresh_job(&mut self, job: &Job) {
@@ -65,7 +64,6 @@ impl Scheduler {
         active.described = pages.open_inputs(job);
         active.has_urls = pages.has_urls;
         active.settle_listed_inputs(job, pages);
-        self.competition_stale |= active.sync_fairness();
     }
 }
 

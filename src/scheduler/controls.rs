@@ -208,10 +208,6 @@ impl Scheduler {
                 .entry(job.id)
                 .and_modify(|failed| failed.probe_at = Some(next_probe));
         }
-        if was_cut_off != record.cut_off(job.id).is_some() {
-            self.competition_stale = true;
-            self.needs_visit = true;
-        }
         if let Some(reason) = &reads.failure {
             active.last_read_failure = Some(format!("on {node}, {reason}"));
         }

@@ -64,7 +64,11 @@ impl Scheduler {
     /// Assigns a task to the first free node that can get one. Returns whether there was such a
     /// node.
     pub(super) fn assign_next(&mut self, now: Time, jobs: &Jobs, holders: Holders) -> bool {
-        self.update_competition(now);
+        self.speculate_at = None;
+        if self.agenda.must_rank() {
+            self.update_competition(now);
+            self.agenda.finish_ranking();
+        }
         // Probes go first, because a node that other jobs keep busy would otherwise stay cut off.
         // Only a node with nothing else to do duplicates work.
         let next = self
@@ -73,7 +77,10 @@ impl Scheduler {
             .or_else(|| self.next_fair_task(jobs, holders))
             .or_else(|| self.next_speculation(now, jobs));
         let Some(next) = next else { return false };
+        let (node, job) = (next.node.clone(), next.job);
         self.assign(now, jobs, next, holders);
+        let change = self.classify(&node, &[job]);
+        self.agenda.record(change);
         true
     }
 
@@ -121,7 +128,7 @@ impl Scheduler {
             node,
             &self.nodes[node],
             self.nodes.len(),
-            self.runnable_count <= 1,
+            self.jobs.values().filter(|active| active.runnable).nth(1).is_none(),
         )
     }
 
@@ -141,10 +148,7 @@ impl Scheduler {
     /// Updates which jobs some node can run (runnable) and all working nodes can run (competing). A
     /// job that has become either enters fair sharing.
     fn update_competition(&mut self, now: Time) {
-        if !self.competition_stale {
-            return;
-        }
-        self.competition_stale = false;
+        self.jobs.values_mut().for_each(ActiveJob::sync_fairness);
         for node in self.nodes.values_mut() {
             node.update_load_wait(now, &self.jobs);
         }
@@ -191,7 +195,6 @@ impl Scheduler {
                 active.competing = competing;
             }
         }
-        self.runnable_count = self.jobs.values().filter(|active| active.runnable).count();
     }
 
     /// Returns the fair-sharing state with the smallest virtual time among the jobs that all
@@ -280,10 +283,6 @@ impl Scheduler {
             if failpoints::is_active(Failpoint::TaskTwice) {
                 active.leases.revoke(node, &task.inputs);
             }
-            self.competition_stale |= active.sync_fairness();
-            // If no inputs are left to lease, request a planning pass: the node may have used up a
-            // range of a shard, or have taken inputs from another lease.
-            self.needs_visit |= !active.has_leasable();
         }
         self.nodes.entry(node.clone()).or_default().task = Some(task);
     }

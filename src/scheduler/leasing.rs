@@ -161,11 +161,7 @@ impl Scheduler {
     pub(crate) fn revoke_leases(&mut self, node: &NodeId) {
         for active in self.jobs.values_mut() {
             active.leases.revoke(node, &InputSet::from(0..u32::MAX));
-            active.sync_fairness();
         }
-        self.competition_stale = true;
-        self.needs_visit = true;
-        self.wake();
     }
 
     /// Sends the updates of the leases of `job` that have changed, or that are not confirmed.
@@ -190,8 +186,6 @@ impl Scheduler {
         if changed.is_empty() {
             return;
         }
-        self.competition_stale |= active.sync_fairness();
-        self.wake();
         timer.wake_at(now + RESEND_INTERVAL);
         for node in changed {
             let update = self.take_update(now, job, &node, holders).expect("the lease has changed");
@@ -240,11 +234,7 @@ impl Scheduler {
     pub(crate) fn handle_lease_report(&mut self, node: &NodeId, report: LeaseReport) {
         // The node drops the lease of an ended job when its log shows that end.
         let Some(active) = self.jobs.get_mut(&report.job) else { return };
-        let had_unfinished = active.has_unfinished(node);
         active.leases.handle_report(node, report);
-        self.competition_stale |=
-            active.sync_fairness() || had_unfinished != active.has_unfinished(node);
-        self.needs_visit |= active.has_urls || active.leases.of(node).unsent.is_some();
     }
 }
 

@@ -48,6 +48,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod active_job;
+mod agenda;
 mod blame;
 mod catch_up;
 mod controls;
@@ -89,6 +90,7 @@ mod writer_search;
 mod writers;
 
 use crate::active_job::NodeStats;
+use crate::agenda::{Agenda, Change};
 use crate::controls::{Controls, FailedReads};
 use crate::leases::Leases;
 use crate::load_waits::LoadWaits;
@@ -124,9 +126,6 @@ use self::timer::Timer;
 /// Retransmission interval of unconfirmed assignments. It is longer than
 /// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
 const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
-/// Rate limit of [visits](visit), in which the leader plans all jobs: the pause between two visits
-/// is the number of jobs and nodes divided by this value, in milliseconds.
-const VISITED_PER_MILLISECOND: usize = 16;
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
 /// Otherwise it would assign inputs that are already running.
 const REPORT_GRACE: Duration = Duration::from_millis(200);
@@ -389,12 +388,8 @@ pub struct Scheduler {
     /// Parquet files of rows. Unlike `jobs`, this map includes cancelled jobs, whose rows must
     /// still be stored.
     files: BTreeMap<JobId, JobFiles>,
-    /// Whether some job may need a [`visit`], the leader's planning pass, before `visit_timer`
-    /// fires.
-    needs_visit: bool,
+    agenda: Agenda,
     visit_timer: Timer,
-    /// The earliest time for the next planning pass over all jobs.
-    visit_allowed_at: Time,
     /// The outputs that have not been polled yet.
     outputs: VecDeque<SchedulerOutput>,
     /// The finished tasks that are not proposed to the log yet.
@@ -403,12 +398,6 @@ pub struct Scheduler {
     found: Vec<LoggedSplit>,
     /// When `finished` and `found` are proposed to the Raft log at the latest.
     propose_at: Time,
-    /// Whether the jobs' `runnable` and `competing` flags must be recomputed.
-    competition_stale: bool,
-    /// The number of runnable jobs.
-    runnable_count: usize,
-    /// Set when no free node can get a task until something changes.
-    nothing_to_assign: bool,
     /// When a free node may next start a speculative task, which duplicates the work of a slow
     /// node.
     speculate_at: Option<Time>,
@@ -455,7 +444,7 @@ impl Scheduler {
         let mut stats = job.stats(uptime, self.assigned_recently(job.id, now));
         // The log remembers a node for 10 s after its last task, even if it has died since.
         stats.assigned_nodes.retain(|node| self.nodes.contains_key(node));
-        stats.served = self.jobs.get(&job.id).map_or(stats.count, |active| active.fairness.served);
+        stats.served = self.jobs.get(&job.id).map_or(stats.count, ActiveJob::served);
         stats
     }
 
@@ -553,7 +542,6 @@ impl Scheduler {
         for node in staying {
             self.nodes.entry(node.clone()).or_default();
         }
-        self.competition_stale = true;
         // The limit on open pages depends on the number of nodes.
         self.refresh(jobs);
     }
@@ -567,6 +555,7 @@ impl Scheduler {
                 late_nodes.push(node.clone());
             }
         }
+        let mut has_fired = !late_nodes.is_empty();
         for node in late_nodes {
             let record = self.nodes.get_mut(&node);
             let task =
@@ -578,14 +567,13 @@ impl Scheduler {
             self.suspect_leases(&node);
             self.revoke_leases(&node);
         }
-        self.needs_visit |= self.visit_timer.deadline().is_some_and(|at| at <= now);
-        let mut has_wait_ended = false;
+        has_fired |= self.visit_timer.expire(now);
         for node in self.nodes.values_mut() {
-            has_wait_ended |= node.load_wait_end.take_if(|end| *end <= now).is_some();
+            has_fired |= node.load_wait_end.take_if(|end| *end <= now).is_some();
         }
-        self.competition_stale |= has_wait_ended;
-        if has_wait_ended || self.speculate_at.is_some_and(|at| at <= now) {
-            self.wake();
+        has_fired |= self.speculate_at.take_if(|at| *at <= now).is_some();
+        if has_fired {
+            self.agenda.record(Change::Major);
         }
     }
 
@@ -628,25 +616,17 @@ impl Scheduler {
             self.propose();
             return true;
         }
-        // `assign_next` searches all free nodes and all jobs. If it finds no task, it does not run
-        // again until `wake` says that something has changed.
-        if !self.nothing_to_assign && self.grace_end().is_none_or(|end| end <= now) {
-            self.nothing_to_assign = !self.assign_next(now, jobs, holders);
+        if self.agenda.must_dispatch() && self.grace_end().is_none_or(|end| end <= now) {
+            if !self.assign_next(now, jobs, holders) {
+                self.agenda.finish_dispatch();
+            }
             return true;
         }
-        if !self.needs_visit {
+        if self.agenda.reconcile_at().is_none_or(|at| now < at) {
             return false;
         }
-        // A visit covers all jobs and nodes. With many of them, a visit per event would delay
-        // dispatch.
-        if now < self.visit_allowed_at {
-            self.visit_timer.wake_at(self.visit_allowed_at);
-            return false;
-        }
-        let pause = (self.files.len() + self.nodes.len()) / VISITED_PER_MILLISECOND;
-        self.visit_allowed_at = now + Duration::from_millis(pause as u64);
-        self.needs_visit = false;
         self.visit_jobs(now, jobs, holders);
+        self.agenda.finish_reconciling(now, self.files.len() + self.nodes.len());
         true
     }
 
@@ -668,10 +648,11 @@ impl Scheduler {
     pub fn poll_timeout(&self) -> Option<Time> {
         let resend_at = |task: &AssignedTask| task.resend.as_ref().map(|(at, _)| *at);
         let task_timers = self.tasks().flat_map(|(_, task)| [resend_at(task), self.deadline(task)]);
-        // `nothing_to_assign` is set only after the grace period. Returning the end of that period,
-        // a time in the past, would make the driver spin.
-        let grace = if self.nothing_to_assign { None } else { self.grace_end() };
-        let others = [grace, self.speculate_at, self.proposal_due(), self.visit_timer.deadline()];
+        // Dispatch stays due during the grace period. After that period, its end is in the past and
+        // would make the driver spin.
+        let grace = self.grace_end().filter(|_| self.agenda.must_dispatch());
+        let reconcile_at = self.agenda.reconcile_at().or(self.visit_timer.deadline());
+        let others = [grace, self.speculate_at, self.proposal_due(), reconcile_at];
         let load_waits = self.nodes.values().map(|node| node.load_wait_end);
         task_timers.chain(load_waits).chain(others).flatten().min()
     }
@@ -693,7 +674,8 @@ impl Scheduler {
     pub fn check_invariants(&self, jobs: &Jobs) {
         for (id, active) in &self.jobs {
             let served = active.row_count + active.leases.served() as u64;
-            assert_eq!(active.fairness.served, served, "job {id}: the stride state is out of date");
+            let is_current = self.agenda.must_rank() || active.fairness.served == served;
+            assert!(is_current, "job {id}: the stride state is out of date");
             for (node, lease) in &active.leases.by_node {
                 let task =
                     self.nodes[node].task.as_ref().filter(|task| task.job == *id && !task.late);
@@ -725,16 +707,10 @@ impl Scheduler {
                 assert!(
                     // Jobs are admitted only at the next dispatch, and the bound holds from then
                     // on.
-                    self.competition_stale || high.is_within_bound(low),
+                    self.agenda.must_rank() || high.is_within_bound(low),
                     "job {ahead} is too far ahead of job {behind}: {high:?}, {low:?}"
                 );
             }
         }
-    }
-
-    /// Makes the next [`Scheduler::poll_output`] look for assignments again.
-    fn wake(&mut self) {
-        self.nothing_to_assign = false;
-        self.speculate_at = None;
     }
 }

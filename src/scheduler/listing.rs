@@ -15,6 +15,7 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
 
+use crate::agenda::Change;
 use crate::jobs::{Job, Jobs, Listing};
 use crate::new_splits::NewSplit;
 use crate::sealing::JobFiles;
@@ -325,7 +326,7 @@ impl Scheduler {
             CursorId::ROOT,
             NewSplit::new(node.clone(), asked.cursor.clone(), page),
         );
-        self.needs_visit = true;
+        self.agenda.record(Change::Major);
     }
 }
 

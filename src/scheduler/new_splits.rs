@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::agenda::Change;
 use crate::blame::Readers;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Listing};
@@ -332,7 +333,7 @@ impl Scheduler {
     pub fn handle_lookup_reply(&mut self, reply: LookupReply) {
         if let Some(active) = self.jobs.get_mut(&reply.job) {
             active.new_splits.handle_lookup_reply(reply);
-            self.needs_visit = true;
+            self.agenda.record(Change::Major);
         }
     }
 }

@@ -16,6 +16,7 @@ use dlc_protocol::held::{PART_ROWS, PartFailure, StagingArea, is_full};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{BlobId, JobId, NodeId, Time};
 
+use crate::agenda::Change;
 use crate::jobs::{HeldRows, Job, Jobs};
 use crate::timer::{NextAttempt, Timer};
 use crate::{Scheduler, SchedulerOutput, WorkerRecord};
@@ -218,11 +219,7 @@ impl Scheduler {
                 blocked.insert(node.clone());
             }
         }
-        if blocked != active.blocked_nodes {
-            active.blocked_nodes = blocked;
-            self.competition_stale = true;
-            self.wake();
-        }
+        active.blocked_nodes = blocked;
     }
 
     /// Completes a [`SchedulerOutput::WritePart`]: the log entry of the Parquet file is applied, or
@@ -236,7 +233,7 @@ impl Scheduler {
         result: Result<BlobId, PartFailure>,
     ) {
         let Some(job) = jobs.job(job).filter(|job| job.completed.is_none()) else { return };
-        self.needs_visit = true;
+        self.agenda.record(Change::Major);
         let orders = self.worker_orders(job.id, node);
         orders.next = NextAttempt::after(now, result.is_ok());
         orders.is_staging = false;

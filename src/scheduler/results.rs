@@ -18,8 +18,9 @@ use dlc_protocol::scheduler::{
     FinishedTask, HeldByTask, LoggedRow, RunningTask, TaskReport, WorkerReport, WorkerStatus,
 };
 use dlc_protocol::stages::Stage;
-use dlc_protocol::types::{NodeId, Time};
+use dlc_protocol::types::{JobId, NodeId, Time};
 
+use crate::agenda::Change;
 use crate::blame::Attempt;
 use crate::jobs::{Job, Jobs};
 use crate::load_waits::LoadWaits;
@@ -30,34 +31,48 @@ impl Scheduler {
     /// Handles a report from the worker on `node`, which the caller identifies by its connection.
     pub fn handle_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: WorkerReport) {
         self.handle_applied(jobs);
+        // A node that is leaving still reports, but must get no further task.
+        let Some(record) = self.nodes.get(node) else { return };
+        let mut affected = Vec::from_iter(report.leases.iter().map(|lease| lease.job));
+        affected.extend(record.task.as_ref().map(|task| task.job));
+        affected.extend(report.status.running.as_ref().map(|task| task.job));
+        let before = if is_routine(record, &report) {
+            self.classify(node, &affected)
+        } else {
+            Change::Major
+        };
+        self.apply_report(now, jobs, node, report);
+        let after = self.classify(node, &affected);
+        self.agenda.record(before.max(after));
+    }
+
+    /// Returns how much a task of `node` changes in the jobs `affected`, and charges those jobs for
+    /// the inputs that they were served.
+    pub(crate) fn classify(&mut self, node: &NodeId, affected: &[JobId]) -> Change {
+        for job in affected {
+            let Some(active) = self.jobs.get_mut(job) else { continue };
+            if !active.is_steady_on(node, &self.nodes[node]) {
+                return Change::Major;
+            }
+            active.sync_fairness();
+        }
+        Change::Routine
+    }
+
+    fn apply_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: WorkerReport) {
         let WorkerReport { mut status, result, leases } = report;
         // The result goes first. The status beside it says that the node is idle, which alone would
         // mean that the result was lost.
         if let Some(result) = result {
             self.handle_result(now, jobs, node, result);
         }
-        // A node that is leaving still reports, but must get no further task.
-        let Some(record) = self.nodes.get_mut(node) else {
-            return;
-        };
+        let record = self.nodes.get_mut(node).expect("the node has just reported");
         // A delayed status could bring back a task that has ended, or end a task that is running.
         if status.term != self.term || is_stale(record, &status) {
             return;
         }
         let running = status.running.take();
         let token = status.token;
-        // Every node reports twice a second. Only a change is worth planning all jobs again.
-        let competition_stale = record.status.as_ref().is_none_or(|earlier| {
-            earlier.models != status.models
-                || earlier.failed_models != status.failed_models
-                || earlier.overdue_models != status.overdue_models
-                || earlier.sources != status.sources
-                || earlier.is_draining != status.is_draining
-        });
-        let writers_changed = record.status.as_ref().is_none_or(|earlier| {
-            earlier.writers != status.writers || earlier.writable != status.writable
-        });
-        self.needs_visit |= competition_stale || status.is_draining || writers_changed;
         let previous = record.status.replace(status);
         let has_restarted =
             previous.is_some_and(|old| old.token >> INCARNATION_SHIFT < token >> INCARNATION_SHIFT);
@@ -80,8 +95,6 @@ impl Scheduler {
         for lease in leases {
             self.handle_lease_report(node, lease);
         }
-        self.competition_stale |= competition_stale;
-        self.wake();
     }
 
     /// Handles a report that `node` is idle.
@@ -105,9 +118,7 @@ impl Scheduler {
     fn handle_result(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: TaskReport) {
         let Some(record) = self.nodes.get_mut(node) else { return };
         let Some(task) = record.task.take_if(|task| task.id == report.id) else { return };
-        self.competition_stale |= task.late;
         record.idle_since = Some((task.job, now));
-        self.wake();
         // The job may have been cancelled, or have ended without this task.
         let Some(job) = jobs.job(task.job).filter(|job| self.jobs.contains_key(&job.id)) else {
             return;
@@ -159,7 +170,6 @@ impl Scheduler {
             }
         }
         active.lease_retries(attempt.now, attempt.readers, &immediate);
-        self.needs_visit = true;
     }
 
     /// Records what `task` shows about the speed of `node`, and of the job's source.
@@ -188,9 +198,6 @@ impl Scheduler {
         {
             active.shard_reads.widen_window(node, record.parallelism());
         }
-        // Plan the leases again if the node has lost its leases by missing a deadline, or has no
-        // inputs left to read ahead.
-        self.needs_visit |= task.late || active.reads_ahead() && active.leases.count_of(node) == 0;
         if !report.unfinished.is_empty() {
             active.last_unfinished = Some(now);
             record.continue_at = now + elapsed;
@@ -209,8 +216,7 @@ impl Scheduler {
 
     /// Queues a task for the log, unless none of its rows was accepted.
     fn queue_proposal(&mut self, now: Time, job: &Job, task: FinishedTask) {
-        let active = self.jobs.get_mut(&job.id).expect("the job is active");
-        self.competition_stale |= active.sync_fairness();
+        let active = &self.jobs[&job.id];
         let logged = task.rows.iter().map(|(input, _)| *input);
         let Some(last_input) = logged.chain(task.held.inputs.indexes()).next_back() else { return };
         self.nodes.entry(task.node.clone()).or_default().last_row = Some((job.id, last_input));
@@ -224,10 +230,8 @@ impl Scheduler {
     /// Ends the task of `node` without a result. The node's report says which inputs it still has.
     fn drop_task(&mut self, node: &NodeId) {
         let task = self.nodes.get_mut(node).and_then(|record| record.task.take());
-        self.competition_stale |= task.as_ref().is_some_and(|task| task.late);
         if let Some(active) = task.and_then(|task| self.jobs.get_mut(&task.job)) {
             active.leases.stop(node);
-            self.competition_stale |= active.sync_fairness();
         }
     }
 }
@@ -342,6 +346,25 @@ fn may_have_result(job: &Job, head: &RowHead) -> bool {
     }
     // A serial is a row id in the table. Only an input that is new in this run has `new_serial`.
     identity.serial() != Identity::new_serial(run.first_epoch, head.index)
+}
+
+/// Returns whether `report` has no news about the node itself, and no failed input.
+fn is_routine(record: &WorkerRecord, report: &WorkerReport) -> bool {
+    let Some(earlier) = &record.status else { return false };
+    let status = &report.status;
+    let has_failures = report.result.as_ref().is_some_and(|result| !result.failures.is_empty());
+    // A draining node awaits an answer to each report.
+    !has_failures
+        && !record.is_late()
+        && !status.is_draining
+        && earlier.token >> INCARNATION_SHIFT == status.token >> INCARNATION_SHIFT
+        && earlier.is_draining == status.is_draining
+        && earlier.models == status.models
+        && earlier.failed_models == status.failed_models
+        && earlier.overdue_models == status.overdue_models
+        && earlier.sources == status.sources
+        && earlier.writable == status.writable
+        && earlier.writers == status.writers
 }
 
 /// Returns whether `status` predates the node's last known status. The node's fencing token

@@ -20,6 +20,7 @@ use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::results::{ResultSummary, Row};
 use dlc_protocol::types::{JobId, Time};
 
+use crate::agenda::Change;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Jobs};
 use crate::listing::Lister;
@@ -141,7 +142,7 @@ impl Scheduler {
                 files.sealing = next
             }
         }
-        self.needs_visit = true;
+        self.agenda.record(Change::Major);
     }
 
     /// Returns whether `job` has given up waiting for a file of its model.

@@ -30,6 +30,7 @@ use dlc_protocol::results::Row;
 use dlc_protocol::splits::{ReadOrder, ReadReply, ShardRead};
 use dlc_protocol::types::{JobId, NodeId, Term, Time};
 
+use crate::agenda::Change;
 use crate::blame::{Attempt, Blame, Evidence, RETRY_INTERVAL, Readers};
 use crate::jobs::{Job, Jobs, Listing, Split};
 use crate::new_splits::{NewSplit, keeps_order};
@@ -559,7 +560,6 @@ impl Scheduler {
                 }
             }
         }
-        self.competition_stale |= active.sync_fairness();
-        self.needs_visit = true;
+        self.agenda.record(Change::Major);
     }
 }

@@ -25,6 +25,11 @@ impl Timer {
         self.0 = Some(self.0.map_or(at, |earlier| earlier.min(at)));
     }
 
+    /// Returns whether the timer has fired, and clears it if so.
+    pub(crate) fn expire(&mut self, now: Time) -> bool {
+        self.0.take_if(|at| *at <= now).is_some()
+    }
+
     /// Fires when `attempt`, which is not due yet, may start.
     pub(crate) fn wake_for(&mut self, attempt: NextAttempt) {
         match attempt {

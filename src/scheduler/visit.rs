@@ -5,7 +5,7 @@
 //! node that writes the output table, list further inputs, and lease inputs to the nodes.
 //!
 //! Each step starts only the work that its job needs and that is not under way yet, so an extra
-//! visit is harmless. An event requests a visit by setting `needs_visit`. A step that waits for a
+//! visit is harmless. An event requests a visit through the agenda. A step that waits for a
 //! deadline schedules the next visit with the [`Timer`].
 
 use dlc_protocol::types::Time;

@@ -21,6 +21,7 @@ use dlc_protocol::parts::{
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{BlobId, Digest, NodeId, Time};
 
+use crate::agenda::Change;
 use crate::jobs::{Job, Jobs};
 use crate::timer::Timer;
 use crate::writer_search::{Candidate, Finding, Vacancy, WriterSearch};
@@ -390,7 +391,7 @@ impl Scheduler {
         let files = self.files.get_mut(&reply.job);
         if let Some(search) = files.and_then(|files| files.supervisor.search.as_mut()) {
             search.handle_reply(node, reply);
-            self.needs_visit = true;
+            self.agenda.record(Change::Major);
         }
     }
 

@@ -71,7 +71,7 @@ impl Leader {
                 finish(&mut self.jobs, &task, self.now.millis());
             }
             // In a cluster, the nodes' periodic reports do this.
-            self.scheduler.wake();
+            self.scheduler.agenda.record(crate::agenda::Change::Major);
             self.drain();
         }
         reads

@@ -5,6 +5,7 @@
 
 use crate::controls::Controls;
 use crate::fairness::StrideState;
+use crate::input_kind::InputKind;
 use crate::jobs::{BATCH_MAX, Job};
 use crate::leases::Leases;
 use crate::new_splits::NewSplits;
@@ -45,11 +46,10 @@ impl ActiveJob {
         ActiveJob {
             id: job.id,
             model: job.spec.model.clone(),
-            is_listed: job.inputs.listing().is_some(),
+            kind: InputKind::of(job),
             is_tiled: job.spec.output.tiling.is_some(),
             last_unfinished: None,
             decoding: job.spec.output.decoding(),
-            may_be_remote: false,
             fairness: StrideState::new(
                 job.spec.batch_size.unwrap_or(BATCH_MAX),
                 job.spec.weight,
@@ -61,8 +61,6 @@ impl ActiveJob {
             leases: Leases::default(),
             described: InputSet::default(),
             in_shards: InputSet::default(),
-            in_memory: InputSet::default(),
-            has_urls: false,
             duplicated: InputSet::default(),
             suspects: InputSet::default(),
             shard_reads: ShardReads::new(term),
@@ -103,12 +101,6 @@ impl ActiveJob {
         node.can_run(self) && !node.is_late() && !self.blocked_nodes.contains(name)
     }
 
-    /// Returns whether nodes read or download their leased inputs in advance. Moving an input to
-    /// another node may then mean that it is read again.
-    pub(crate) fn reads_ahead(&self) -> bool {
-        self.has_urls || !self.in_memory.is_empty()
-    }
-
     /// Returns the unassigned inputs that the leader can lease to a node now, because it has loaded
     /// the pages of the dataset's listing that describe them.
     pub(crate) fn leasable(&self) -> InputSet {
@@ -121,7 +113,7 @@ impl ActiveJob {
 
     /// Returns whether a node without a lease could start a task now.
     pub(crate) fn has_work_for_any_node(&self) -> bool {
-        !self.has_urls && self.has_leasable() || self.has_stealable_files()
+        self.kind != InputKind::Urls && self.has_leasable() || self.has_stealable_files()
     }
 
     /// Returns whether some node could start a task, not counting retries.
@@ -169,7 +161,7 @@ impl ActiveJob {
         let is_plentiful = self.competing && self.has_leasable() && !self.is_throttled();
         let has_incident = node.failed_reads.contains_key(&self.id) || self.has_unfinished(name);
         let has_unsent = self.leases.by_node.values().any(|lease| lease.unsent.is_some());
-        is_plentiful && !self.reads_ahead() && !has_incident && !has_unsent
+        is_plentiful && !self.kind.is_read_ahead() && !has_incident && !has_unsent
     }
 
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.

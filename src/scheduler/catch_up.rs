@@ -5,12 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::address::is_in_bucket;
-use dlc_protocol::selection::Format;
 use dlc_protocol::types::JobId;
 
 use crate::agenda::Change;
-use crate::jobs::{Job, Jobs, Listing};
+use crate::input_kind::InputKind;
+use crate::jobs::{Job, Jobs};
 use crate::{ActiveJob, Scheduler, WorkerRecord};
 
 impl Scheduler {
@@ -62,7 +61,9 @@ impl Scheduler {
         pages.drop_closed(job);
         pages.move_window(job, &active.in_shards);
         active.described = pages.open_inputs(job);
-        active.has_urls = pages.has_urls;
+        if pages.has_urls {
+            active.kind = InputKind::Urls;
+        }
         active.settle_listed_inputs(job, pages);
     }
 }
@@ -72,10 +73,7 @@ impl ActiveJob {
         self.paused = job.paused;
         self.is_ahead_of_writer = job.is_ahead_of_writer();
         self.row_count = job.row_count;
-        // Recompute this, because a directory's format is known only once its first page is listed.
-        self.may_be_remote = job.inputs.listing().is_some_and(|Listing { source, .. }| {
-            is_in_bucket(&source.root) || source.selection.format() != Format::Images
-        });
+        self.kind = self.kind.max(InputKind::of(job));
         if self.leases.drop_count != job.drop_count || self.fairness.weight != job.spec.weight {
             // The job has lost rows or has a new weight. It enters fair sharing anew, so that it
             // does not carry over its old lead or lag. Otherwise it would take all nodes until it

@@ -22,6 +22,7 @@ use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::StrideState;
+use crate::input_kind::InputKind;
 use crate::jobs::{BATCH_MAX, Job, Jobs};
 use crate::{
     ASSIGN_RESEND_INTERVAL, ActiveJob, AssignedTask, Holders, NextTask, Scheduler, SchedulerOutput,
@@ -339,7 +340,7 @@ impl ActiveJob {
         if self.is_tiled {
             return 0;
         }
-        let depth_min = if self.may_be_remote { PREFETCH_OBJECTS_MIN } else { 0 };
+        let depth_min = if self.kind.may_be_remote() { PREFETCH_OBJECTS_MIN } else { 0 };
         (PREFETCH_TASKS * size).clamp(depth_min, PREFETCH_INPUTS_MAX)
     }
 
@@ -371,7 +372,7 @@ impl ActiveJob {
             // Guided self-scheduling: when few inputs are left, every node gets some. This is
             // skipped for images that a node has read from a shard into memory, which stay on that
             // node anyway.
-            if self.in_memory.is_empty() {
+            if self.kind != InputKind::Members {
                 rounds = rounds.min(1 + waiting / (2 * parallelism * nodes));
             }
         }

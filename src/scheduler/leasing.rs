@@ -20,6 +20,7 @@ use dlc_protocol::leases::{InputRef, LeaseReport, LeaseUpdate, LeaseVersion};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::blame::Readers;
+use crate::input_kind::InputKind;
 use crate::jobs::Job;
 use crate::leases::Additions;
 use crate::timer::Timer;
@@ -83,7 +84,7 @@ impl Scheduler {
     /// far as the job has any left.
     pub(crate) fn extend_lease(&mut self, job: &Job, node: &NodeId, size: usize, holders: Holders) {
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
-        if active.has_urls {
+        if active.kind == InputKind::Urls {
             return;
         }
         let ready = active.leases.of(node).ready.count();
@@ -108,7 +109,7 @@ impl Scheduler {
     /// Spreads the free inputs of a list with URLs over the `readers`.
     fn lease_urls(&mut self, job: &Job, readers: &Readers) {
         let active = self.jobs.get_mut(&job.id).expect("the job is active");
-        if !active.has_urls || active.is_throttled() {
+        if active.kind != InputKind::Urls || active.is_throttled() {
             return;
         }
         // A node that is still starting must find some URLs left.

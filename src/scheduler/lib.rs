@@ -56,6 +56,7 @@ mod dispatch;
 mod draining;
 mod failing_runners;
 pub(crate) mod fairness;
+mod input_kind;
 pub mod job_file;
 pub mod jobs;
 mod latency;
@@ -92,6 +93,7 @@ mod writers;
 use crate::active_job::NodeStats;
 use crate::agenda::{Agenda, Change};
 use crate::controls::{Controls, FailedReads};
+use crate::input_kind::InputKind;
 use crate::leases::Leases;
 use crate::load_waits::LoadWaits;
 use crate::new_splits::NewSplits;
@@ -255,7 +257,9 @@ impl WorkerRecord {
         // deleted. If its mount is wrong, its reads fail and it is cut off (see `controls`).
         let has_access =
             matches!(self.access(job.id), Some(Access::Ready | Access::Unconfirmed(_)));
-        self.has_loaded(&job.model) && (has_access || !job.is_listed) && !self.is_draining()
+        self.has_loaded(&job.model)
+            && (has_access || job.kind == InputKind::Stored)
+            && !self.is_draining()
     }
 
     /// Begins or ends the node's [load wait](load_waits).
@@ -273,8 +277,7 @@ impl WorkerRecord {
 
     /// Returns whether the node can access the job's dataset, or has not checked that yet.
     fn may_have_access(&self, job: &ActiveJob) -> bool {
-        // A job that is not `is_listed` reads from SDFS, and needs no directory.
-        !job.is_listed
+        job.kind == InputKind::Stored
             || self.access(job.id).is_none_or(|access| {
                 matches!(access, Access::Ready | Access::Unconfirmed(_) | Access::Listable(_))
             })
@@ -300,15 +303,12 @@ impl WorkerRecord {
 struct ActiveJob {
     id: JobId,
     model: ModelKey,
-    /// Whether the job reads its inputs in place from a directory or bucket, and not from SDFS.
-    is_listed: bool,
+    kind: InputKind,
     /// Whether the job cuts its images into tiles. One such image may keep a whole node busy.
     is_tiled: bool,
     /// When a task last ended with only some tiles or boxes of an image computed.
     last_unfinished: Option<Time>,
     decoding: Decoding,
-    /// Whether reading each input may need its own network request.
-    may_be_remote: bool,
     fairness: StrideState,
     /// The maximum number of inputs per task. If `None`, the scheduler chooses.
     batch: Option<u32>,
@@ -323,12 +323,6 @@ struct ActiveJob {
     /// The inputs that the dataset's listing does not name individually, so that a node can find
     /// them only by reading their shards, such as tar archives.
     in_shards: InputSet,
-    /// The inputs whose images are in the memory of the node that first read their shard. This
-    /// is a superset of `in_shards`: it also has the inputs from shards whose names and locations
-    /// were stored in a page of the listing, from which the leader can send them to any node.
-    in_memory: InputSet,
-    /// Whether some inputs are URLs.
-    has_urls: bool,
     /// The inputs that have run speculatively on a second node. They are not duplicated again.
     duplicated: InputSet,
     /// The inputs that may have killed a node. See [`suspects`].

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use crate::agenda::Change;
 use crate::blame::Readers;
+use crate::input_kind::InputKind;
 use crate::job_file::{JobFile, JobFileContent};
 use crate::jobs::{Job, Listing};
 use crate::lookup::Lookup;
@@ -267,7 +268,7 @@ impl ActiveJob {
             // file: its inputs and their images are in the memory of the node that has read it.
             if split.page.is_none() {
                 self.in_shards.add(&inputs);
-                self.in_memory.add(&inputs);
+                self.kind = self.kind.max(InputKind::Members);
             }
             // An earlier leader may have proposed the split.
             let Some(NewSplit { node, page, read: Some(read), .. }) =
@@ -286,7 +287,7 @@ impl ActiveJob {
                     LeasedRead::Range { read, inputs: split.inputs.clone(), run: job.table_run() };
                 self.leases.grant_read(&node, &inputs, range);
             } else if pages.insert(job, first, page.files.into()) {
-                self.in_memory.add(&inputs);
+                self.kind = self.kind.max(InputKind::Members);
                 self.leases.grant(&node, pages.describe(job, &inputs.without(pages.settled(job))));
                 self.leases.of(&node).mark_changed().reads.push(LeasedRead::Page(read));
             }

@@ -22,6 +22,7 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::agenda::Change;
 use crate::blame::Attempt;
+use crate::input_kind::InputKind;
 use crate::jobs::{Job, Jobs};
 use crate::load_waits::LoadWaits;
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
@@ -193,8 +194,11 @@ impl Scheduler {
             (report.computed.count() + failures.count() + usize::from(task.has_control)) as u32;
         let begun = queries + report.unfinished.count() as u32;
         active.slowest_query = active.slowest_query.max(elapsed.checked_div(begun));
-        active.awaits_source = (job.is_listing() || active.has_urls) && !active.is_throttled();
-        if active.awaits_source && !active.in_memory.is_empty() && active.leases.count_of(node) == 0
+        active.awaits_source =
+            (job.is_listing() || active.kind == InputKind::Urls) && !active.is_throttled();
+        if active.awaits_source
+            && active.kind == InputKind::Members
+            && active.leases.count_of(node) == 0
         {
             active.shard_reads.widen_window(node, record.parallelism());
         }

@@ -32,6 +32,7 @@ use dlc_protocol::types::{JobId, NodeId, Term, Time};
 
 use crate::agenda::Change;
 use crate::blame::{Attempt, Blame, Evidence, RETRY_INTERVAL, Readers};
+use crate::input_kind::InputKind;
 use crate::jobs::{Job, Jobs, Listing, Split};
 use crate::new_splits::{NewSplit, keeps_order};
 use crate::timer::Timer;
@@ -333,9 +334,13 @@ impl ActiveJob {
         if !keeps_order(job, readers) {
             ranges.extend(self.new_splits.of_shards().map(|split| (&split.node, &split.cursor)));
         }
-        for (node, lease) in &self.leases.by_node {
-            let in_memory = lease.ready.common(&self.in_memory).without(&self.leases.failed);
-            ranges.extend(listing.splits_of(&in_memory).iter().map(|split| (node, &split.cursor)));
+        if self.kind == InputKind::Members {
+            for (node, lease) in &self.leases.by_node {
+                let in_memory = lease.ready.without(&self.leases.failed);
+                ranges.extend(
+                    listing.splits_of(&in_memory).iter().map(|split| (node, &split.cursor)),
+                );
+            }
         }
         let mut loads = BTreeMap::from_iter(readers.nodes.iter().map(|node| (node, 0)));
         for (node, cursor) in ranges {

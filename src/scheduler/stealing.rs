@@ -17,6 +17,7 @@ use dlc_protocol::input_set::InputSet;
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::blame::Readers;
+use crate::input_kind::InputKind;
 use crate::jobs::{Job, Jobs};
 use crate::leases::Lease;
 use crate::{ActiveJob, AssignedTask, NextTask, Scheduler};
@@ -44,13 +45,14 @@ impl ActiveJob {
     /// download or a read of a shard.
     pub(crate) fn has_stealable_files(&self) -> bool {
         let mut leases = self.leases.by_node.values();
-        !self.reads_ahead() && leases.any(|lease| self.movable(lease).intersects(&self.described))
+        !self.kind.is_read_ahead()
+            && leases.any(|lease| self.movable(lease).intersects(&self.described))
     }
 
     /// Returns up to `count` inputs that `thief` can steal from the node with the most stealable
     /// inputs. Empty if nodes read their inputs in advance, because stealing could repeat a read.
     pub(crate) fn stealable_files(&self, thief: &NodeId, count: usize) -> InputSet {
-        if self.reads_ahead() {
+        if self.kind.is_read_ahead() {
             return InputSet::default();
         }
         let others = self.leases.by_node.iter().filter(|(node, _)| *node != thief);
@@ -71,13 +73,14 @@ impl ActiveJob {
         let Some(thief_time) = self.query_time(thief) else { return InputSet::default() };
         // These inputs are about to move to other thieves.
         let being_stolen = self.shard_reads.being_stolen();
-        let mut longest = if self.has_urls { DOWNLOAD_BACKLOG_MIN } else { SHARD_BACKLOG_MIN };
+        let mut longest =
+            if self.kind == InputKind::Urls { DOWNLOAD_BACKLOG_MIN } else { SHARD_BACKLOG_MIN };
         let mut stolen = InputSet::default();
         for (node, lease) in &self.leases.by_node {
             let owner_time = self.query_time(node).expect("some task has been timed");
             let measured = self.node_stats.get(node).map_or(Duration::ZERO, |stats| stats.elapsed);
             // The first tasks over a list of URLs are tiny, and make their node look slow.
-            if self.has_urls && measured < MEASURING_TIME {
+            if self.kind == InputKind::Urls && measured < MEASURING_TIME {
                 continue;
             }
             let movable = self.movable(lease).without(&being_stolen);
@@ -113,7 +116,7 @@ impl ActiveJob {
     fn duplicable(&self, node: &NodeId) -> InputSet {
         match self.leases.by_node.get(node) {
             // The second node would request a URL again, or start over with the tiles of an image.
-            Some(lease) if !self.has_urls && lease.unfinished.is_empty() => {
+            Some(lease) if self.kind != InputKind::Urls && lease.unfinished.is_empty() => {
                 // An input that has failed would probably fail on both nodes.
                 lease.running.without(&self.leases.failed).without(&self.duplicated)
             }
@@ -133,7 +136,7 @@ impl Scheduler {
     /// Moves the shards and the URLs of `job` to the `readers` that are running out of them.
     pub(crate) fn plan_stealing(&mut self, now: Time, job: &Job, readers: &Readers) {
         let active = &self.jobs[&job.id];
-        if !active.reads_ahead() || active.is_throttled() || active.has_leasable() {
+        if !active.kind.is_read_ahead() || active.is_throttled() || active.has_leasable() {
             return;
         }
         let reading = active.reading_nodes();
@@ -150,7 +153,7 @@ impl Scheduler {
                 continue;
             }
             let mut inputs = InputSet::default();
-            if active.has_urls {
+            if active.kind == InputKind::Urls {
                 inputs = active.spare_urls(owned);
             }
             if inputs.is_empty() && owned == 0 {

@@ -113,7 +113,7 @@ impl ActiveJob {
 
     /// Returns whether a node without a lease could start a task now.
     pub(crate) fn has_work_for_any_node(&self) -> bool {
-        self.kind != InputKind::Urls && self.has_leasable() || self.has_stealable_files()
+        self.kind != InputKind::Urls && (self.has_leasable() || self.has_spare())
     }
 
     /// Returns whether some node could start a task, not counting retries.

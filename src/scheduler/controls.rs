@@ -134,7 +134,7 @@ impl Scheduler {
         }
         let mut inputs = active.leasable().lowest(1);
         if inputs.is_empty() {
-            inputs = active.stealable_files(node, 1);
+            inputs = active.take_spare(node, 1);
         }
         let mut described = self.files[&job.id].pages.describe(job, &inputs);
         // An input that has failed and waits for a retry may be unreadable for good, and would then

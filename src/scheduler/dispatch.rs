@@ -65,18 +65,15 @@ impl Scheduler {
     /// Assigns a task to the first free node that can get one. Returns whether there was such a
     /// node.
     pub(super) fn assign_next(&mut self, now: Time, jobs: &Jobs, holders: Holders) -> bool {
-        self.speculate_at = None;
         if self.agenda.must_rank() {
             self.update_competition(now);
             self.agenda.finish_ranking();
         }
         // Probes go first, because a node that other jobs keep busy would otherwise stay cut off.
-        // Only a node with nothing else to do duplicates work.
         let next = self
             .next_probe(now, jobs)
             .or_else(|| self.next_continuation(now))
-            .or_else(|| self.next_fair_task(jobs, holders))
-            .or_else(|| self.next_speculation(now, jobs));
+            .or_else(|| self.next_fair_task(jobs, holders));
         let Some(next) = next else { return false };
         let (node, job) = (next.node.clone(), next.job);
         self.assign(now, jobs, next, holders);

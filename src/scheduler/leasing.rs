@@ -73,7 +73,7 @@ impl Scheduler {
         self.commit_splits(now, job, &readers, timer);
         self.plan_shard_reads(now, job, &readers, timer);
         self.lease_urls(job, &readers);
-        self.plan_stealing(now, job, &readers);
+        self.plan_stealing(now, job, timer);
         // The leases go first, because a node forgets each read of a shard that the next
         // `ReadOrder` no longer names.
         self.send_leases(now, job.id, holders, timer);
@@ -101,7 +101,7 @@ impl Scheduler {
         let wanted = (size + fair_share.min(2 * depth)).saturating_sub(ready);
         let mut inputs = prefer_local(job, node, &active.leasable(), wanted, holders);
         if inputs.count() < missing {
-            inputs.add(&active.stealable_files(node, missing - inputs.count()));
+            inputs.add(&active.take_spare(node, missing - inputs.count()));
         }
         active.leases.grant(node, self.files[&job.id].pages.describe(job, &inputs));
     }

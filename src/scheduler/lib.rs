@@ -392,9 +392,6 @@ pub struct Scheduler {
     found: Vec<LoggedSplit>,
     /// When `finished` and `found` are proposed to the Raft log at the latest.
     propose_at: Time,
-    /// When a free node may next start a speculative task, which duplicates the work of a slow
-    /// node.
-    speculate_at: Option<Time>,
 }
 
 impl Scheduler {
@@ -565,7 +562,6 @@ impl Scheduler {
         for node in self.nodes.values_mut() {
             has_fired |= node.load_wait_end.take_if(|end| *end <= now).is_some();
         }
-        has_fired |= self.speculate_at.take_if(|at| *at <= now).is_some();
         if has_fired {
             self.agenda.record(Change::Major);
         }
@@ -646,7 +642,7 @@ impl Scheduler {
         // would make the driver spin.
         let grace = self.grace_end().filter(|_| self.agenda.must_dispatch());
         let reconcile_at = self.agenda.reconcile_at().or(self.visit_timer.deadline());
-        let others = [grace, self.speculate_at, self.proposal_due(), reconcile_at];
+        let others = [grace, self.proposal_due(), reconcile_at];
         let load_waits = self.nodes.values().map(|node| node.load_wait_end);
         task_timers.chain(load_waits).chain(others).flatten().min()
     }

@@ -1,238 +1,177 @@
-//! Work stealing and speculative execution: at the end of a job, idle nodes take over the leases of
-//! slow nodes. A *lease* is the inputs of a job that one node owns.
+//! Work stealing: at the end of a job, idle nodes take over the leases of slow nodes.
 //!
-//! What is worth moving depends on what the thief must read again:
+//! An input that its owner has not read yet is *spare*, and as good as free. All other inputs move
+//! by one rule: an idle node takes them if that saves more time than
+//! [reading them again](InputKind::cost_of_moving) costs.
 //!
-//! | inputs | an idle node takes |
-//! |---|---|
-//! | files and objects | one task's worth, at once |
-//! | members of a shard | the end of a lease that would last for [`SHARD_BACKLOG_MIN`] |
-//! | URLs that are not requested yet | what their node can [spare](crate::leases::Lease::spare) |
-//! | downloaded URLs | the end of a lease that would last for [`DOWNLOAD_BACKLOG_MIN`] |
-//!
-//! A node with nothing else to do also takes the inputs of a *straggler*, which is a task that has
-//! taken twice as long as this node would need. Both tasks run, and the first row wins.
+//! - From a lease that would last longer than that, the thief takes the end, so that both nodes
+//!   finish together.
+//! - From a *straggler*, a task that is overdue by that much, the thief takes the running inputs
+//!   too. Both nodes then compute them, and the first row wins (speculative execution).
 
 use dlc_protocol::input_set::InputSet;
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_protocol::types::{NodeId, Time};
 
-use crate::blame::Readers;
 use crate::input_kind::InputKind;
-use crate::jobs::{Job, Jobs};
+use crate::jobs::Job;
 use crate::leases::Lease;
-use crate::{ActiveJob, AssignedTask, NextTask, Scheduler};
+use crate::timer::Timer;
+use crate::{ActiveJob, AssignedTask, Nodes, Scheduler, WorkerRecord};
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A node duplicates a task that has taken this multiple of the node's own estimate. With a smaller
-/// factor, identical machines would duplicate each other's tasks and be busy when a job arrives.
-const SPECULATION_FACTOR: u32 = 2;
-/// Minimum age of a task before it is duplicated. A loaded machine can delay a task by this much.
-const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(50);
-
-/// The minimum remaining run time of a lease at which another node steals members of shards from
-/// it. The thief must read their range again.
-const SHARD_BACKLOG_MIN: Duration = Duration::from_secs(2);
-/// The minimum remaining run time of a lease at which another node steals downloaded URLs from it.
-/// The time is longer than for a shard, because each download costs the server a second request.
-const DOWNLOAD_BACKLOG_MIN: Duration = Duration::from_secs(10);
+/// A task is overdue once it has taken this multiple of the thief's estimate. With a smaller factor,
+/// identical machines would duplicate each other's tasks and be busy when a job arrives.
+const OVERDUE_FACTOR: u32 = 2;
+/// No younger task is overdue, because a loaded machine can delay a task by this much.
+const OVERDUE_AGE_MIN: Duration = Duration::from_millis(50);
 /// A node's speed on URLs is known once its tasks have taken this long.
 const MEASURING_TIME: Duration = Duration::from_secs(2);
 
 impl ActiveJob {
-    /// Returns whether an idle node can take over inputs from another node without repeating a
-    /// download or a read of a shard.
-    pub(crate) fn has_stealable_files(&self) -> bool {
-        let mut leases = self.leases.by_node.values();
-        !self.kind.is_read_ahead()
-            && leases.any(|lease| self.movable(lease).intersects(&self.described))
+    /// Returns the inputs of `lease` that its node has not read yet.
+    fn spare(&self, lease: &Lease) -> InputSet {
+        let unread = if self.kind.is_read_ahead() { &lease.spare } else { &lease.ready };
+        // An input that has failed stays on the node that was chosen for its retry.
+        unread.without(&self.leases.failed).common(&self.described)
     }
 
-    /// Returns up to `count` inputs that `thief` can steal from the node with the most stealable
-    /// inputs. Empty if nodes read their inputs in advance, because stealing could repeat a read.
-    pub(crate) fn stealable_files(&self, thief: &NodeId, count: usize) -> InputSet {
-        if self.kind.is_read_ahead() {
-            return InputSet::default();
-        }
-        let others = self.leases.by_node.iter().filter(|(node, _)| *node != thief);
-        let movable = others.map(|(_, lease)| self.movable(lease).common(&self.described));
-        // The owner has probably decoded its first inputs already.
-        movable.max_by_key(InputSet::count).unwrap_or_default().highest(count)
+    pub(crate) fn has_spare(&self) -> bool {
+        self.leases.by_node.values().any(|lease| !self.spare(lease).is_empty())
     }
 
-    /// Returns the ready inputs of `lease` that another node may steal. An input that has failed
-    /// before stays on the node that was chosen for its retry.
-    fn movable(&self, lease: &Lease) -> InputSet {
-        lease.ready.without(&self.leases.failed)
-    }
-
-    /// Returns the inputs that `thief` should take from the end of the lease with the longest
-    /// remaining run time, so that both nodes finish together. Empty if no lease is long enough.
-    fn end_of_longest_lease(&self, thief: &NodeId) -> InputSet {
-        let Some(thief_time) = self.query_time(thief) else { return InputSet::default() };
-        // These inputs are about to move to other thieves.
-        let being_stolen = self.shard_reads.being_stolen();
-        let mut longest =
-            if self.kind == InputKind::Urls { DOWNLOAD_BACKLOG_MIN } else { SHARD_BACKLOG_MIN };
-        let mut stolen = InputSet::default();
+    /// Returns up to `count` spare inputs for `thief`, from the node that has the most.
+    pub(crate) fn take_spare(&self, thief: &NodeId, count: usize) -> InputSet {
+        // URLs wait for their hosts and not for the model, so a node needs more of them long before
+        // it is idle. They move only from a much longer lease, or they would move back and forth.
+        let length_min = match self.kind {
+            InputKind::Urls => 4 * self.leases.count_of(thief),
+            _ => 0,
+        };
+        let mut most = InputSet::default();
         for (node, lease) in &self.leases.by_node {
-            let owner_time = self.query_time(node).expect("some task has been timed");
-            let measured = self.node_stats.get(node).map_or(Duration::ZERO, |stats| stats.elapsed);
-            // The first tasks over a list of URLs are tiny, and make their node look slow.
-            if self.kind == InputKind::Urls && measured < MEASURING_TIME {
+            if node == thief || lease.inputs.count() < length_min {
                 continue;
             }
-            let movable = self.movable(lease).without(&being_stolen);
-            let backlog = owner_time * movable.count() as u32;
-            if backlog < longest {
+            let spare = self.spare(lease);
+            if spare.count() >= most.count() {
+                most = spare;
+            }
+        }
+        // The owner has probably decoded its first inputs already.
+        most.highest(count)
+    }
+
+    /// Returns the inputs that the idle node `thief` should read again and compute.
+    fn choose_stolen(
+        &self,
+        now: Time,
+        nodes: &Nodes,
+        thief: &NodeId,
+        timer: &mut Timer,
+    ) -> InputSet {
+        let Some(thief_time) = self.query_time(thief) else { return InputSet::default() };
+        let cost = self.kind.cost_of_moving();
+        let being_stolen = self.shard_reads.being_stolen();
+        let mut longest = cost;
+        let mut stolen = InputSet::default();
+        for (owner, lease) in &self.leases.by_node {
+            let waiting = lease.ready.without(&self.leases.failed).without(&being_stolen);
+            let mut running = self.duplicable(lease);
+            if let Some(task) = nodes[owner].task.as_ref().filter(|_| !running.is_empty()) {
+                let due = overdue_at(task, thief_time) + cost;
+                if due <= now {
+                    running.add(&waiting);
+                    return running;
+                }
+                // A straggler causes no event, so only a timer can notice it.
+                timer.wake_at(due);
+            }
+            let owner_time = self.query_time(owner).expect("some task has been timed");
+            let measured = self.node_stats.get(owner).map_or(Duration::ZERO, |stats| stats.elapsed);
+            // The first tasks over a list of URLs are tiny, and make their node look slow.
+            let is_measured = self.kind != InputKind::Urls || measured >= MEASURING_TIME;
+            let backlog = owner_time * waiting.count() as u32;
+            if !is_measured || backlog <= longest {
                 continue;
             }
             longest = backlog;
             // A single input moves only if its owner is busy. Otherwise it would move back and
             // forth.
-            let inputs = movable.count() + lease.running.count().min(1);
+            let inputs = waiting.count() + lease.running.count().min(1);
             let share = owner_time.div_duration_f64(owner_time + thief_time);
-            stolen = movable.highest((share * inputs as f64) as usize);
+            stolen = waiting.highest((share * inputs as f64) as usize);
         }
         stolen
     }
 
-    /// Returns the URLs that a node with `owned` inputs may steal from a node that has at least
-    /// four times as many inputs, and has not begun to download these URLs.
-    fn spare_urls(&self, owned: usize) -> InputSet {
-        let leases = self.leases.by_node.values().filter(|lease| !lease.spare.is_empty());
-        let Some(longest) = leases.max_by_key(|lease| lease.inputs.count()) else {
+    /// Returns the running inputs of `lease` that a second node may compute.
+    fn duplicable(&self, lease: &Lease) -> InputSet {
+        // The second node would request a URL again, or start over with the tiles of an image.
+        if self.kind == InputKind::Urls || !lease.unfinished.is_empty() {
             return InputSet::default();
+        }
+        // An input that has failed would probably fail on both nodes.
+        let running = lease.running.without(&self.leases.failed).without(&self.duplicated);
+        let mut reachable = running.common(&self.described);
+        reachable.add(&running.common(&self.in_shards));
+        reachable
+    }
+
+    /// Returns whether `name` could begin with stolen inputs as soon as it has read them.
+    fn may_steal(&self, name: &NodeId, node: &WorkerRecord) -> bool {
+        if !self.admits(name, node) {
+            return false;
+        }
+        let Some(task) = &node.task else {
+            return self.kind.is_read_ahead() || !node.is_in_load_wait();
         };
-        // URLs move only from a lease that is at least four times as long as the thief's.
-        if longest.inputs.count() < 4 * owned {
-            return InputSet::default();
-        }
-        longest.spare.without(&self.leases.failed)
-    }
-
-    /// Returns the inputs of the task of `node` that a second node may run.
-    fn duplicable(&self, node: &NodeId) -> InputSet {
-        match self.leases.by_node.get(node) {
-            // The second node would request a URL again, or start over with the tiles of an image.
-            Some(lease) if self.kind != InputKind::Urls && lease.unfinished.is_empty() => {
-                // An input that has failed would probably fail on both nodes.
-                lease.running.without(&self.leases.failed).without(&self.duplicated)
-            }
-            _ => InputSet::default(),
-        }
-    }
-
-    /// Records that `inputs` are about to run on a second node.
-    pub(crate) fn mark_duplicated(&mut self, inputs: &InputSet) {
-        self.duplicated.add(inputs);
-        // The first node may be slow because one of these inputs has just killed it.
-        self.suspects.add(inputs);
+        // A straggler that has lost its lease must not take that lease back.
+        let is_straggler = task.job == self.id && self.leases.count_of(name) == 0;
+        self.kind.is_read_ahead() && !is_straggler
     }
 }
 
 impl Scheduler {
-    /// Moves the shards and the URLs of `job` to the `readers` that are running out of them.
-    pub(crate) fn plan_stealing(&mut self, now: Time, job: &Job, readers: &Readers) {
-        let active = &self.jobs[&job.id];
-        if !active.kind.is_read_ahead() || active.is_throttled() || active.has_leasable() {
+    /// Moves inputs of `job` to the nodes that are running out of them, the fastest node first.
+    pub(crate) fn plan_stealing(&mut self, now: Time, job: &Job, timer: &mut Timer) {
+        let active = self.jobs.get_mut(&job.id).expect("the job is active");
+        if active.is_throttled() || active.has_leasable() {
             return;
         }
         let reading = active.reading_nodes();
+        let able = self.nodes.iter().filter(|(name, node)| active.may_steal(name, node));
         let mut thieves =
-            Vec::from_iter(readers.nodes.iter().filter(|node| !reading.contains(node)));
+            Vec::from_iter(able.map(|(name, _)| name).filter(|name| !reading.contains(name)));
         thieves.sort_by_cached_key(|node| active.query_time(node));
         for thief in thieves {
-            let active = &self.jobs[&job.id];
-            let owned = active.leases.count_of(thief);
-            // A straggler that has lost its lease must not take that lease back.
-            let is_straggler = owned == 0
-                && self.nodes[thief].task.as_ref().is_some_and(|task| task.job == job.id);
-            if is_straggler || active.blocked_nodes.contains(thief) {
-                continue;
-            }
-            let mut inputs = InputSet::default();
-            if active.kind == InputKind::Urls {
-                inputs = active.spare_urls(owned);
-            }
-            if inputs.is_empty() && owned == 0 {
-                inputs = active.end_of_longest_lease(thief);
-            }
-            if inputs.is_empty() && owned == 0 {
-                inputs = self.lease_of_straggler(now, job.id, thief);
+            let mut inputs = active.take_spare(thief, usize::MAX);
+            if inputs.is_empty() && active.leases.count_of(thief) == 0 {
+                inputs = active.choose_stolen(now, &self.nodes, thief, timer);
                 // The slower nodes would search the same leases in vain.
                 if inputs.is_empty() {
                     return;
                 }
             }
-            let active = self.jobs.get_mut(&job.id).expect("the job is active");
-            // The inputs whose names and locations the leader knows can be leased at once.
+            let duplicated = InputSet::from_iter(
+                active.leases.by_node.values().flat_map(|lease| lease.running.iter().cloned()),
+            )
+            .common(&inputs);
+            active.duplicated.add(&duplicated);
+            // The owner may be slow because one of its inputs has just killed it.
+            if !duplicated.is_empty() {
+                active.suspects.add(&inputs);
+            }
             let described = inputs.common(&active.described);
             active.leases.grant(thief, self.files[&job.id].pages.describe(job, &described));
             // The thief must first read the members of shards. Their owner goes on until then.
             active.shard_reads.read_again(job, thief, &inputs.common(&active.in_shards));
         }
     }
-
-    /// Finds a node whose task on images in shards is overdue (a straggler). Marks its inputs as
-    /// duplicated, and returns them for the node `thief` to read and compute too.
-    fn lease_of_straggler(&mut self, now: Time, job: JobId, thief: &NodeId) -> InputSet {
-        let active = self.jobs.get_mut(&job).expect("the job is active");
-        let Some(query_time) = active.query_time(thief) else { return InputSet::default() };
-        for (name, node) in &self.nodes {
-            let Some(task) = node.task.as_ref().filter(|task| task.job == job) else { continue };
-            if now < straggles_at(task, query_time) + SHARD_BACKLOG_MIN {
-                continue;
-            }
-            let mut inputs = active.duplicable(name).common(&active.in_shards);
-            if !inputs.is_empty() {
-                inputs.add(&active.movable(&active.leases.by_node[name]));
-                active.mark_duplicated(&inputs);
-                return inputs;
-            }
-        }
-        InputSet::default()
-    }
-
-    /// Returns the speculative task that is due first, or sets the timer if it is not due yet.
-    pub(crate) fn next_speculation(&mut self, now: Time, jobs: &Jobs) -> Option<NextTask> {
-        let mut fastest = BTreeMap::new();
-        let mut first: Option<(Time, NextTask)> = None;
-        for (owner, task) in self.tasks() {
-            let job = task.job;
-            let thief = fastest.entry(job).or_insert_with(|| self.fastest_free_node(job));
-            let Some((query_time, thief)) = *thief else { continue };
-            let inputs = self.jobs[&job].duplicable(owner).common(&self.jobs[&job].described);
-            let due = straggles_at(task, query_time);
-            if !inputs.is_empty() && first.as_ref().is_none_or(|(earliest, _)| due < *earliest) {
-                first = Some((due, NextTask { node: thief.clone(), job, inputs }));
-            }
-        }
-        let (due, next) = first?;
-        if now < due {
-            // A straggler causes no event, so only a timer can notice it.
-            self.speculate_at = Some(due);
-            return None;
-        }
-        let active = self.jobs.get_mut(&next.job)?;
-        let described = self.files[&next.job].pages.describe(jobs.job(next.job)?, &next.inputs);
-        active.leases.grant(&next.node, described);
-        active.mark_duplicated(&next.inputs);
-        Some(next)
-    }
-
-    /// Returns the free node that would run a task of `job` the fastest, with its time per query.
-    fn fastest_free_node(&self, job: JobId) -> Option<(Duration, &NodeId)> {
-        let active = self.jobs.get(&job).filter(|active| !active.is_throttled())?;
-        let capable = self.free_nodes().filter(|(name, node)| active.admits(name, node));
-        capable.filter_map(|(name, _)| Some((active.query_time(name)?, name))).min()
-    }
 }
 
-/// Returns when `task` has run long enough to be duplicated by a node that needs `query_time` per
-/// input.
-fn straggles_at(task: &AssignedTask, query_time: Duration) -> Time {
+/// Returns when `task` is overdue for a thief that needs `query_time` per input.
+fn overdue_at(task: &AssignedTask, query_time: Duration) -> Time {
     let estimate = query_time * task.inputs.count() as u32;
-    task.dispatched + SPECULATION_DELAY_MIN.max(SPECULATION_FACTOR * estimate)
+    task.dispatched + OVERDUE_AGE_MIN.max(OVERDUE_FACTOR * estimate)
 }

@@ -9,7 +9,7 @@ use dlc_protocol::held::{PartOrder, PartReport};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::types::{JobId, ServerId, Time};
-use dlc_scheduler::row_store::OrderAction;
+use dlc_scheduler::worker::row_store::OrderAction;
 
 use crate::Node;
 use crate::io::Output;

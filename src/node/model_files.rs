@@ -13,7 +13,7 @@ use dlc_protocol::client::Refusal;
 use dlc_protocol::publication::PublicationCommand;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{FileName, FileRole, RequestId};
-use dlc_scheduler::jobs::Jobs;
+use dlc_scheduler::state::Jobs;
 use dlc_sdfs::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::rate_chart::{Mark, MarkKind, RateChart, RateSample};
 use dlc_protocol::types::{JobId, NodeId, Time, View};
-use dlc_scheduler::jobs::Jobs;
+use dlc_scheduler::state::Jobs;
 
 const WINDOW: Duration = Duration::from_secs(300);
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);

@@ -30,7 +30,7 @@ use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };
 use dlc_raft::{Entry, Payload};
-use dlc_scheduler::jobs::{
+use dlc_scheduler::state::{
     Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
 };
 use dlc_sdfs::Datasets;

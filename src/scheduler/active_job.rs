@@ -6,12 +6,12 @@
 use crate::controls::Controls;
 use crate::fairness::StrideState;
 use crate::input_kind::InputKind;
-use crate::jobs::{BATCH_MAX, Job};
 use crate::leases::Leases;
 use crate::new_splits::NewSplits;
 use crate::retries::Retries;
 use crate::settled::SettledRows;
 use crate::shard_reads::ShardReads;
+use crate::state::{BATCH_MAX, Job};
 use crate::{ActiveJob, WorkerRecord};
 
 use std::collections::{BTreeMap, BTreeSet};

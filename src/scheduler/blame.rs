@@ -16,7 +16,7 @@ use std::time::Duration;
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::types::{NodeId, Time};
 
-use crate::jobs::Job;
+use crate::state::Job;
 
 /// The interval between two rounds of retries, and the shortest interval between two tests of a
 /// node that could read nothing.

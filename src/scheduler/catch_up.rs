@@ -9,7 +9,7 @@ use dlc_protocol::types::JobId;
 
 use crate::agenda::Change;
 use crate::input_kind::InputKind;
-use crate::jobs::{Job, Jobs};
+use crate::state::{Job, Jobs};
 use crate::{ActiveJob, Scheduler, WorkerRecord};
 
 impl Scheduler {

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::blame::{Evidence, RETRY_INTERVAL, Readers};
-use crate::jobs::{CONTROLS_MAX, Job, Jobs};
+use crate::state::{CONTROLS_MAX, Job, Jobs};
 use crate::{ActiveJob, AssignedTask, Holders, NextTask, Scheduler, WorkerRecord};
 
 use dlc_protocol::failpoints::{self, Failpoint};

@@ -23,7 +23,7 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::StrideState;
 use crate::input_kind::InputKind;
-use crate::jobs::{BATCH_MAX, Job, Jobs};
+use crate::state::{BATCH_MAX, Job, Jobs};
 use crate::{
     ASSIGN_RESEND_INTERVAL, ActiveJob, AssignedTask, Holders, NextTask, Scheduler, SchedulerOutput,
     WorkerRecord,

@@ -9,7 +9,7 @@
 
 use dlc_protocol::types::NodeId;
 
-use crate::jobs::{Job, Jobs};
+use crate::state::{Job, Jobs};
 use crate::{Scheduler, SchedulerOutput, WorkerRecord};
 
 impl WorkerRecord {

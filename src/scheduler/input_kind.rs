@@ -5,7 +5,7 @@ use std::time::Duration;
 use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::selection::Format;
 
-use crate::jobs::Job;
+use crate::state::Job;
 
 /// Where the nodes get a job's images from.
 ///

@@ -15,7 +15,7 @@
 //! This module only keeps the books. [`leasing`](crate::leasing) says who gets which inputs at
 //! first. [`stealing`](crate::stealing) and [`retries`](crate::retries) move them later.
 
-use crate::jobs::Job;
+use crate::state::Job;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -21,8 +21,8 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::blame::Readers;
 use crate::input_kind::InputKind;
-use crate::jobs::Job;
 use crate::leases::Additions;
+use crate::state::Job;
 use crate::timer::Timer;
 use crate::{ActiveJob, Holders, Scheduler, SchedulerOutput, WorkerRecord};
 

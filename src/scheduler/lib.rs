@@ -58,28 +58,23 @@ mod failing_runners;
 pub(crate) mod fairness;
 mod input_kind;
 pub mod job_file;
-pub mod jobs;
-mod latency;
 mod leases;
 mod leasing;
 mod listing;
 mod load_waits;
-pub(crate) mod loaded_models;
 pub mod lookup;
 mod losses;
 mod new_splits;
 mod pages;
 pub mod part_orders;
-mod prefixes;
 mod problem;
 mod proposals;
 mod results;
 mod retries;
-pub mod row_store;
 mod sealing;
 mod settled;
 mod shard_reads;
-pub mod sources;
+pub mod state;
 mod stealing;
 mod suspects;
 #[cfg(test)]
@@ -120,9 +115,9 @@ use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 
 use self::fairness::StrideState;
 use self::job_file::JobFile;
-use self::jobs::{ASSIGNED_WINDOW, Job, Jobs};
 use self::part_orders::PartRequest;
 use self::sealing::JobFiles;
+use self::state::{ASSIGNED_WINDOW, Job, Jobs};
 use self::timer::Timer;
 
 /// Retransmission interval of unconfirmed assignments. It is longer than

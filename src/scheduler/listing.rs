@@ -16,10 +16,10 @@ use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
 
 use crate::agenda::Change;
-use crate::jobs::{Job, Jobs, Listing};
 use crate::new_splits::NewSplit;
 use crate::sealing::JobFiles;
 use crate::shard_reads::WINDOW_MAX;
+use crate::state::{Job, Jobs, Listing};
 use crate::timer::{NextAttempt, Timer};
 use crate::{Nodes, Scheduler, SchedulerOutput, WorkerRecord};
 

@@ -19,7 +19,7 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{BlobId, Time};
 
 use crate::Holders;
-use crate::jobs::Job;
+use crate::state::Job;
 use crate::timer::Timer;
 
 /// How often the replicas of a job's files are counted.

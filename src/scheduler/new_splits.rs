@@ -16,10 +16,10 @@ use crate::agenda::Change;
 use crate::blame::Readers;
 use crate::input_kind::InputKind;
 use crate::job_file::{JobFile, JobFileContent};
-use crate::jobs::{Job, Listing};
 use crate::lookup::Lookup;
 use crate::pages::Pages;
 use crate::shard_reads::ShardReads;
+use crate::state::{Job, Listing};
 use crate::timer::{NextAttempt, Timer};
 use crate::{ActiveJob, Nodes, Scheduler, SchedulerOutput};
 

@@ -19,7 +19,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::Identity;
 use dlc_protocol::results::Row;
 
-use crate::jobs::{Inputs, Job, StoredInputs};
+use crate::state::{Inputs, Job, StoredInputs};
 
 /// The leader opens no further page of a dataset's listing once its open pages have this many
 /// inputs. [`OPEN_TASKS_PER_NODE`] raises this limit in a large cluster.

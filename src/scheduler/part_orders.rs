@@ -17,7 +17,7 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{BlobId, JobId, NodeId, Time};
 
 use crate::agenda::Change;
-use crate::jobs::{HeldRows, Job, Jobs};
+use crate::state::{HeldRows, Job, Jobs};
 use crate::timer::{NextAttempt, Timer};
 use crate::{Scheduler, SchedulerOutput, WorkerRecord};
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 use dlc_protocol::listing::Access;
 use dlc_protocol::types::{NodeId, Time};
 
-use crate::jobs::Job;
 use crate::listing::describe_nodes;
 use crate::load_waits::LOAD_WAIT_MAX;
+use crate::state::Job;
 use crate::{ActiveJob, Scheduler};
 
 /// A job without progress for this long is stalled. That is longer than a normal round of retries.
@@ -22,7 +22,7 @@ impl Scheduler {
     /// Says why `job` waits, or returns `None` if there is nothing to report. Failing runners and
     /// an unusable dataset or output directory are reported at once, and other causes only after
     /// `STALL_TIME` without progress. `uptime` is the value of
-    /// [`Jobs::uptime`](crate::jobs::Jobs::uptime) at `now`.
+    /// [`Jobs::uptime`](crate::state::Jobs::uptime) at `now`.
     pub(crate) fn explain_wait(&self, job: &Job, now: Time, uptime: Duration) -> Option<String> {
         let active = self.jobs.get(&job.id)?;
         if let Some(outage) =

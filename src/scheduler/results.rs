@@ -23,8 +23,8 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 use crate::agenda::Change;
 use crate::blame::Attempt;
 use crate::input_kind::InputKind;
-use crate::jobs::{Job, Jobs};
 use crate::load_waits::LoadWaits;
+use crate::state::{Job, Jobs};
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 use crate::{ActiveJob, AssignedTask, Scheduler, WorkerRecord};
 

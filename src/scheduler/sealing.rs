@@ -22,11 +22,11 @@ use dlc_protocol::types::{JobId, Time};
 
 use crate::agenda::Change;
 use crate::job_file::{JobFile, JobFileContent};
-use crate::jobs::{Job, Jobs};
 use crate::listing::Lister;
 use crate::losses::Losses;
 use crate::pages::{Pages, pages_with_logged_rows};
 use crate::part_orders::PartOrders;
+use crate::state::{Job, Jobs};
 use crate::timer::{NextAttempt, Timer};
 use crate::writers::Supervisor;
 use crate::{ActiveJob, Scheduler, SchedulerOutput};

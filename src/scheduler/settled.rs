@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::ActiveJob;
-use crate::jobs::Job;
 use crate::pages::Pages;
+use crate::state::Job;
 use crate::timer::Timer;
 
 use dlc_protocol::results::Row;

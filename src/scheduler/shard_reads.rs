@@ -33,8 +33,8 @@ use dlc_protocol::types::{JobId, NodeId, Term, Time};
 use crate::agenda::Change;
 use crate::blame::{Attempt, Blame, Evidence, RETRY_INTERVAL, Readers};
 use crate::input_kind::InputKind;
-use crate::jobs::{Job, Jobs, Listing, Split};
 use crate::new_splits::{NewSplit, keeps_order};
+use crate::state::{Job, Jobs, Listing, Split};
 use crate::timer::Timer;
 use crate::{ActiveJob, Scheduler, SchedulerOutput};
 

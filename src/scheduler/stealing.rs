@@ -13,8 +13,8 @@ use dlc_protocol::input_set::InputSet;
 use dlc_protocol::types::{NodeId, Time};
 
 use crate::input_kind::InputKind;
-use crate::jobs::Job;
 use crate::leases::Lease;
+use crate::state::Job;
 use crate::timer::Timer;
 use crate::{ActiveJob, AssignedTask, Nodes, Scheduler, WorkerRecord};
 

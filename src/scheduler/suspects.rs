@@ -10,7 +10,7 @@
 
 use dlc_protocol::types::NodeId;
 
-use crate::jobs::Jobs;
+use crate::state::Jobs;
 use crate::{ActiveJob, Scheduler};
 
 /// The number of inputs after a job's last row that a new leader suspects of having crashed the

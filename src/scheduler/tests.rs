@@ -36,10 +36,10 @@ use test_fixtures::{inputs, model, node, row};
 
 use self::leader::Leader;
 use super::fairness::StrideState;
-use super::jobs::Jobs;
+use super::state::Jobs;
 use super::worker::Worker;
-use crate::jobs::Inputs;
 use crate::pages::Pages;
+use crate::state::Inputs;
 use crate::worker::WorkerOutput;
 
 pub(crate) fn prediction(label: &str) -> Outcome {

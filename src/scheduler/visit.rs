@@ -10,7 +10,7 @@
 
 use dlc_protocol::types::Time;
 
-use crate::jobs::Jobs;
+use crate::state::Jobs;
 use crate::timer::Timer;
 use crate::{Holders, Scheduler, SchedulerOutput};
 

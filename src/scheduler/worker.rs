@@ -29,7 +29,10 @@
 
 mod downloads;
 mod lease;
+pub(crate) mod loaded_models;
+pub mod row_store;
 mod shard_reader;
+pub mod sources;
 mod task_report;
 
 use std::collections::BTreeMap;
@@ -47,12 +50,12 @@ use dlc_protocol::splits::ReadOrder;
 use dlc_protocol::task::{Listed, Prefetch, Task, TaskInput, TaskResult};
 use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 
-use crate::jobs::Jobs;
-use crate::loaded_models::LoadedModels;
-use crate::row_store::RowStore;
-use crate::sources::Sources;
+use crate::state::Jobs;
 use crate::worker::lease::{LeasedInput, OwnLease};
+use crate::worker::loaded_models::LoadedModels;
+use crate::worker::row_store::RowStore;
 use crate::worker::shard_reader::ShardReader;
+use crate::worker::sources::Sources;
 use crate::worker::task_report::AcceptedTask;
 
 /// Interval at which a worker reports its status.

@@ -22,7 +22,7 @@ use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{BlobId, Digest, NodeId, Time};
 
 use crate::agenda::Change;
-use crate::jobs::{Job, Jobs};
+use crate::state::{Job, Jobs};
 use crate::timer::Timer;
 use crate::writer_search::{Candidate, Finding, Vacancy, WriterSearch};
 use crate::{Nodes, Scheduler, SchedulerOutput, WorkerRecord};

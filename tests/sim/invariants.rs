@@ -22,7 +22,7 @@ use dlc_protocol::raft::{Entry, MessageBody};
 use dlc_protocol::scheduler::AssignmentId;
 use dlc_protocol::types::{BlobId, Health, Index, JobId, ServerId, Term, Time, View, WallTime};
 use dlc_raft::Role;
-use dlc_scheduler::jobs::StoredInputs;
+use dlc_scheduler::state::StoredInputs;
 
 use crate::Counts;
 use crate::event_loop::Sim;

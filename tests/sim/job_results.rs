@@ -14,7 +14,7 @@ use dlc_protocol::splits::SplitContent;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{FileName, JobId, REPLICAS};
 use dlc_raft::{Entry, Payload};
-use dlc_scheduler::jobs::Job;
+use dlc_scheduler::state::Job;
 
 use crate::event_loop::Sim;
 use crate::network::HostId;

@@ -8,7 +8,7 @@ use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
 use dlc_protocol::listing::{ListRequest, ListedPage, Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::{Digest, JobId, Time};
-use dlc_scheduler::jobs::Job;
+use dlc_scheduler::state::Job;
 
 use crate::event_loop::Sim;
 use crate::faults::Fault;

@@ -5,7 +5,7 @@
 //! to this node's SDFS replicas, and reports damaged replicas.
 //!
 //! Any access to an output directory can hang, so these threads are never joined. The state machine
-//! limits their number: see [`dlc_scheduler::row_store`].
+//! limits their number: see [`dlc_scheduler::worker::row_store`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;

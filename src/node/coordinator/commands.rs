@@ -20,7 +20,7 @@ use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
 use dlc_protocol::{FRAME_MAX, failpoints};
 use dlc_raft::ReadId;
-use dlc_scheduler::jobs::{BATCH_MAX, WEIGHT_MAX};
+use dlc_scheduler::state::{BATCH_MAX, WEIGHT_MAX};
 use dlc_sdfs::Candidates;
 
 use super::{CommitOwner, Coordinator};

@@ -20,7 +20,7 @@ use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
 use dlc_protocol::splits::ReadReply;
 use dlc_protocol::types::{BlobId, FileName, Index, JobId, NodeId, ServerId};
 use dlc_scheduler::job_file::JobFile;
-use dlc_scheduler::jobs::Job;
+use dlc_scheduler::state::Job;
 use dlc_sdfs::Candidates;
 
 use super::{CommitOwner, Coordinator};

@@ -20,7 +20,7 @@ use dlc_protocol::scheduler::{JobCommand, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
 use dlc_protocol::selection::split_root;
 use dlc_protocol::types::{DiskState, FileName, JobId};
-use dlc_scheduler::jobs::Job;
+use dlc_scheduler::state::Job;
 use dlc_sdfs::catalog::VersionRecord;
 use dlc_sdfs::datasets::Dataset;
 use dlc_sdfs::planner::{Shortage, desired_replicas};

@@ -14,7 +14,7 @@ use test_fixtures::{blob, inputs};
 use super::sealing::{leader, page};
 use super::{Leader, finish, node_id, prediction};
 use crate::SchedulerOutput;
-use crate::jobs::Inputs;
+use crate::state::Inputs;
 
 const JOB: JobId = JobId(0);
 const NODES: &str = "abcd";

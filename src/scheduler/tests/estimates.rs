@@ -10,8 +10,8 @@ use dlc_protocol::types::Digest;
 
 use super::lockstep::JOB;
 use super::{spec, start};
-use crate::jobs::{Inputs, Job, Jobs, Listing};
 use crate::lookup::apply_verdicts;
+use crate::state::{Inputs, Job, Jobs, Listing};
 
 /// A job over shards, whose splits a test logs by hand.
 struct Log(Jobs);

@@ -15,7 +15,7 @@ use dlc_protocol::task::{Task, TaskResult};
 use dlc_protocol::types::{BlobId, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 
-use crate::jobs::Jobs;
+use crate::state::Jobs;
 use crate::worker::Worker;
 use crate::{Scheduler, SchedulerOutput};
 

@@ -19,7 +19,7 @@ use super::{Leader, NO_INPUTS, node_id};
 use crate::SchedulerOutput;
 use crate::pages::Pages;
 use crate::part_orders::PartRequest;
-use crate::row_store::{OrderAction, RowStore};
+use crate::worker::row_store::{OrderAction, RowStore};
 
 const JOB: JobId = JobId(0);
 

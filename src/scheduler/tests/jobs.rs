@@ -12,7 +12,7 @@ use test_fixtures::{inputs, model, model_name, node};
 
 use super::sealing::logged_part;
 use super::{finish, finished, one_job, prediction, spec, start};
-use crate::jobs::{Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX};
+use crate::state::{Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX};
 
 /// Returns the statistics of the first job at an uptime of `now` milliseconds.
 fn stats(jobs: &Jobs, now: u64) -> JobStats {
@@ -123,7 +123,7 @@ fn percentiles_interpolate_between_samples() {
 
 #[test]
 fn latency_histogram_stays_small_and_accurate() {
-    let mut latency = crate::latency::LatencyHistogram::default();
+    let mut latency = crate::state::latency::LatencyHistogram::default();
     for number in 0..250_000u64 {
         latency.add((number * 7_919 % 250_000) * 1_000_000, 1);
     }
@@ -269,10 +269,10 @@ fn republishing_a_model_does_not_affect_running_jobs() {
 #[test]
 fn history_is_bounded() {
     let mut jobs = Jobs::default();
-    for _ in 0..crate::jobs::HISTORY_MAX + 2 {
+    for _ in 0..crate::state::HISTORY_MAX + 2 {
         let id = start(&mut jobs, spec("lenet"), Vec::new().into());
         assert!(jobs.complete(id, WallTime(0)));
     }
     assert_eq!(jobs.jobs().next().unwrap().id, JobId(2));
-    assert_eq!(jobs.jobs().count(), crate::jobs::HISTORY_MAX);
+    assert_eq!(jobs.jobs().count(), crate::state::HISTORY_MAX);
 }

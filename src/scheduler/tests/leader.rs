@@ -15,7 +15,7 @@ use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 use test_fixtures::{model, node};
 
 use super::{assignment, finish, node_id, one_job, poll_report, prediction, ready_worker};
-use crate::jobs::Jobs;
+use crate::state::Jobs;
 use crate::worker::Worker;
 use crate::{Scheduler, SchedulerOutput};
 

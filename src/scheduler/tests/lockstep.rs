@@ -27,9 +27,9 @@ use super::sealing::logged_part;
 use super::transcript::Transcript;
 use super::{ready_worker, spec, start};
 use crate::job_file::{JobFile, JobFileContent};
-use crate::jobs::{Inputs, Job, Jobs};
 use crate::part_orders::PartRequest;
-use crate::row_store::OrderAction;
+use crate::state::{Inputs, Job, Jobs};
+use crate::worker::row_store::OrderAction;
 use crate::worker::{Worker, WorkerOutput};
 use crate::{Scheduler, SchedulerOutput};
 

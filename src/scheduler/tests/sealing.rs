@@ -22,7 +22,7 @@ use test_fixtures::inputs;
 use super::{Leader, NO_INPUTS, prediction};
 use crate::SchedulerOutput;
 use crate::job_file::{JobFile, JobFileContent};
-use crate::jobs::{Inputs, Job, Jobs};
+use crate::state::{Inputs, Job, Jobs};
 
 const JOB: JobId = JobId(0);
 

@@ -8,7 +8,7 @@ use test_fixtures::{inputs, row};
 
 use super::sealing::leader;
 use super::{Leader, spec};
-use crate::jobs::BATCH_MAX;
+use crate::state::BATCH_MAX;
 
 const MIB: usize = 1 << 20;
 

@@ -16,7 +16,7 @@ use test_fixtures::{inputs, model};
 use super::leader::Leader;
 use super::{node_id, spec, start};
 use crate::SchedulerOutput;
-use crate::jobs::{Job, Jobs, Writing};
+use crate::state::{Job, Jobs, Writing};
 
 const JOB: JobId = JobId(0);
 const SHARED: char = 'S';

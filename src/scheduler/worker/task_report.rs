@@ -6,8 +6,8 @@
 //! The report names the computed inputs as ranges, so its size does not depend on the size of the
 //! task. It has values only for the rows that go into the log, and descriptions only for failures.
 
-use crate::row_store::RowStore;
 use crate::worker::lease::LeasedInput;
+use crate::worker::row_store::RowStore;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

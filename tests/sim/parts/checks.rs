@@ -13,7 +13,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, Identity};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::FileName;
-use dlc_scheduler::jobs::Job;
+use dlc_scheduler::state::Job;
 use serde_json::Value;
 
 use super::dataset::{BAD_IMAGE, Health, Input, Night, OUTAGE, Shape};

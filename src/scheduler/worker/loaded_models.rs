@@ -19,8 +19,8 @@ use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::task::TaskResult;
 use dlc_protocol::types::Time;
 
-use crate::jobs::Jobs;
 use crate::load_waits::{LOAD_WAIT_MAX, LoadWaits};
+use crate::state::Jobs;
 
 /// Delay before retrying a failed load. It is constant if the files were unreadable, and doubles
 /// with each attempt if the model was rejected.

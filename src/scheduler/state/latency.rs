@@ -28,7 +28,7 @@ pub(super) struct LatencyHistogram {
 
 impl LatencyHistogram {
     /// Adds a task of `queries` queries that took `elapsed` nanoseconds.
-    pub(super) fn add(&mut self, elapsed: u64, queries: u64) {
+    pub(crate) fn add(&mut self, elapsed: u64, queries: u64) {
         let micros = (elapsed / 1_000).min(MICROS_MAX);
         let wide_micros = u128::from(micros);
         let count = u128::from(queries);
@@ -42,12 +42,12 @@ impl LatencyHistogram {
     }
 
     /// Returns the mean in seconds, or 0 without samples.
-    pub(super) fn mean(&self) -> f64 {
+    pub(crate) fn mean(&self) -> f64 {
         self.sum as f64 / self.queries.max(1) as f64 / 1e6
     }
 
     /// Returns the population standard deviation in seconds.
-    pub(super) fn std(&self) -> f64 {
+    pub(crate) fn std(&self) -> f64 {
         let count = u128::from(self.queries.max(1));
         // In integers, n * sum(x^2) - sum(x)^2 is exact, which avoids catastrophic cancellation.
         let variance = (count * self.sum_of_squares).saturating_sub(self.sum * self.sum);
@@ -55,7 +55,7 @@ impl LatencyHistogram {
     }
 
     /// Returns the percentile in seconds, interpolated linearly between adjacent samples.
-    pub(super) fn percentile(&self, percent: u64) -> f64 {
+    pub(crate) fn percentile(&self, percent: u64) -> f64 {
         if self.queries == 0 {
             return 0.0;
         }

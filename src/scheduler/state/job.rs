@@ -26,8 +26,8 @@ use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::{BATCH_MAX, HeldRows, Inputs, WEIGHT_MAX, Writing};
-use crate::latency::LatencyHistogram;
-use crate::prefixes::Prefixes;
+use crate::state::latency::LatencyHistogram;
+use crate::state::prefixes::Prefixes;
 
 /// A node counts as allocated to a job for this long after it was given or has finished a task.
 pub(crate) const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);

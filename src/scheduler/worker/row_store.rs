@@ -19,7 +19,7 @@ use dlc_protocol::results::Row;
 use dlc_protocol::types::{BlobId, JobId, NodeId, Time, WallTime};
 use rangemap::RangeSet;
 
-use crate::jobs::{Job, Jobs};
+use crate::state::{Job, Jobs};
 
 /// How often the rows are compared with the Raft log, to free those that are no longer needed.
 const PRUNING_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use dlc_protocol::listing::{Access, ListRequest, Source};
 use dlc_protocol::types::{JobId, Time};
 
-use crate::jobs::Jobs;
+use crate::state::Jobs;
 
 /// Interval between the checks of one directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -1,274 +1,591 @@
-//! Randomized tests of the scheduler in a simulated cluster.
+//! The test harness: a [`Scheduler`] and real [`Worker`](crate::worker::Worker)s in virtual time.
+//!
+//! The harness stands in for the network, the Raft log and SDFS. By default, messages and log
+//! entries arrive at once and in order, so that only reads and tasks take time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::JobControl;
-use dlc_protocol::types::{JobId, NodeId, Rng, Time};
-use test_fixtures::node;
+use dlc_protocol::FRAME_MAX;
+use dlc_protocol::accuracy::Accuracy;
+use dlc_protocol::client::{JobInfo, JobStats};
+use dlc_protocol::held::PartReport;
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::job::{JobSpec, OutputSpec, SinkSpec};
+use dlc_protocol::listing::ListedFile;
+use dlc_protocol::parts::{Landmark, Opened, PartsSpec, SettingsTag, WriterActivity, WriterEvent};
+use dlc_protocol::results::{PartKind, Row};
+use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::stored::Stored as _;
+use dlc_protocol::types::{BlobId, Digest, JobId, NodeId, Rng, Term, Time, WallTime};
+use test_fixtures::{blob, model, node, upload};
 
-use super::harness::{JobPlan, Scenario, Simulation, label_of};
+use super::dataset::Dataset;
+use super::machine::{Action, Machine, Settings, part_order};
+use super::transcript::Transcript;
+use super::{
+    Inputs, Job, JobFile, JobFileContent, Jobs, PartRequest, Scheduler, SchedulerOutput, spec,
+};
 
-/// Describes a job that is submitted at `at_ms`, and takes `micros` microseconds per input.
-fn job_spec(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u64) -> JobPlan {
-    JobPlan {
-        model,
-        at: Duration::from_millis(at_ms),
-        inputs,
-        batch,
-        weight: 1,
-        per_query: Duration::from_micros(micros),
-        bad: BTreeSet::new(),
-        bad_on_first: BTreeSet::new(),
-    }
+pub(super) const MODELS: [&str; 2] = ["lenet", "resnet50"];
+/// The weights of every model.
+pub(super) const WEIGHTS: BlobId = BlobId { term: Term(8), counter: 0 };
+/// The term in the ids of the files that jobs store. Their counters begin at 1.
+pub(super) const JOB_FILES_TERM: u64 = 9;
+const REPLICAS: usize = 4;
+const STORAGE_NODES_MAX: usize = 10;
+/// A run that takes longer than this in virtual time is stuck.
+const TIME_MAX: Duration = Duration::from_secs(200_000);
+
+/// Something on its way from or to a leader.
+#[derive(Clone)]
+pub(super) enum Message {
+    ToWorker { leader: NodeId, node: NodeId, content: SchedulerMessage },
+    ToLeader { leader: NodeId, node: NodeId, content: SchedulerMessage },
+    WritePart(PartRequest),
+    Store(JobFile),
+    LoadPage(JobId, u32),
 }
 
-fn fault_free_scenario(nodes: usize, jobs: Vec<JobPlan>) -> Scenario {
-    Scenario {
-        nodes,
-        slowdown: vec![1; nodes],
-        delay: (Duration::from_micros(100), Duration::from_micros(200)),
-        loss_percent: 0,
-        duplicate_percent: 0,
-        jobs,
-        controls: Vec::new(),
-        faults_until: Duration::ZERO,
-        crashes: 0,
-        leader_changes: 0,
-    }
+/// What happens to the messages between nodes. Log entries take the longest delay.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Network {
+    pub(super) delay_min: Duration,
+    pub(super) delay_max: Duration,
+    pub(super) loss_percent: u64,
+    pub(super) duplicate_percent: u64,
 }
 
-/// Checks that every input has exactly one row, with the expected contents. Inputs of a cancelled
-/// job may have none.
-fn check_rows(sim: &Simulation, specs: &[JobPlan]) {
-    for (job, spec) in sim.jobs.jobs().zip(specs) {
-        let stats = job.stats(Duration::ZERO, Default::default());
-        assert_eq!(stats.total, u64::from(spec.inputs));
-        assert!(stats.count == stats.total || job.cancelled);
-        assert_eq!(job.rows.len() as u64, stats.count);
-        for (&index, outcome) in &job.rows {
-            let label = label_of(job.id, index);
-            let bad = Err("not an image");
-            let expected = if spec.bad.contains(&index) { bad } else { Ok(label.as_bytes()) };
-            let actual = outcome.row().map(|row| &row.0[..]);
-            let failed_on_first = actual == bad && spec.bad_on_first.contains(&index);
-            if !failed_on_first {
-                assert_eq!(actual, expected);
-            }
-        }
-    }
+/// A task that a node has begun.
+pub(super) struct TaskRecord {
+    pub(super) node: NodeId,
+    pub(super) job: JobId,
+    pub(super) inputs: InputSet,
+    pub(super) started: Time,
+    /// When the node's previous task ended.
+    pub(super) idle_since: Option<Time>,
 }
 
-/// Generates a scenario with every kind of fault from `seed`.
-fn faulty_scenario(seed: u64) -> Scenario {
-    let mut rng = Rng::new(seed ^ 0x5eed);
-    let nodes = 1 + rng.below(10) as usize;
-    let mut jobs = Vec::new();
-    for _ in 0..1 + rng.below(5) {
-        let micros = [100, 1_000, 20_000, 300_000, 3_000_000][rng.below(5) as usize];
-        let batch = [1, 2, 5, 10, 32, 64][rng.below(6) as usize];
-        let count = (40_000_000 / micros).clamp(10, 400) as u32;
-        let mut spec = job_spec("lenet", rng.below(5_000), count, batch, micros);
-        spec.weight = 1 + rng.below(4) as u32;
-        spec.model = ["lenet", "resnet50"][rng.below(2) as usize];
-        spec.bad = (0..rng.below(5)).map(|_| rng.below(count.into()) as u32).collect();
-        spec.bad_on_first = (0..rng.below(5)).map(|_| rng.below(count.into()) as u32).collect();
-        jobs.push(spec);
-    }
-    jobs.sort_by_key(|spec| spec.at);
-    let mut controls = Vec::new();
-    for (number, job) in jobs.iter().enumerate() {
-        for _ in 0..rng.below(4) {
-            let at = job.at + Duration::from_millis(1 + rng.below(20_000));
-            let later = at + Duration::from_millis(rng.below(20_000));
-            match rng.below(8) {
-                0 => controls.push((at, number, JobControl::Cancel)),
-                1..4 => {
-                    controls.push((at, number, JobControl::Pause));
-                    controls.push((later, number, JobControl::Resume));
-                }
-                _ => {
-                    let weight = 1 + rng.below(9) as u32;
-                    controls.push((at, number, JobControl::Weight(weight)));
-                }
-            }
-        }
-    }
-    // Pauses may overlap, so resume every job at the end.
-    for number in 0..jobs.len() {
-        controls.push((Duration::from_secs(50), number, JobControl::Resume));
-    }
-    Scenario {
-        nodes,
-        slowdown: (0..nodes).map(|_| [1, 1, 1, 5][rng.below(4) as usize]).collect(),
-        delay: (Duration::from_micros(100), Duration::from_millis(1 + rng.below(80))),
-        loss_percent: rng.below(25),
-        duplicate_percent: rng.below(25),
-        jobs,
-        controls,
-        faults_until: Duration::from_secs(40),
-        crashes: rng.below(6),
-        leader_changes: rng.below(5),
-    }
+type Event = Box<dyn FnOnce(&mut Cluster)>;
+
+pub(super) struct Cluster {
+    pub(super) now: Time,
+    /// The replicated state, which all nodes see alike.
+    pub(super) jobs: Jobs,
+    pub(super) machines: BTreeMap<NodeId, Machine>,
+    pub(super) network: Network,
+    pub(super) rng: Rng,
+    /// The contents of the directory `/data`.
+    pub(super) dataset: Dataset,
+    /// The files that have no replica.
+    pub(super) lost: BTreeSet<BlobId>,
+    /// The least time between two steps. A long tick makes a large run cheap.
+    pub(super) tick: Duration,
+    /// The number of steps between two checks of the invariants, which visit every lease.
+    pub(super) check_interval: u64,
+    /// `None` unless a script runs.
+    pub(super) transcript: Option<Transcript>,
+    /// The rows in the committed parts, by job and input.
+    pub(super) stored: BTreeMap<JobId, BTreeMap<u32, Row>>,
+    pub(super) tasks: Vec<TaskRecord>,
+    pub(super) log_entries: usize,
+    /// The size of the leader's messages in both directions, and of its log entries.
+    pub(super) leader_bytes: usize,
+    term: Term,
+    /// The current leader, and the deposed leaders that still run. Those cannot commit anything.
+    leaders: BTreeMap<NodeId, Scheduler>,
+    /// The stored pages, by job and first input.
+    pages: BTreeMap<(JobId, u32), (BlobId, Arc<[ListedFile]>)>,
+    file_count: u64,
+    events: BTreeMap<(Time, u64), Event>,
+    event_count: u64,
+    step_count: u64,
 }
 
-#[test]
-fn every_input_has_one_row_under_faults() {
-    let seeds: u64 = std::env::var("SCHEDULE_SEEDS").map_or(400, |n| n.parse().unwrap());
-    for seed in 0..seeds {
-        let scenario = faulty_scenario(seed);
-        let specs = scenario.jobs.clone();
-        let mut sim = Simulation::new(scenario, seed);
-        sim.run(Duration::from_secs(20_000));
-        check_rows(&sim, &specs);
-    }
+/// Describes a job that writes embeddings into a table.
+pub(super) fn table_job(batch_size: Option<u32>, landmark: Option<Landmark>) -> JobSpec {
+    let parts = PartsSpec { root: "/out/table".into(), landmark, ..PartsSpec::default() };
+    let sink = SinkSpec::Parts(parts.into());
+    JobSpec { output: OutputSpec::embedding(), sink, batch_size, ..spec("lenet") }
 }
 
-#[test]
-fn without_failures_no_input_runs_twice_and_no_node_idles() {
-    for seed in 0..40 {
-        let mut rng = Rng::new(seed);
-        let nodes = 1 + rng.below(8) as usize;
-        let micros = [100, 1_000, 20_000][rng.below(3) as usize];
-        let batch = 1 + rng.below(16) as u32;
-        let specs = vec![
-            job_spec("lenet", 300, 600, batch, micros),
-            job_spec("resnet50", 400, 300, 1 + rng.below(8) as u32, 30_000),
-        ];
-        let mut sim = Simulation::new(fault_free_scenario(nodes, specs.clone()), seed);
-        sim.run(Duration::from_secs(1_000));
-        check_rows(&sim, &specs);
-        assert!(sim.runs.values().all(|runs| runs.len() == 1), "seed {seed}");
-        assert!(
-            sim.longest_idle <= Duration::from_micros(400),
-            "seed {seed}: idle for {:?}, a result and an assignment take 0.4 ms",
-            sim.longest_idle
-        );
-    }
-}
-
-#[test]
-fn straggler_delays_a_job_by_at_most_two_fast_tasks() {
-    let completion_time = |slowness: Vec<u32>, inputs| {
-        let specs = vec![job_spec("lenet", 300, inputs, 4, 20_000)];
-        let mut scenario = fault_free_scenario(slowness.len(), specs.clone());
-        scenario.slowdown = slowness;
-        let mut sim = Simulation::new(scenario, 1);
-        sim.run(Duration::from_secs(100));
-        check_rows(&sim, &specs);
-        sim.now
-    };
-    // A task takes 80 ms on a fast node and 400 ms on the slow one.
-    for inputs in 100..160 {
-        let with = completion_time(vec![1, 1, 1, 5], inputs);
-        let without = completion_time(vec![1, 1, 1], inputs);
-        let longer = with.since(without);
-        assert!(longer <= Duration::from_millis(170), "{inputs}: {longer:?}");
-    }
-}
-
-#[test]
-fn failing_inputs_run_on_exactly_two_nodes() {
-    let mut spec = job_spec("lenet", 300, 100, 8, 1_000);
-    spec.bad = [0, 50, 51, 99].into();
-    spec.bad_on_first = (20..40).collect();
-    let specs = vec![spec.clone()];
-    let mut sim = Simulation::new(fault_free_scenario(3, specs.clone()), 1);
-    sim.run(Duration::from_secs(100));
-    check_rows(&sim, &specs);
-    assert_eq!(sim.jobs.jobs().next().unwrap().errors, 4);
-    for ((_, input), runs) in &sim.runs {
-        let distinct: BTreeSet<&NodeId> = runs.iter().collect();
-        let failed_first = spec.bad_on_first.contains(input) && runs[0] == node("n0");
-        let expected = 1 + usize::from(spec.bad.contains(input) || failed_first);
-        assert_eq!((runs.len(), distinct.len()), (expected, expected), "{input}");
-    }
-}
-
-/// Samples the completed queries of both jobs since the submission of the second one, whenever both
-/// are running and have inputs left.
-fn concurrent_counts(sim: &Simulation, specs: &[JobPlan], nodes: usize) -> Vec<(u64, u64)> {
-    let batch = specs.iter().map(|spec| spec.batch).max().unwrap();
-    let warm_up = 20 * (nodes as u64 + 1) * u64::from(batch);
-    let submitted = Time(0) + specs[1].at;
-    let mut totals = BTreeMap::from([(JobId(0), 0), (JobId(1), 0)]);
-    let mut base = 0;
-    let mut samples = Vec::new();
-    for (when, job, total) in &sim.progress {
-        totals.insert(*job, *total);
-        if *when <= submitted {
-            base = totals[&JobId(0)];
-            continue;
-        }
-        let counts = (totals[&JobId(0)] - base, totals[&JobId(1)]);
-        let has_inputs_left = |job: u64| {
-            let margin = (nodes as u64 + 1) * u64::from(batch);
-            totals[&JobId(job)] + margin < u64::from(specs[job as usize].inputs)
+impl Cluster {
+    /// Creates a cluster with a leader, but without nodes.
+    pub(super) fn new(seed: u64) -> Cluster {
+        let mut cluster = Cluster {
+            now: Time(0),
+            jobs: Jobs::default(),
+            machines: BTreeMap::new(),
+            network: Network::default(),
+            rng: Rng::new(seed),
+            dataset: Dataset::default(),
+            lost: BTreeSet::new(),
+            tick: Duration::ZERO,
+            check_interval: 1,
+            step_count: 0,
+            transcript: None,
+            stored: BTreeMap::new(),
+            tasks: Vec::new(),
+            log_entries: 0,
+            leader_bytes: 0,
+            term: Term(0),
+            leaders: BTreeMap::new(),
+            pages: BTreeMap::new(),
+            file_count: 0,
+            events: BTreeMap::new(),
+            event_count: 0,
         };
-        let shares = [counts.0 / u64::from(specs[0].weight), counts.1 / u64::from(specs[1].weight)];
-        if has_inputs_left(0) && has_inputs_left(1) && shares.iter().all(|share| *share >= warm_up)
+        cluster.elect();
+        cluster
+    }
+
+    /// Creates a cluster with the nodes `n0`, `n1` and so on.
+    pub(super) fn with_nodes(count: usize, settings: &Settings) -> Cluster {
+        let mut cluster = Cluster::new(0);
+        for number in 0..count {
+            cluster.start(&node(&format!("n{number}")), settings.clone());
+        }
+        cluster
+    }
+
+    fn leader(&self) -> NodeId {
+        node(&format!("leader{}", self.term.0))
+    }
+
+    pub(super) fn scheduler(&self) -> &Scheduler {
+        &self.leaders[&self.leader()]
+    }
+
+    pub(super) fn machine(&mut self, name: &NodeId) -> &mut Machine {
+        self.machines.get_mut(name).unwrap_or_else(|| panic!("there is no node {name}"))
+    }
+
+    pub(super) fn job(&self, job: JobId) -> &Job {
+        self.jobs.job(job).expect("the job was submitted")
+    }
+
+    pub(super) fn info(&self, job: JobId) -> JobInfo {
+        self.scheduler().info(self.job(job), self.now, self.jobs.uptime)
+    }
+
+    pub(super) fn stats(&self, job: JobId) -> JobStats {
+        self.scheduler().stats(self.job(job), self.now, self.jobs.uptime)
+    }
+
+    /// Returns whether all rows of all jobs are stored.
+    pub(super) fn is_done(&self) -> bool {
+        self.jobs.unfinished().all(|job| job.is_final() && !job.has_unsealed_rows())
+    }
+
+    /// Starts or restarts a node, which at once has the models and knows the leader.
+    pub(super) fn start(&mut self, name: &NodeId, settings: Settings) {
+        self.boot(name, settings);
+        for model in MODELS {
+            self.machine(name).load_model(Time(0), model);
+        }
+        self.announce_leader(name);
+    }
+
+    /// Starts or restarts a node without models, which does not know the leader.
+    pub(super) fn boot(&mut self, name: &NodeId, settings: Settings) {
+        let machine = Machine::new(name.clone(), settings, self.machines.get(name));
+        self.machines.insert(name.clone(), machine);
+        self.announce_members();
+    }
+
+    /// Tells all leaders which nodes are alive and are not leaving.
+    pub(super) fn announce_members(&mut self) {
+        let staying = self.machines.iter().filter(|(_, node)| node.is_up && !node.is_leaving);
+        let staying = staying.map(|(name, _)| name.clone()).collect();
+        for scheduler in self.leaders.values_mut() {
+            scheduler.handle_members(&self.jobs, &staying, &|name| !self.machines[name].is_up);
+        }
+    }
+
+    pub(super) fn announce_leader(&mut self, name: &NodeId) {
+        let term = self.term;
+        let leader = self.leader();
+        self.machine(name).worker.handle_leader(term, Some(leader));
+    }
+
+    /// Begins a term with a new leader. The old leader runs on until [`Cluster::stop_deposed`].
+    pub(super) fn elect(&mut self) {
+        self.term.0 += 1;
+        let mut scheduler = Scheduler::new(self.term, self.now);
+        scheduler.handle_takeover(&self.jobs);
+        self.leaders.insert(self.leader(), scheduler);
+        self.announce_members();
+    }
+
+    pub(super) fn stop_deposed(&mut self) {
+        let leader = self.leader();
+        self.leaders.retain(|name, _| *name == leader);
+    }
+
+    /// Replaces the leader at once. Whatever the old leader has not proposed to the log is lost.
+    pub(super) fn fail_over(&mut self) {
+        self.elect();
+        self.stop_deposed();
+        for name in Vec::from_iter(self.machines.keys().cloned()) {
+            self.announce_leader(&name);
+        }
+    }
+
+    pub(super) fn submit(&mut self, spec: JobSpec, inputs: Inputs) -> JobId {
+        let mut model = model(spec.model.name.as_str());
+        model.manifest.blob = WEIGHTS;
+        model.weights.blob = WEIGHTS;
+        self.jobs.submit(spec, model, inputs, WallTime(self.now.millis()))
+    }
+
+    /// Makes the first node the writer of `job`, and opens the table without a search.
+    pub(super) fn open_table(&mut self, job: JobId) {
+        let opened = Opened {
+            first_epoch: 1,
+            tag: SettingsTag(0),
+            earlier_columns: None,
+            unchanged_files: Arc::default(),
+            retained_files: Vec::new(),
+            claimed: Vec::new(),
+            earlier_format: None,
+            root_index: 0,
+            replaced: Vec::new(),
+        };
+        let (name, writer) = self.machines.iter_mut().next().expect("the cluster has a node");
+        self.jobs.apply_writer_event(job, 0, &WriterEvent::Assigned(name.clone()));
+        self.jobs.apply_writer_event(job, 1, &WriterEvent::Opened(opened));
+        writer.report_writer(job, 1, WriterActivity::Working, 0);
+    }
+
+    /// Schedules `event` for `delay` from now.
+    pub(super) fn after(&mut self, delay: Duration, event: impl FnOnce(&mut Cluster) + 'static) {
+        self.event_count += 1;
+        self.events.insert((self.now + delay, self.event_count), Box::new(event));
+    }
+
+    pub(super) fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        self.settle();
+        while self.now < end {
+            self.now = self.next_step().min(end);
+            self.settle();
+        }
+    }
+
+    /// Runs until all rows are stored, and checks that no image has two rows.
+    pub(super) fn run_to_end(&mut self) {
+        self.run_until(Cluster::is_done);
+        for rows in self.stored.values() {
+            // The error rows of an unreadable shard all have the name of that shard.
+            let images = Vec::from_iter(rows.values().filter(|row| !row.file.ends_with(".tar")));
+            let names = BTreeSet::from_iter(images.iter().map(|row| &row.file));
+            assert_eq!(names.len(), images.len());
+        }
+    }
+
+    pub(super) fn run_until(&mut self, mut is_done: impl FnMut(&Cluster) -> bool) {
+        self.settle();
+        while !is_done(self) {
+            assert!(self.now < Time(0) + TIME_MAX, "stuck: {:#?}", self.scheduler());
+            self.now = self.next_step();
+            self.settle();
+        }
+    }
+
+    fn next_step(&self) -> Time {
+        let event = self.events.first_key_value().map(|((at, _), _)| *at);
+        let machines = self.machines.values().filter_map(|node| node.poll_timeout());
+        let leaders = self.leaders.values().filter_map(Scheduler::poll_timeout);
+        let next = machines.chain(leaders).chain(event).min().expect("a timer is pending");
+        assert!(next > self.now, "a timer does not advance at {}", self.now);
+        next.max(self.now + self.tick)
+    }
+
+    /// Does everything that is due, until all nodes are quiet.
+    pub(super) fn settle(&mut self) {
+        self.jobs.uptime = self.now.since(Time(0));
+        for round in 0.. {
+            assert!(round < 50_000, "livelock at {}", self.now);
+            self.drive_machines();
+            let has_delivered = self.fire_events();
+            self.drive_leaders();
+            if !self.fire_events() && !has_delivered {
+                break;
+            }
+        }
+        self.step_count += 1;
+        if self.step_count.is_multiple_of(self.check_interval) {
+            self.leaders.values().for_each(|scheduler| scheduler.check_invariants(&self.jobs));
+        }
+    }
+
+    /// Fires the events that are due, and returns whether there were any.
+    fn fire_events(&mut self) -> bool {
+        let mut has_fired = false;
+        while let Some(first) = self.events.first_entry()
+            && first.key().0 <= self.now
         {
-            samples.push(counts);
+            first.remove()(self);
+            has_fired = true;
         }
+        has_fired
     }
-    samples
-}
 
-#[test]
-fn rates_follow_the_weights_within_ten_percent() {
-    for seed in 0..16 {
-        let mut rng = Rng::new(seed);
-        let nodes = 1 + rng.below(6) as usize;
-        let batch = 1 + rng.below(5) as u32;
-        let mut specs = vec![
-            job_spec("lenet", 300, 4_000, batch, 2_000 + rng.below(5_000)),
-            job_spec("resnet50", 500, 4_000, 1 + rng.below(5) as u32, 20_000),
-        ];
-        specs[0].weight = 1 + rng.below(3) as u32;
-        specs[1].weight = 1 + rng.below(3) as u32;
-        let mut scenario = fault_free_scenario(nodes, specs.clone());
-        scenario.slowdown[0] = 3;
-        let mut sim = Simulation::new(scenario, seed);
-        sim.run(Duration::from_secs(3_000));
-        let samples = concurrent_counts(&sim, &specs, nodes);
-        assert!(samples.len() > 20, "seed {seed}: {} samples", samples.len());
-        for (first, second) in samples {
-            let first = first as f64 / f64::from(specs[0].weight);
-            let second = second as f64 / f64::from(specs[1].weight);
-            let relative_difference = (first - second).abs() / first.max(second);
-            assert!(relative_difference <= 0.1, "seed {seed}: {first} and {second}, {specs:?}");
+    fn drive_machines(&mut self) {
+        let mut messages = Vec::new();
+        for (name, machine) in self.machines.iter_mut().filter(|(_, node)| node.is_up) {
+            for (leader, content) in machine.poll(self.now, &self.jobs, &self.dataset) {
+                messages.push(Message::ToLeader { leader, node: name.clone(), content });
+            }
+        }
+        for message in messages {
+            self.transmit(message);
         }
     }
-}
 
-#[test]
-fn rates_follow_changed_weights_and_a_paused_job_does_not_catch_up() {
-    let specs =
-        vec![job_spec("lenet", 300, 6_000, 4, 5_000), job_spec("resnet50", 300, 6_000, 4, 5_000)];
-    let mut scenario = fault_free_scenario(4, specs);
-    let seconds = Duration::from_secs;
-    scenario.controls = vec![
-        (seconds(2), 1, JobControl::Weight(3)),
-        (seconds(4), 0, JobControl::Pause),
-        (seconds(6), 0, JobControl::Resume),
-    ];
-    let mut sim = Simulation::new(scenario, 1);
-    let mut counts = Vec::new();
-    for second in [1, 2, 3, 4, 5, 6, 7] {
-        while sim.now < Time(0) + seconds(second) {
-            sim.step();
+    fn drive_leaders(&mut self) {
+        let mut outputs = Vec::new();
+        for (name, scheduler) in &mut self.leaders {
+            let holders = |file: BlobId| {
+                if self.lost.contains(&file) {
+                    return Vec::new();
+                }
+                let count = self.machines.len().clamp(1, STORAGE_NODES_MAX);
+                let ring = self.machines.keys().take(count).cycle();
+                ring.skip(file.counter as usize % count)
+                    .take(count.min(REPLICAS))
+                    .cloned()
+                    .collect()
+            };
+            scheduler.handle_timeout(self.now, &self.jobs);
+            while let Some(output) = scheduler.poll_output(self.now, &self.jobs, &holders) {
+                outputs.push((name.clone(), output));
+            }
         }
-        let count = |job| sim.jobs.job(JobId(job)).unwrap().row_count as f64;
-        counts.push([count(0), count(1)]);
+        for (leader, output) in outputs {
+            self.handle_output(leader, output);
+        }
     }
-    // `counts[i]` was taken at `i + 1` seconds, so this is a job's number of new rows between
-    // `second` and `second + 1`.
-    let gained = |second: usize, job: usize| counts[second][job] - counts[second - 1][job];
-    let assert_near =
-        |value: f64, expected: f64| assert!((value - expected).abs() < 0.1, "{counts:?}");
-    assert_near(gained(1, 1) / gained(1, 0), 1.0);
-    assert_near(gained(2, 1) / gained(2, 0) / 3.0, 1.0);
-    // Tasks that were running when the job was paused still finish.
-    assert!(gained(4, 0) <= 16.0, "{counts:?}");
-    assert_near(gained(6, 1) / gained(6, 0) / 3.0, 1.0);
+
+    fn handle_output(&mut self, leader: NodeId, output: SchedulerOutput) {
+        let (node, content) = match output {
+            SchedulerOutput::Assign(to, task) => (to, SchedulerMessage::Assign(task)),
+            SchedulerOutput::Lease(to, update) => (to, SchedulerMessage::Lease(update)),
+            SchedulerOutput::List(to, request) => (to, SchedulerMessage::List(request)),
+            SchedulerOutput::ReadShards(to, order) => (to, SchedulerMessage::ReadShards(order)),
+            SchedulerOutput::Inspect(to, request) => {
+                (to, SchedulerMessage::Inspect(request.into()))
+            }
+            _ if leader != self.leader() => return,
+            SchedulerOutput::Propose(tasks) => {
+                return self.propose(JobCommand::TasksFinished(tasks));
+            }
+            SchedulerOutput::Log(command) => return self.propose(command),
+            SchedulerOutput::WritePart(request) => return self.call(Message::WritePart(request)),
+            SchedulerOutput::Store(file) => return self.call(Message::Store(file)),
+            SchedulerOutput::LoadPage(job, first) => {
+                return self.call(Message::LoadPage(job, first));
+            }
+            other => panic!("{other:?}"),
+        };
+        self.transmit(Message::ToWorker { leader, node, content });
+    }
+
+    fn propose(&mut self, command: JobCommand) {
+        self.after(self.network.delay_max, |cluster| cluster.apply(command));
+    }
+
+    /// Delivers a request that the leader's driver would repeat until it has an answer.
+    fn call(&mut self, message: Message) {
+        self.after(Duration::ZERO, |cluster| cluster.deliver(message));
+    }
+
+    /// Delivers `message` zero, one or two times, each after a random delay.
+    fn transmit(&mut self, message: Message) {
+        let Network { delay_min, delay_max, loss_percent, duplicate_percent } = self.network;
+        let mut copies = usize::from(!self.rng.chance(loss_percent));
+        copies += usize::from(self.rng.chance(duplicate_percent));
+        for message in std::iter::repeat_n(message, copies) {
+            let delay = self.rng.duration_between(delay_min, delay_max);
+            self.after(delay, |cluster| cluster.deliver(message));
+        }
+    }
+
+    pub(super) fn deliver(&mut self, message: Message) {
+        if let Some(transcript) = &mut self.transcript
+            && !transcript.admit(self.now, &message)
+        {
+            return;
+        }
+        if let Message::ToWorker { content, .. } | Message::ToLeader { content, .. } = &message {
+            self.leader_bytes += dlc_protocol::frame_size(content);
+        }
+        match message {
+            Message::ToWorker { leader, node, content } => self.tell_worker(leader, node, content),
+            Message::ToLeader { leader, node, content } => {
+                self.tell_leader(&leader, &node, content)
+            }
+            Message::WritePart(request) => self.write_part(&request),
+            Message::Store(file) => self.store(file),
+            Message::LoadPage(job, first) => {
+                let (id, files) = &self.pages[&(job, first)];
+                let files = (!self.lost.contains(id)).then(|| files.clone());
+                self.with_leader(|leader, now, jobs| {
+                    leader.handle_page(now, jobs, job, first, files)
+                });
+            }
+        }
+    }
+
+    fn tell_worker(&mut self, leader: NodeId, node: NodeId, content: SchedulerMessage) {
+        assert!(dlc_protocol::frame_size(&content) < FRAME_MAX / 2);
+        if !self.machines[&node].is_up {
+            return;
+        }
+        let now = self.now;
+        let machine = self.machines.get_mut(&node).expect("the node exists");
+        match machine.handle(now, &leader, content, &self.dataset) {
+            Some(Action::Reply(content)) => {
+                self.transmit(Message::ToLeader { leader, node, content })
+            }
+            Some(Action::Began { task, idle_since }) => {
+                if let Some(transcript) = &mut self.transcript {
+                    transcript.add_task(now, &node, &task);
+                }
+                let inputs = task.inputs.iter().map(|input| input.index).collect();
+                self.tasks.push(TaskRecord {
+                    node,
+                    job: task.job,
+                    inputs,
+                    started: now,
+                    idle_since,
+                });
+            }
+            None => {}
+        }
+    }
+
+    fn tell_leader(&mut self, leader: &NodeId, from: &NodeId, content: SchedulerMessage) {
+        let Some(scheduler) = self.leaders.get_mut(leader) else { return };
+        match content {
+            SchedulerMessage::WorkerReport(report) => {
+                scheduler.handle_report(self.now, &self.jobs, from, *report)
+            }
+            SchedulerMessage::ShardsRead(job, replies) => {
+                scheduler.handle_shards_read(self.now, &self.jobs, from, job, replies)
+            }
+            SchedulerMessage::Listed(request, page) => {
+                scheduler.handle_listed(&self.jobs, from, &request, *page)
+            }
+            SchedulerMessage::Inspected(reply) => scheduler.handle_inspected(from, reply),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn with_leader(&mut self, call: impl FnOnce(&mut Scheduler, Time, &Jobs)) {
+        let leader = self.leader();
+        call(self.leaders.get_mut(&leader).expect("there is a leader"), self.now, &self.jobs);
+    }
+
+    fn next_file(&mut self) -> UploadedFile {
+        self.file_count += 1;
+        upload("file", blob(JOB_FILES_TERM, self.file_count), &[])
+    }
+
+    /// Stores a file of the leader in SDFS, and commits it.
+    fn store(&mut self, file: JobFile) {
+        let mut uploaded = self.next_file();
+        match &file.content {
+            JobFileContent::Page { files, .. } => {
+                uploaded.blob.digest = Digest::of(&files.to_stored());
+                let first = self.job(file.job).total as u32;
+                self.pages.insert((file.job, first), (uploaded.blob.id, files.clone().into()));
+            }
+            JobFileContent::Part(rows) | JobFileContent::Deferred(rows) => {
+                self.record_stored(file.job, rows.clone())
+            }
+            JobFileContent::Summary(_) => {}
+        }
+        self.apply(file.command(uploaded, Accuracy::default(), WallTime(0)));
+        self.with_leader(|leader, now, _| leader.handle_stored(now, &file, Ok(())));
+    }
+
+    /// Has a node write its rows, and commits the part. A table's writer takes the part at once.
+    fn write_part(&mut self, request: &PartRequest) {
+        let PartRequest { job, node, .. } = request;
+        let file = self.next_file();
+        let id = file.blob.id;
+        let order = part_order(request, &file, self.job(*job).part_format());
+        let now = self.now;
+        let result = self.machine(node).write_part(now, &order).map(|rows| {
+            let staged = PartKind::Staged { epoch: 1, head_bytes: 0 };
+            let kind = if request.staging.is_some() { staged } else { PartKind::Stored };
+            let part = order.record(&rows, file, kind);
+            self.record_stored(*job, rows);
+            part
+        });
+        let report = PartReport { job: *job, id, result: Some(result.clone()) };
+        self.leader_bytes += dlc_protocol::frame_size(&order) + dlc_protocol::frame_size(&report);
+        self.machine(node).worker.rows.handle_written(&report);
+        if let Some(transcript) = &mut self.transcript {
+            transcript.add_part_result(now, node, &result);
+        }
+        if let Ok(part) = &result {
+            self.apply(JobCommand::CommitPart(part.clone()));
+            if let Some(generation) = self.job(*job).writing.as_ref().map(|table| table.generation)
+            {
+                let event = WriterEvent::Written(vec![id]);
+                self.apply(JobCommand::Writer { job: *job, generation, event });
+            }
+        }
+        let result = result.map(|_| id);
+        self.with_leader(|leader, now, jobs| leader.handle_part(now, jobs, *job, node, result));
+    }
+
+    fn record_stored(&mut self, job: JobId, rows: Vec<Row>) {
+        let stored = self.stored.entry(job).or_default();
+        for row in rows {
+            assert_eq!(stored.insert(row.index, row), None, "P7: an input has two rows");
+        }
+    }
+
+    /// Applies a log entry.
+    fn apply(&mut self, command: JobCommand) {
+        self.log_entries += 1;
+        self.leader_bytes += dlc_protocol::frame_size(&command);
+        if let Some(transcript) = &mut self.transcript {
+            transcript.add_entry(self.now, &command, &self.jobs);
+        }
+        let jobs = &mut self.jobs;
+        match command {
+            JobCommand::AddSplits(splits) => {
+                assert!(splits.iter().all(|split| jobs.add_split(split)))
+            }
+            JobCommand::TasksFinished(tasks) => {
+                for task in &tasks {
+                    let added = jobs.record_rows(task);
+                    // Only another leader or a cancellation can make a proposed row needless.
+                    let is_cancelled = jobs.job(task.job).is_some_and(|job| job.cancelled);
+                    assert!(added > 0 || self.term > Term(1) || is_cancelled, "{task:?}");
+                }
+            }
+            JobCommand::CommitPart(part) => assert!(jobs.commit_part(&part)),
+            JobCommand::DropRows { job, file } => {
+                assert!(jobs.drop_rows(job, file));
+                let has_row = |input: &u32| jobs.job(job).is_some_and(|job| job.has_row(*input));
+                self.stored.entry(job).or_default().retain(|input, _| has_row(input));
+            }
+            JobCommand::DropHeldRows { job, node, inputs } => {
+                jobs.drop_held_rows(job, &node, &inputs)
+            }
+            JobCommand::Writer { job, generation, event } => {
+                jobs.apply_writer_event(job, generation, &event);
+            }
+            JobCommand::Fail { job, reason } => jobs.fail(job, reason),
+            JobCommand::Completed { job, at, .. } => assert!(jobs.complete(job, at)),
+            other => panic!("{other:?}"),
+        }
+    }
 }

@@ -6,12 +6,13 @@ use dlc_protocol::listing::{Cursor, CursorId, Findings, ListedPage};
 use dlc_protocol::parts::{Identity, InputState, NamedIdentity, Verdict};
 use dlc_protocol::selection::Selection;
 use dlc_protocol::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::types::Digest;
+use dlc_protocol::types::{Digest, JobId};
 
-use super::lockstep::JOB;
 use super::{spec, start};
 use crate::jobs::{Inputs, Job, Jobs, Listing};
 use crate::lookup::apply_verdicts;
+
+const JOB: JobId = JobId(0);
 
 /// A job over shards, whose splits a test logs by hand.
 struct Log(Jobs);

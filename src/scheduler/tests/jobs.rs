@@ -1,18 +1,53 @@
 //! Tests of the job state machine: rows, statistics, published models and history.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobStats, JobStatus, Refusal};
-use dlc_protocol::job::JobSpec;
+use dlc_protocol::job::{JobSpec, OutputSpec};
+use dlc_protocol::omissions::Tally;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{FinishedTask, JobControl};
+use dlc_protocol::results::{LoggedPart, PartKind};
+use dlc_protocol::scheduler::{FinishedTask, HeldByTask, JobControl, LoggedRow};
+use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{JobId, WallTime};
 use test_fixtures::{inputs, model, model_name, node};
 
-use super::sealing::logged_part;
-use super::{finish, finished, one_job, prediction, spec, start};
+use super::{one_job, prediction, spec, start};
 use crate::jobs::{Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX};
+
+fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
+    FinishedTask {
+        choice: None,
+        job: JobId(job),
+        node: node("n0"),
+        elapsed: elapsed.as_nanos() as u64,
+        stages: Default::default(),
+        warnings: Default::default(),
+        rows: rows.into_iter().map(|(input, outcome)| (input, LoggedRow::Small(outcome))).collect(),
+        controls: Vec::new(),
+        held: HeldByTask::default(),
+    }
+}
+
+/// Records the rows of `task` at an uptime of `millis` milliseconds.
+fn finish(jobs: &mut Jobs, task: &FinishedTask, millis: u64) -> u64 {
+    jobs.uptime = Duration::from_millis(millis);
+    jobs.record_rows(task)
+}
+
+fn logged_part(range: Range<u32>) -> LoggedPart {
+    LoggedPart {
+        job: JobId(0),
+        file: UploadedFile { blob: inputs(1).remove(0), replicas: Vec::new() },
+        inputs: vec![range],
+        errors: Tally::default(),
+        accuracy: Accuracy::default(),
+        kind: PartKind::Stored,
+    }
+}
 
 /// Returns the statistics of the first job at an uptime of `now` milliseconds.
 fn stats(jobs: &Jobs, now: u64) -> JobStats {
@@ -147,6 +182,7 @@ fn a_job_is_queued_then_in_progress_then_completed() {
     assert_eq!(jobs.pinned_blobs(JobId(0)).count(), 1);
     assert!(!jobs.complete(JobId(0), WallTime(1)), "the row is not sealed");
     assert!(jobs.commit_part(&logged_part(0..1)));
+    assert_eq!(outcomes(&jobs), [], "sealed rows leave the state");
     assert!(jobs.complete(JobId(0), WallTime(2)));
     assert!(!jobs.complete(JobId(0), WallTime(3)));
     let ended = jobs.job(JobId(0)).unwrap();
@@ -185,6 +221,18 @@ fn a_job_is_paused_resumed_and_cancelled() {
     assert!(jobs.commit_part(&logged_part(0..4)));
     assert!(jobs.complete(job, WallTime(3)));
     assert_eq!(jobs.job(job).unwrap().status(true), JobStatus::Cancelled);
+}
+
+#[test]
+fn an_overlapping_part_is_refused_whole_and_a_cancelled_job_takes_no_new_rows() {
+    let mut jobs = Jobs::default();
+    let spec = JobSpec { output: OutputSpec::embedding(), ..spec("lenet") };
+    let job = start(&mut jobs, spec, inputs(9).into());
+    assert!(jobs.commit_part(&logged_part(0..3)));
+    assert!(!jobs.commit_part(&logged_part(2..5)) && !jobs.commit_part(&logged_part(8..10)));
+    jobs.control(job, JobControl::Cancel).unwrap();
+    assert!(!jobs.commit_part(&logged_part(3..5)));
+    assert_eq!(jobs.job(job).unwrap().row_count, 3);
 }
 
 #[test]

@@ -1,9 +1,10 @@
-//! Golden scripts of the crate `dlc-sink`, which show each change to the files of a table.
+//! Runs the [`goldenscript`] files in `src/sink/scripts`, which show each change to the files of a
+//! table. [`Command`] describes their commands.
 //!
-//! The scripts are in `src/sink/scripts`. `WRITE_SCRIPTS=1 cargo test --release --test sim scripts`
-//! writes them anew.
+//! `UPDATE_GOLDENFILES=1 cargo test --release --test sim scripts` writes their output anew.
 
-use dlc_protocol::listing::ListedFile;
+use std::error::Error;
+
 use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
 use serde_json::Value;
 
@@ -13,28 +14,84 @@ use super::storage::MemoryStorage;
 
 const STEPS_MAX: usize = 1_000;
 
-/// A destination, and the text of all that has happened to it.
+/// A command of a script. The output of a command in parentheses is left out.
+#[derive(goldenscript::Command)]
+enum Command {
+    /// `submit NAMES [edited=NAMES] [denied=NAMES] [damaged=NAMES]` starts a job. Each letter is
+    /// an image. The images in the options have a new revision.
+    Submit {
+        names: String,
+        #[arg(key, optional)]
+        edited: String,
+        #[arg(key, optional)]
+        denied: String,
+        #[arg(key, optional)]
+        damaged: String,
+    },
+    /// `run` runs the job to its end, and prints the counts in its manifest.
+    Run,
+    /// `run_until_visible` runs the job until readers see a row.
+    RunUntilVisible,
+    /// `replace_writer` appoints another writer, and leaves the old writer hanging.
+    ReplaceWriter,
+    /// `wake_old_writer` lets the replaced writer go on, until it stops by itself.
+    WakeOldWriter,
+}
+
+/// A destination, and the runs that write to it.
 #[derive(Default)]
 struct Script {
     storage: MemoryStorage,
+    /// The output of the current command.
     text: String,
     run_count: u64,
+    /// The unfinished runs. The newest writer is last.
+    runs: Vec<Run>,
+}
+
+impl goldenscript::Runner for Script {
+    type Command = Command;
+
+    fn run(
+        &mut self,
+        command: &Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
+        match command {
+            Command::Submit { names, edited, denied, damaged } => {
+                let mut files = images(names);
+                for (names, health) in
+                    [(edited, Health::Good), (denied, Health::Denied), (damaged, Health::Bad)]
+                {
+                    files.extend(names.chars().map(|name| image(&name.to_string(), 1, health)));
+                }
+                self.run_count += 1;
+                self.runs.push(Run::new(Coordinator::of_files(RunId(self.run_count), files)));
+            }
+            Command::Run => {
+                let run = self.runs.pop().ok_or("no job runs")?;
+                self.complete(run);
+            }
+            Command::RunUntilVisible => {
+                let mut run = self.runs.pop().ok_or("no job runs")?;
+                self.run_until(&mut run, |_, storage| !storage.rows().is_empty());
+                self.runs.push(run);
+            }
+            Command::ReplaceWriter => {
+                let mut coordinator = self.runs.last().ok_or("no job runs")?.coordinator.clone();
+                coordinator.orders.generation += 1;
+                self.runs.push(Run::new(coordinator));
+            }
+            Command::WakeOldWriter => {
+                let mut run = self.runs.pop().ok_or("no writer was replaced")?;
+                self.run_until(&mut run, |run, _| run.activity != WriterActivity::Working);
+            }
+        }
+        Ok(std::mem::take(&mut self.text))
+    }
 }
 
 impl Script {
-    fn comment(&mut self, text: &str) {
-        self.text += "\n";
-        for line in text.lines() {
-            self.text += &format!("# {}\n", line.trim());
-        }
-    }
-
-    /// Submits the next job, whose directory has these `files`.
-    fn submit(&mut self, files: Vec<ListedFile>) -> Run {
-        self.run_count += 1;
-        Run::new(Coordinator::of_files(RunId(self.run_count), files))
-    }
-
     /// Records the steps of `run` until `is_done` holds.
     fn run_until(&mut self, run: &mut Run, is_done: impl Fn(&Run, &MemoryStorage) -> bool) {
         for _ in 0..STEPS_MAX {
@@ -79,93 +136,13 @@ impl Script {
             .map(|name| format!("{} {name}", manifest[name]));
         self.text += &format!("    the manifest says: {}\n", counts.join(", "));
     }
+}
 
-    fn run_job(&mut self, files: Vec<ListedFile>) {
-        let run = self.submit(files);
-        self.complete(run);
+#[test]
+fn scripts() {
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../src/sink/scripts");
+    for entry in std::fs::read_dir(directory).expect("the directory exists") {
+        let path = entry.expect("the directory is readable").path();
+        goldenscript::run(&mut Script::default(), path).expect("the script is valid");
     }
-
-    /// Returns a script whose table has a result for each letter of `names` already.
-    fn with_table(names: &str) -> Script {
-        let mut script = Script::default();
-        script.run_job(images(names));
-        script.text = format!("# An earlier run has left the rows {}.\n", script.visible_rows());
-        script
-    }
-
-    fn compare(self, name: &str) {
-        let path = format!("{}/../../src/sink/scripts/{name}.txt", env!("CARGO_MANIFEST_DIR"));
-        let actual = self.text.trim_start();
-        if std::env::var_os("WRITE_SCRIPTS").is_some() {
-            std::fs::write(&path, actual).expect("the script can be written");
-        }
-        let expected = std::fs::read_to_string(&path).expect("the script exists");
-        assert!(actual == expected, "the steps differ from {path}. They are:\n{actual}");
-    }
-}
-
-#[test]
-fn a_first_run() {
-    let mut script = Script::default();
-    script.comment(
-        "A job writes the rows of five images into an empty directory. Its writer takes the lease.
-         Workers stage their parts under names that readers ignore, and the writer renames each part.",
-    );
-    script.run_job(images("abcde"));
-    script.comment("The same job runs again. Nothing is computed, and no part changes.");
-    script.run_job(images("abcde"));
-    script.compare("first_run");
-}
-
-#[test]
-fn a_changed_dataset() {
-    let mut script = Script::with_table("abc");
-    script.comment(
-        "The image b was edited, c was deleted, and d is new. The new rows arrive before the old rows
-         go, so a crash leaves too many rows and never too few. The result of c is saved first.",
-    );
-    script.run_job([images("ad"), vec![image("b", 1, Health::Good)]].concat());
-    script.compare("changed_dataset");
-}
-
-#[test]
-fn unreadable_inputs() {
-    let mut script = Script::with_table("abc");
-    script.comment(
-        "The images b and c were edited. Now b cannot be read, which says nothing about the image, so
-         b keeps its result as stale. The image c was read and is damaged, so c gets an error row.",
-    );
-    script.run_job(vec![
-        image("a", 0, Health::Good),
-        image("b", 1, Health::Denied),
-        image("c", 1, Health::Bad),
-    ]);
-    script.compare("unreadable_inputs");
-}
-
-#[test]
-fn a_dataset_that_shrinks() {
-    let mut script = Script::with_table("abcdefghijklmn");
-    script.comment(
-        "Only a and b are left. That may be an accident, so all other results stay as stale.",
-    );
-    script.run_job(images("ab"));
-    script.compare("shrinking_dataset");
-}
-
-#[test]
-fn a_takeover() {
-    let mut script = Script::default();
-    script.comment("A job over five images begins, but its writer hangs after the first part.");
-    let mut first = script.submit(images("abcde"));
-    script.run_until(&mut first, |_, storage| !storage.rows().is_empty());
-
-    script.comment("The coordinator appoints another writer, which takes the next lease.");
-    let mut coordinator = first.coordinator.clone();
-    coordinator.orders.generation += 1;
-    script.complete(Run::new(coordinator));
-
-    script.comment("The first writer wakes up. It has lost its lease, so readers see no change.");
-    script.run_until(&mut first, |run, _| run.activity != WriterActivity::Working);
-    script.compare("takeover");
 }

@@ -1,0 +1,161 @@
+//! Tests of a worker that gets orders which no correct leader would give it in a script.
+
+use std::time::Duration;
+
+use dlc_protocol::held::{HoldOrder, PartFailure, PartOrder, RowHead};
+use dlc_protocol::input_set::InputSet;
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::leases::{Input, InputRef, LeaseUpdate, LeaseVersion};
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_protocol::scheduler::{Assignment, AssignmentId};
+use dlc_protocol::task::TaskResult;
+use dlc_protocol::types::{JobId, Term, Time, WallTime};
+use test_fixtures::{blob, inputs, model, node, row, upload};
+
+use super::machine::part_order;
+use super::{OrderAction, PartRequest, Worker, one_job, poll_report, prediction};
+
+const JOB: JobId = JobId(0);
+const INPUT: u32 = 4;
+const MIB: usize = 1 << 20;
+
+/// Returns a task with the input [`INPUT`], together with its lease.
+fn assignment(term: u64, token: u64) -> Assignment {
+    let file = inputs(1).remove(0);
+    let head = RowHead {
+        index: INPUT,
+        file: file.name.to_string(),
+        truth: None,
+        kept: None,
+        identity: None,
+        upload_error: None,
+    };
+    let input = Input { head, content: InputRef::Stored(file), holders: Vec::new() };
+    let lease = LeaseUpdate {
+        job: JOB,
+        version: LeaseVersion { term: Term(term), counter: 1 },
+        inputs: InputSet::from(INPUT),
+        described: vec![input.into()],
+        reads: Vec::new(),
+    };
+    Assignment {
+        id: AssignmentId { term: Term(term), counter: 1 },
+        token,
+        job: JOB,
+        model: model("lenet").key(),
+        output: OutputSpec::default(),
+        parameters: None,
+        lease: Some(lease),
+        inputs: InputSet::from(INPUT),
+        control: None,
+        controls_wanted: 0,
+        hold: None,
+        upcoming: Vec::new(),
+        isolates_decoder: false,
+    }
+}
+
+/// Returns a worker that has loaded the model `lenet`.
+fn ready_worker() -> Worker {
+    let mut worker = Worker::new(1, Vec::new());
+    worker.models.handle_loaded(Time(0), model("lenet").key(), Ok("the CPU".into()));
+    worker
+}
+
+/// Returns a worker that holds `outcome` for the input [`INPUT`].
+fn worker_holding(outcome: Outcome) -> Worker {
+    let mut worker = ready_worker();
+    let hold = Some(HoldOrder { submitted: WallTime(0), drop_count: 0 });
+    let assignment = Assignment { hold, ..assignment(1, 0) };
+    let task = worker.accept(Time(0), &node("leader"), assignment).expect("the worker is idle");
+    worker.handle_result(Time(0), TaskResult::new(task.id, vec![(INPUT, outcome)], Duration::ZERO));
+    worker
+}
+
+/// Returns the order with this `number` to write a successful row of the input [`INPUT`].
+fn order(number: u64) -> PartOrder {
+    let inputs = InputSet::from(INPUT).into();
+    let request =
+        PartRequest { job: JOB, node: node("a"), inputs, errors: Vec::new(), staging: None };
+    let format = one_job(1, 1).job(JOB).expect("the job was submitted").part_format();
+    part_order(&request, &upload("part", blob(9, number), &[]), format)
+}
+
+/// Returns the failure with which `worker` answers `order` after this many `seconds`, if any.
+fn failure(worker: &mut Worker, order: &PartOrder, seconds: u64) -> Option<PartFailure> {
+    match worker.rows.handle_order(Time(0) + Duration::from_secs(seconds), order) {
+        OrderAction::Reply(report) => report.result?.err(),
+        OrderAction::Write(_) => None,
+    }
+}
+
+#[test]
+fn a_worker_offers_its_lease_to_a_new_leader_unless_the_log_was_rebuilt() {
+    for (term, leases) in [(2, 1), (1 + Term::REBUILD_SKIP, 0)] {
+        let mut worker = ready_worker();
+        worker.handle_lease(&node("old"), assignment(1, 0).lease.unwrap());
+        worker.handle_leader(Term(term), Some(node("new")));
+        assert_eq!(poll_report(&mut worker, Time(0)).unwrap().1.leases.len(), leases);
+    }
+}
+
+#[test]
+fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() {
+    let mut worker = Worker::new(1, Vec::new());
+    let now = Time(1);
+    let leader = node("leader");
+    worker.handle_leader(Term(5), Some(leader.clone()));
+    let accepts = |worker: &mut Worker, term, token| {
+        worker.accept(now, &leader, assignment(term, token)).is_some()
+    };
+    assert!(!accepts(&mut worker, 5, 0), "the model is not loaded");
+    let key = model("lenet").key();
+    let result = Ok("the CPU".into());
+    worker.models.handle_loaded(now, key, result);
+    assert!(!accepts(&mut worker, 5, 3), "wrong token");
+    assert!(!accepts(&mut worker, 4, 0), "deposed");
+    assert!(accepts(&mut worker, 5, 0));
+    assert!(!accepts(&mut worker, 5, 0), "busy");
+    let id = assignment(5, 0).id;
+    let rows = vec![(INPUT, prediction("4"))];
+    let waited = Duration::ZERO;
+    worker.handle_result(Time(0), TaskResult::new(id, rows, waited));
+    assert!(!accepts(&mut worker, 5, 0), "finished");
+    let report = |worker: &mut Worker, now| {
+        let (to, report) = poll_report(worker, now)?;
+        Some((to, report.status.token, report.result.is_some()))
+    };
+    assert_eq!(report(&mut worker, now), Some((leader.clone(), 1, true)));
+    assert_eq!(report(&mut worker, now), None);
+    let due = worker.poll_timeout().unwrap();
+    assert_eq!(report(&mut worker, due), Some((leader.clone(), 1, false)));
+    worker.handle_leader(Term(6), Some(node("next")));
+    assert_eq!(report(&mut worker, due), Some((node("next"), 1, false)));
+}
+
+#[test]
+fn a_failure_after_a_restart_does_not_stand_in_for_the_lost_result() {
+    let mut worker = worker_holding(Outcome::Error("the mount is gone".into()));
+    assert_eq!(failure(&mut worker, &order(1), 0), Some(PartFailure::RowsLost(order(1).inputs)));
+}
+
+#[test]
+fn a_destination_that_hangs_fails_its_order_and_gets_no_second_thread() {
+    let mut worker = worker_holding(prediction("4"));
+    assert_eq!(failure(&mut worker, &order(1), 0), None);
+    assert_eq!(failure(&mut worker, &order(1), 44), None);
+    for order in [order(1), order(2)] {
+        assert!(matches!(failure(&mut worker, &order, 45), Some(PartFailure::Destination(_))));
+    }
+}
+
+#[test]
+fn nothing_is_cut_without_a_trace() {
+    let mut outcomes = [row(vec![1; RESULT_BYTES_MAX + 1]), Outcome::Error("é".repeat(MIB))];
+    outcomes.iter_mut().for_each(Outcome::limit);
+    let [Err(too_large), Err(too_long)] = [outcomes[0].row(), outcomes[1].row()] else {
+        panic!("{outcomes:?}");
+    };
+    assert!(too_large.contains("4194305 bytes"), "{too_large}");
+    assert!(too_long.len() <= TEXT_MAX && too_long.ends_with("[...]"), "{too_long}");
+}

@@ -4,6 +4,9 @@
 //! A URL waits in the queue of its host, and takes a thread only for a request. A redirect moves it
 //! to the queue of the next host. While the name of a host is looked up, its URLs wait apart, and
 //! the wait does not count toward their time limits.
+//!
+//! The queues are searched linearly, so they must be short. The node orders only a few URLs per
+//! host at a time, and keeps the backlog: see `worker/downloads.rs` in the scheduler.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};

@@ -16,7 +16,7 @@ const MANTISSA_BITS: u32 = 7;
 /// Exact sums of the latencies in microseconds, and a log-linear histogram as in HdrHistogram. It
 /// has at most a few thousand bins, each with a fixed relative width.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LatencyHistogram {
+pub(crate) struct LatencyHistogram {
     /// Number of queries in each bin.
     bins: BTreeMap<u16, u64>,
     queries: u64,

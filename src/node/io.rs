@@ -28,7 +28,7 @@ use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, NodeId, ServerId, Term, View, WallTime,
 };
 use dlc_raft::{LogWrite, PersistentState};
-use dlc_scheduler::job_file::{JobFile, JobFileContent};
+use dlc_scheduler::leader::{JobFile, JobFileContent};
 use dlc_sink::part::encode_part;
 use dlc_sink::{Cause, Encoder, WriterOrders, WriterReport};
 

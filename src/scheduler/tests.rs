@@ -5,7 +5,6 @@ mod cluster;
 mod costs;
 mod dataset;
 mod estimates;
-mod fairness;
 mod jobs;
 mod machine;
 mod random;
@@ -19,9 +18,7 @@ use dlc_protocol::scheduler::{SchedulerMessage, WorkerReport};
 use dlc_protocol::types::{JobId, NodeId, Time, WallTime};
 use test_fixtures::{inputs, model, row};
 
-use crate::fairness::StrideState;
-use crate::job_file::{JobFile, JobFileContent};
-use crate::part_orders::PartRequest;
+use crate::leader::{JobFile, JobFileContent, PartRequest};
 use crate::state::{BATCH_MAX, Inputs, Job, Jobs};
 use crate::worker::row_store::OrderAction;
 use crate::worker::{Worker, WorkerOutput};

@@ -65,6 +65,12 @@ pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// position upward hold the node's incarnation, so a restart raises the token.
 pub(super) const INCARNATION_SHIFT: u32 = 32;
 
+/// The maximum total size of a *shard batch*: the small shards that a node reads in one step. One
+/// range of a large shard is a shard batch too.
+pub(crate) const SHARD_BATCH_BYTES: u64 = 16 << 20;
+/// The maximum number of shard batches that a node reads ahead. Each takes up to 64 MiB of memory.
+pub(crate) const WINDOW_MAX: usize = 8;
+
 /// The maximum total size of the encoded images that the node caches from reading shards. An image
 /// that does not fit is read again by its task.
 const IMAGE_BYTES_MAX: usize = 768 << 20;

@@ -15,7 +15,7 @@ use dlc_protocol::listing::ListedFile;
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, Digest, JobId};
-use dlc_scheduler::job_file::JobFileContent;
+use dlc_scheduler::leader::JobFileContent;
 
 use super::encoder::PartEncoder;
 use super::uploader::Uploader;

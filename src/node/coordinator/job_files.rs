@@ -19,7 +19,7 @@ use dlc_protocol::peer::ForwardId;
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
 use dlc_protocol::splits::ReadReply;
 use dlc_protocol::types::{BlobId, FileName, Index, JobId, NodeId, ServerId};
-use dlc_scheduler::job_file::JobFile;
+use dlc_scheduler::leader::JobFile;
 use dlc_scheduler::state::Job;
 use dlc_sdfs::Candidates;
 

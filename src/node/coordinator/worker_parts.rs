@@ -15,7 +15,8 @@ use dlc_protocol::results::{LoggedPart, RowSpan};
 use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, Index, JobId, NodeId, Time};
-use dlc_scheduler::part_orders::PartRequest;
+use dlc_scheduler::Retransmitter;
+use dlc_scheduler::leader::PartRequest;
 
 use super::{CommitOwner, Coordinator, send_to_worker};
 use crate::context::Context;
@@ -38,7 +39,7 @@ pub(super) struct WorkerPart {
 
 enum Stage {
     /// The worker has not reported the Parquet file as written yet.
-    Ordered { order: Box<PartOrder>, resend_at: Time, unanswered: u32 },
+    Ordered { order: Box<PartOrder>, retransmitter: Retransmitter, unanswered: u32 },
     /// The Parquet file is uploaded to SDFS, and waits for its remaining replicas.
     Replicating(Box<LoggedPart>),
     /// The Parquet file is proposed as the log entry with this index.
@@ -47,7 +48,8 @@ enum Stage {
 
 impl WorkerPart {
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        if let Stage::Ordered { resend_at, .. } = self.stage { Some(resend_at) } else { None }
+        let Stage::Ordered { retransmitter, .. } = self.stage else { return None };
+        retransmitter.deadline()
     }
 }
 
@@ -70,7 +72,8 @@ impl Coordinator {
         };
         let id = order.id;
         send_to_worker(ctx, &node, SchedulerMessage::WritePart(order.clone()));
-        let stage = Stage::Ordered { order, resend_at: ctx.now + RESEND_INTERVAL, unanswered: 1 };
+        let retransmitter = Retransmitter::at(ctx.now + RESEND_INTERVAL);
+        let stage = Stage::Ordered { order, retransmitter, unanswered: 1 };
         self.worker_parts.insert(id, WorkerPart { job, node, stage });
     }
 
@@ -108,15 +111,14 @@ impl Coordinator {
     pub(super) fn resend_part_orders(&mut self, ctx: &mut Context) {
         let mut lost = Vec::new();
         for (id, WorkerPart { job, node, stage }) in &mut self.worker_parts {
-            let Stage::Ordered { order, resend_at, unanswered } = stage else { continue };
-            if ctx.now < *resend_at {
+            let Stage::Ordered { order, retransmitter, unanswered } = stage else { continue };
+            if !retransmitter.poll(ctx.now, RESEND_INTERVAL) {
                 continue;
             }
             if *unanswered >= UNANSWERED_MAX || !ctx.view.members.contains_key(node) {
                 lost.push((*id, PartFailure::RowsLost(order.inputs.clone())));
                 continue;
             }
-            *resend_at = ctx.now + RESEND_INTERVAL;
             *unanswered += 1;
             order.is_cancelled = ctx.state.jobs.job(*job).is_none_or(|job| job.cancelled);
             send_to_worker(ctx, node, SchedulerMessage::WritePart(order.clone()));

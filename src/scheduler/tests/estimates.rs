@@ -9,7 +9,7 @@ use dlc_protocol::splits::{LoggedSplit, SplitContent};
 use dlc_protocol::types::{Digest, JobId};
 
 use super::{spec, start};
-use crate::lookup::apply_verdicts;
+use crate::leader::apply_verdicts;
 use crate::state::{Inputs, Job, Jobs, Listing};
 
 const JOB: JobId = JobId(0);

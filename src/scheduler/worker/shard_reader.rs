@@ -5,7 +5,7 @@
 //! ranges to read. A reply has a *page*, which lists each input of the range, or only a *summary*
 //! with their count and digest. The leader then *leases* those inputs to this node to compute.
 
-use crate::shard_reads::{RUN_BYTES, WINDOW_MAX};
+use crate::worker::{SHARD_BATCH_BYTES, WINDOW_MAX};
 
 use dlc_protocol::listing::{
     CursorId, ListRequest, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX, ReadId,
@@ -115,7 +115,7 @@ impl ShardReader {
         // Only the summaries of small shards wait to share a message with later reads. All other
         // replies are sent at once, because the model may be waiting for their inputs.
         let is_last = self.queued.is_empty() && self.running.is_empty();
-        if is_last || summary.is_none() || read.cursor.shard_bytes >= RUN_BYTES {
+        if is_last || summary.is_none() || read.cursor.shard_bytes >= SHARD_BATCH_BYTES {
             self.reply_at = Some(now);
         }
         self.reply_at.get_or_insert(now + REPLY_DELAY_MAX);

@@ -14,7 +14,7 @@ use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::selection::Format;
 use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
-use dlc_scheduler::lookup::apply_verdicts;
+use dlc_scheduler::leader::apply_verdicts;
 use dlc_sink::part::encode_part;
 use dlc_sink::{Completion, EarlierRows, Goal, PendingPart, Staging, Writer, WriterOrders};
 

@@ -1,0 +1,222 @@
+//! Lists a job's root: asks a node that can read it for one page at a time.
+//!
+//! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::listing`].
+//! The shards that the listing finds are left to [`shard_reads`](super::shard_reads).
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dlc_protocol::listing::{Access, Cursor, CursorId, ListRequest, PAGE_SHARDS_MAX};
+use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::types::{Digest, JobId, NodeId, Time};
+
+use crate::Retransmitter;
+use crate::leader::context::Context;
+use crate::leader::nodes::Nodes;
+use crate::leader::outbox::SchedulerOutput;
+use crate::leader::source_health::SourceHealth;
+use crate::state::{Job, Listing};
+use crate::worker::WINDOW_MAX;
+
+/// Retransmission interval of a request for a page. A node ignores requests while it lists, so
+/// repeating a slow request is harmless.
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the start of a listing waits for all nodes that may read the root to check it.
+const CHECK_GRACE: Duration = Duration::from_secs(1);
+
+/// The leader's side of listing one job.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Lister {
+    /// The node that was last asked for a page. It is preferred, because it has listed ahead.
+    node: Option<NodeId>,
+    /// The request for the next page. `None` while no page is awaited.
+    awaited: Option<Retransmitter>,
+    /// The request for a lost page, or the proposal to fail the job.
+    remedy: Retransmitter,
+    /// When the [`CHECK_GRACE`] ends.
+    grace_end: Option<Time>,
+}
+
+impl Lister {
+    /// Asks for the page that begins with input `lost_page` again, or else for the next page if that
+    /// `is_wanted`. Fails the job if no node has its root.
+    pub(super) fn plan(
+        &mut self,
+        ctx: &mut Context,
+        source: &SourceHealth,
+        lost_page: Option<u32>,
+        is_wanted: bool,
+    ) {
+        let Context { now, job, nodes, .. } = *ctx;
+        let Some(listing) = job.inputs.listing() else { return };
+        // Wait until the job's table is open. Its settings go into each request, and if it has rows,
+        // the listed inputs must be compared with those rows.
+        if job.awaits_destination() || !job.is_listing() && lost_page.is_none() {
+            return;
+        }
+        // The node that lists the first page decides what the other nodes must see in the root.
+        // Without a wait, that would be the fastest node, even if only it has a wrong mount.
+        if listing.is_new() {
+            let grace_end = *self.grace_end.get_or_insert(now + CHECK_GRACE);
+            if now < grace_end && is_check_missing(job.id, listing, nodes) {
+                return ctx.outbox.wake_at(grace_end);
+            }
+        }
+        let capable = capable_nodes(job.id, listing, nodes, source);
+        if ctx.outbox.is_due(now, self.remedy) {
+            let remedy = match capable.first() {
+                Some(node) => lost_page.map(|first| list_again(job, listing, node, first)),
+                None => give_up(job, listing, nodes, source),
+            };
+            if let Some(output) = remedy {
+                ctx.outbox.must_send(now, &mut self.remedy, RESEND_INTERVAL);
+                ctx.outbox.push(output);
+            }
+        }
+        // A node lists one page at a time, and a lost page goes first.
+        if lost_page.is_none() && is_wanted {
+            self.request_next_page(ctx, listing, &capable);
+        }
+    }
+
+    fn request_next_page(&mut self, ctx: &mut Context, listing: &Listing, capable: &[&NodeId]) {
+        let Some(cursor) = listing.cursors.get(&CursorId::ROOT) else { return };
+        // Every member stores a cursor for each unfinished shard, so the listing of the root pauses
+        // while there are too many of them. With `--limit`, it also pauses until the known shards
+        // have been read, so that the same inputs always fall within the limit.
+        let shards_max = 2 * PAGE_SHARDS_MAX + WINDOW_MAX * capable.len();
+        if listing.cursors.len() > shards_max || !listing.is_in_turn(CursorId::ROOT) {
+            return;
+        }
+        if self.node.as_ref().is_none_or(|node| !capable.contains(&node)) {
+            self.node = capable.first().copied().cloned();
+            self.awaited = None;
+        }
+        let Some(node) = &self.node else { return };
+        if ctx.outbox.must_send(ctx.now, self.awaited.get_or_insert_default(), RESEND_INTERVAL) {
+            let request = request(ctx.job.id, listing, CursorId::ROOT, cursor);
+            ctx.outbox.push(SchedulerOutput::List(node.clone(), request));
+        }
+    }
+
+    /// Ends the wait for the next page, if `node` has answered that request. Returns whether it has.
+    /// Requests are repeated and move between nodes, so a page may arrive twice, or after its cursor
+    /// has moved on.
+    pub(super) fn accept(&mut self, listing: &Listing, node: &NodeId, asked: &ListRequest) -> bool {
+        let is_current =
+            self.node.as_ref() == Some(node) && listing.is_at(CursorId::ROOT, &asked.cursor);
+        is_current && self.awaited.take().is_some()
+    }
+
+    /// Explains why the next page of `job` is late. Returns `None` if the job is not listing.
+    pub(super) fn explain(
+        &self,
+        job: &Job,
+        nodes: &Nodes,
+        source: &SourceHealth,
+    ) -> Option<String> {
+        let listing = job.inputs.listing().filter(|_| job.is_listing())?;
+        let root = &listing.source.root;
+        if let Some(node) = capable_nodes(job.id, listing, nodes, source).first() {
+            let node = self.node.as_ref().unwrap_or(node);
+            return Some(format!("{node} is listing {root}, which is slow or has few images"));
+        }
+        for (name, node) in nodes.iter() {
+            if let Some(Access::Unconfirmed(reason)) = node.access(job.id) {
+                return Some(format!("{name} {reason}"));
+            }
+            if let Some(reason) = source.explain_node(job.id, name, node) {
+                return Some(format!("{name} {reason}"));
+            }
+        }
+        Some(format!("the nodes are still checking {root}, which is slow"))
+    }
+}
+
+/// Fails `job`, whose root no node can list, unless the cause is an outage.
+fn give_up(
+    job: &Job,
+    listing: &Listing,
+    nodes: &Nodes,
+    source: &SourceHealth,
+) -> Option<SchedulerOutput> {
+    // A directory that was never there is probably a typing error. A directory that vanishes after
+    // the first page is an outage, for whose end the job waits.
+    let reason = if listing.is_new() && is_missing_everywhere(job.id, nodes) {
+        source.explain_outage(job, nodes)
+    } else {
+        broken_listing(job.id, nodes)?
+    };
+    Some(SchedulerOutput::Log(JobCommand::Fail { job: job.id, reason }))
+}
+
+/// Returns the nodes that may list the next page. All nodes later check their directory against the
+/// first page, so that page is left to the largest group of nodes that report the same fingerprint
+/// of the directory. The others presumably have a wrong mount.
+fn capable_nodes<'a>(
+    job: JobId,
+    listing: &Listing,
+    nodes: &'a Nodes,
+    source: &SourceHealth,
+) -> Vec<&'a NodeId> {
+    let mut groups: BTreeMap<Option<Digest>, Vec<&NodeId>> = BTreeMap::new();
+    for (name, node) in nodes.iter() {
+        let fingerprint = match node.access(job) {
+            Some(Access::Listable(fingerprint)) if listing.is_new() => Some(*fingerprint),
+            Some(Access::Ready) if !listing.is_new() => None,
+            // The witnesses may have been deleted. Having read an input shows just as well that the
+            // node has the right mount.
+            Some(Access::Unconfirmed(_)) if source.has_read(name) => None,
+            _ => continue,
+        };
+        groups.entry(fingerprint).or_default().push(name);
+    }
+    // The names break a tie, so that jobs over the same mounts choose alike.
+    let largest = groups.into_values().min_by_key(|group| (Reverse(group.len()), group[0]));
+    largest.unwrap_or_default()
+}
+
+/// Returns whether a node that may read the job's directory has not checked it yet.
+fn is_check_missing(job: JobId, listing: &Listing, nodes: &Nodes) -> bool {
+    nodes
+        .records()
+        .any(|node| node.access(job).is_none() && listing.source.is_within(node.shares()))
+}
+
+/// Returns why the listing cannot be completed, if a node has found that.
+fn broken_listing(job: JobId, nodes: &Nodes) -> Option<String> {
+    nodes.iter().find_map(|(name, node)| match node.access(job)? {
+        Access::Broken(reason) => Some(format!("{name} {reason}")),
+        _ => None,
+    })
+}
+
+/// Returns whether some nodes are allowed to read the job's directory, and all of them find it
+/// unusable.
+fn is_missing_everywhere(job: JobId, nodes: &Nodes) -> bool {
+    let answers = || nodes.records().map(|node| node.access(job));
+    answers().all(|access| matches!(access, Some(Access::Unusable(_) | Access::NotShared)))
+        && answers().any(|access| matches!(access, Some(Access::Unusable(_))))
+}
+
+fn request(job: JobId, listing: &Listing, id: CursorId, cursor: &Cursor) -> ListRequest {
+    let source = listing.source.clone();
+    ListRequest {
+        job,
+        source,
+        id,
+        cursor: cursor.clone(),
+        uploaded: None,
+        lost_inputs: None,
+        read: None,
+    }
+}
+
+/// Asks `node` to list the lost page that begins with input `first` again.
+fn list_again(job: &Job, listing: &Listing, node: &NodeId, first: u32) -> SchedulerOutput {
+    let split = listing.split_of(first);
+    let mut request = request(job.id, listing, split.id, &split.cursor);
+    request.lost_inputs = Some(split.inputs.clone());
+    SchedulerOutput::List(node.clone(), request)
+}

@@ -1,0 +1,60 @@
+//! Interprets the read of a shard that has failed, or that has found other inputs than before.
+
+use dlc_protocol::listing::{ListedFile, ListedPage, Locator, ShardFailure, Source, Witness};
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::results::Row;
+
+use crate::leader::blame::Evidence;
+use crate::state::{Job, Listing};
+
+/// Returns the name of a shard that has failed or has changed, and the cause, given its `page`.
+pub(super) fn describe_failure(job: &Job, page: &ListedPage) -> (String, String) {
+    let shard = match page.files.first() {
+        Some(ListedFile { key, locator: Err(cause), .. }) => return (key.clone(), cause.clone()),
+        Some(ListedFile { locator: Ok(locator), .. }) => locator.shard().map(ToString::to_string),
+        None => None,
+    };
+    let cause = "the file has changed while the job was reading it: run the job again";
+    (shard.unwrap_or_else(|| job.spec.dataset.clone()), cause.into())
+}
+
+/// Returns the error row of an input whose shard cannot be read again. The name of the input is
+/// lost with the shard, so the row has the name of the shard. With `--out DIR/`, the row is marked
+/// as unavailable, so that the table keeps its earlier results for that shard (guarantee P20).
+pub(super) fn row_of_lost_member(job: &Job, index: u32, page: &ListedPage) -> Row {
+    let (file, cause) = describe_failure(job, page);
+    let run = job.table_run();
+    let identity =
+        run.map(|run| run.identify(Identity::new(IdentityKind::Unread, file.as_bytes()), index));
+    let outcome = if run.is_some() { Outcome::Unavailable(cause) } else { Outcome::Error(cause) };
+    Row { index, file, truth: None, kept: None, outcome, identity }
+}
+
+/// Returns what a read with this `failure` shows about the source. To tell a bad shard from an
+/// outage, the reader also tries the job's witnesses.
+pub(super) fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>) -> Evidence {
+    if failure.is_none_or(|failure| failure.has_reached_store) {
+        return Evidence::SourceWorks;
+    }
+    // A rerun skips unchanged files, so its witnesses may never have been readable.
+    let is_unproven = source.selection.is_repeated() && job.controls.is_empty();
+    if is_unproven || source.witnesses.iter().all(Vec::is_empty) {
+        return Evidence::NeverRead;
+    }
+    Evidence::Inconclusive
+}
+
+/// Returns the source of `job` with a recently read shard as a further witness. Users may delete
+/// each shard once it is computed, and the first witnesses are then gone.
+pub(super) fn with_recent_witness(job: &Job, listing: &Listing) -> Source {
+    let mut source = listing.source.clone();
+    let canary = job.controls.front().and_then(|canary| canary.content.locator());
+    if let Some(Locator::Bytes(file) | Locator::Row { file, .. } | Locator::Compressed { file, .. }) =
+        canary
+        && let Some(witnesses) = &mut source.witnesses
+    {
+        witnesses.push(Witness { path: file.path.clone(), stamp: file.stamp, digest: None });
+    }
+    source
+}

@@ -1,5 +1,5 @@
-//! One node of a [`Cluster`](super::cluster::Cluster): a real [`Worker`], with a simulated model and
-//! simulated disks.
+//! One node of a [`Cluster`](super::cluster::Cluster): a real [`Worker`], with a simulated model
+//! and simulated disks.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

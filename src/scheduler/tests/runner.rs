@@ -6,7 +6,7 @@
 //! commands.
 //!
 //! To add a scenario, write its commands and `---` into a file, run
-//! `UPDATE_GOLDENFILES=1 cargo test --release --package dlc-scheduler scripts`, and read the result.
+//! `UPDATE_GOLDENFILES=1 cargo test --release --package dlc-scheduler scripts`, and read it again.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -69,8 +69,8 @@ enum Command {
     },
     /// `damage denied|reordered` changes `/data`. See [`Damage`].
     Damage(String),
-    /// `submit [inputs=N] [batch=N] [output=OUTPUT]` starts a job over N files in SDFS, or else over
-    /// `/data`. See [`Runner::submit`] for the outputs.
+    /// `submit [inputs=N] [batch=N] [output=OUTPUT]` starts a job over N files in SDFS, or else
+    /// over `/data`. See [`Runner::submit`] for the outputs.
     Submit {
         #[arg(key)]
         inputs: Option<u32>,
@@ -116,7 +116,7 @@ enum Command {
     Stats,
     /// `costs` prints the number of tasks, inputs and reads of shards.
     Costs,
-    /// `rows [errors=true]` prints the stored rows of the first job, or only the inputs with errors.
+    /// `rows [errors=true]` prints the stored rows of the first job, or which of them are errors.
     Rows(#[arg(key = "errors", optional)] bool),
 }
 
@@ -271,7 +271,7 @@ impl Runner {
     /// | `data=…` | What the next check finds at `/data`. See [`parse_access`]. |
     /// | `disk=shared\|local\|copy\|hung\|down` | What is at the destination. See [`DiskKind`]. |
     /// | `spot=true` | The node has `--worker`. |
-    /// | `parts=unroutable\|unplaced` | The node's parts cannot reach SDFS, or get no place there. |
+    /// | `parts=unroutable\|unplaced` | Parts cannot reach SDFS, or get no place there. |
     fn change(
         &self,
         mut settings: Settings,

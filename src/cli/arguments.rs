@@ -95,15 +95,15 @@ impl InferenceOptions {
     pub(crate) fn request(&self) -> OutputRequest {
         OutputRequest {
             task: self.task,
-            outputs: self.outputs.clone(),
+            output: self.outputs.clone(),
             top: self.top,
             threshold: self.threshold,
-            has_embedding: self.embeddings,
-            is_normalized: self.normalize,
-            is_full_decode: self.full_decode,
+            embeddings: self.embeddings,
+            normalize: self.normalize,
+            full_decode: self.full_decode,
             tile: self.tile,
             overlap: self.overlap,
-            has_metadata: self.metadata,
+            metadata: self.metadata,
         }
     }
 

@@ -135,7 +135,7 @@ fn embed(
 ) -> Result<JobId, CommandError> {
     // Train on unit vectors, because nodes normalize an embedding before they apply the head.
     let task = Some(OutputKind::Embedding);
-    let request = OutputRequest { task, is_normalized: true, ..OutputRequest::default() };
+    let request = OutputRequest { task, normalize: true, ..OutputRequest::default() };
     let spec = JobSpec::new(backbone.model.key(), &dataset.name);
     let mut prepared = PreparedJob::new(client, backbone, spec, &request, None)?;
     // If no node can read the images in place, they are uploaded with the job.

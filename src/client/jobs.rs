@@ -221,7 +221,7 @@ fn resolve_output(request: &OutputRequest, manifest: &Manifest) -> Result<Output
     let output = postprocess::resolve(request, manifest)
         .map_err(|cause| RegistryError::Request { model: model.clone(), cause })?;
     postprocess::extras::check(&output).map_err(RegistryError::Column)?;
-    let is_implied = request.task.is_none() && request.outputs.is_empty();
+    let is_implied = request.task.is_none() && request.output.is_empty();
     if is_implied && output.kind != manifest.task {
         notice(&format!("{model} has no labels, so the rows have only embeddings"));
     }

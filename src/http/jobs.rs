@@ -304,13 +304,13 @@ fn read_sink(fields: &mut Fields) -> Result<SinkSpec, JobsError> {
 fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> {
     let request = OutputRequest {
         task: fields.optional("task")?,
-        outputs: fields.optional("output")?.map_or(Vec::new(), OutputNames::into_vec),
+        output: fields.optional("output")?.map_or(Vec::new(), OutputNames::into_vec),
         top: fields.optional("top")?,
         threshold: fields.optional("threshold")?,
-        has_metadata: fields.optional("metadata")?.unwrap_or(false),
-        has_embedding: fields.optional("embeddings")?.unwrap_or(false),
-        is_normalized: fields.optional("normalize")?.unwrap_or(false),
-        is_full_decode: fields.optional("full_decode")?.unwrap_or(false),
+        metadata: fields.optional("metadata")?.unwrap_or(false),
+        embeddings: fields.optional("embeddings")?.unwrap_or(false),
+        normalize: fields.optional("normalize")?.unwrap_or(false),
+        full_decode: fields.optional("full_decode")?.unwrap_or(false),
         tile: fields.optional("tile")?,
         overlap: fields.optional("overlap")?,
     };

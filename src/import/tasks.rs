@@ -69,8 +69,7 @@ pub(crate) fn check_unsorted(graph: &GraphInfo, outputs: &[Output]) -> Result<()
 
 impl Meaning {
     fn decide(&mut self, evidence: &Evidence, request: &OutputRequest) -> Result<(), TaskError> {
-        let has_choice =
-            request.task.is_some() || request.has_embedding || !request.outputs.is_empty();
+        let has_choice = request.task.is_some() || request.embeddings || !request.output.is_empty();
         match self.follow_evidence(evidence) {
             Ok(()) if request.task.is_some_and(|task| self.yields_to(task, evidence.metadata)) => {
                 self.follow_request(evidence, request)
@@ -159,10 +158,10 @@ impl Meaning {
         let Evidence { graph, metadata, .. } = evidence;
         self.is_chosen = true;
         let named = |name: &String| self.outputs.iter().find(|output| output.name == *name);
-        if let Some(unknown) = request.outputs.iter().find(|name| named(name).is_none()) {
+        if let Some(unknown) = request.output.iter().find(|name| named(name).is_none()) {
             return Err(RoleError::UnknownOutput(unknown.clone()).into());
         }
-        let chosen = match (&request.outputs[..], &self.outputs[..]) {
+        let chosen = match (&request.output[..], &self.outputs[..]) {
             ([name], _) => named(name).cloned(),
             ([], [only]) => Some(only.clone()),
             _ => None,
@@ -170,7 +169,7 @@ impl Meaning {
 
         let task = request.task.unwrap_or(match &chosen {
             Some(output) if may_be_labeled_scores(output, metadata) => classifier_task(metadata),
-            _ if request.has_embedding => OutputKind::Embedding,
+            _ if request.embeddings => OutputKind::Embedding,
             _ => OutputKind::Raw,
         });
         if task == OutputKind::Detection {

@@ -168,7 +168,7 @@ fn choice_of(manifest: &Manifest) -> OutputRequest {
         OutputKind::Detection | OutputKind::Raw => None,
     };
     let outputs = Vec::from_iter(output.map(|output| output.name.clone()));
-    OutputRequest { task: Some(manifest.task), outputs, ..OutputRequest::default() }
+    OutputRequest { task: Some(manifest.task), output: outputs, ..OutputRequest::default() }
 }
 
 /// Returns the published model `name`, if any. Fails if that name stands for a model that has not

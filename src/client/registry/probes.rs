@@ -52,7 +52,7 @@ pub(super) fn find_embedding_model(
     client: &mut Client,
     name: &str,
 ) -> Result<PublishedModel, ClientError> {
-    let request = OutputRequest { has_embedding: true, ..OutputRequest::default() };
+    let request = OutputRequest { embeddings: true, ..OutputRequest::default() };
     let model = super::find_for(client, name, &request)?;
     // For other tasks, the manifest shows whether the model also works with `--task embedding`.
     if !model.model.task.is_classifier() && model.model.task != OutputKind::Embedding {

@@ -394,7 +394,7 @@ impl Verifier<'_> {
     }
 
     fn spec(&self, request: OutputRequest) -> Result<RowSpec, ExportError> {
-        RowSpec::new(&OutputRequest { is_full_decode: true, ..request }, self.manifest)
+        RowSpec::new(&OutputRequest { full_decode: true, ..request }, self.manifest)
             .map_err(|error| self.originals[0].error(no_result(error)))
     }
 

@@ -42,7 +42,7 @@ impl Case {
     }
 
     fn output(mut self, name: &str) -> Case {
-        self.request.outputs.push(name.into());
+        self.request.output.push(name.into());
         self
     }
 

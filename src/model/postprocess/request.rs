@@ -27,23 +27,23 @@ pub struct OutputRequest {
     /// `--task`: what to compute. The default is the model's own task.
     pub task: Option<OutputKind>,
     /// `--output`: the names of the outputs to use.
-    pub outputs: Vec<String>,
+    pub output: Vec<String>,
     /// `--top`: the number of ranked labels per image, at least 1.
     pub top: Option<u32>,
     /// `--threshold`: the confidence that a label or a box must exceed, from 0 to 1.
     pub threshold: Option<f32>,
     /// `--embeddings`: whether the rows include the embedding.
-    pub has_embedding: bool,
+    pub embeddings: bool,
     /// `--normalize`: whether embeddings are scaled to unit L2 norm.
-    pub is_normalized: bool,
+    pub normalize: bool,
     /// `--full-decode`: whether images are always decoded at their full resolution.
-    pub is_full_decode: bool,
+    pub full_decode: bool,
     /// `--tile`: the side of the tiles on which a detector runs, in pixels.
     pub tile: Option<u32>,
     /// `--overlap`: the overlap of neighboring tiles, as a fraction of a tile's side.
     pub overlap: Option<f64>,
     /// `--metadata`: whether the rows include the metadata of each image file.
-    pub has_metadata: bool,
+    pub metadata: bool,
 }
 
 impl OutputRequest {
@@ -56,7 +56,7 @@ impl OutputRequest {
             threshold: second.threshold.take(),
             tile: second.tile.take(),
             overlap: second.overlap.take(),
-            is_full_decode: self.is_full_decode,
+            full_decode: self.full_decode,
             ..OutputRequest::default()
         };
         [detector, second]
@@ -181,7 +181,7 @@ pub fn describe_outputs(outputs: &[Output]) -> String {
 /// Fails if the model cannot produce the requested rows, or if an option would have no effect.
 pub fn resolve(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
     let mut spec = resolve_first(request, manifest)?;
-    spec.has_metadata = request.has_metadata;
+    spec.has_metadata = request.metadata;
     let mut all_raw_outputs = raw_outputs(&spec, manifest);
     for ExtraModel { column, manifest, .. } in manifest.extras() {
         let own = resolve_for_extra(manifest)?;
@@ -255,7 +255,7 @@ fn resolve_single(
     request: &OutputRequest,
     manifest: &Manifest,
 ) -> Result<OutputSpec, RequestError> {
-    let mut selected = select(&request.outputs, manifest)?;
+    let mut selected = select(&request.output, manifest)?;
     let kind = choose_task(request, &selected, manifest);
     check_options(request, kind)?;
     // If the model has a single output, `--task` selects it without `--output`.
@@ -265,9 +265,9 @@ fn resolve_single(
     let mut spec = OutputSpec {
         kind,
         threshold: request.threshold,
-        has_embedding: request.has_embedding || kind == OutputKind::Embedding,
-        is_normalized: request.is_normalized,
-        is_full_decode: request.is_full_decode,
+        has_embedding: request.embeddings || kind == OutputKind::Embedding,
+        is_normalized: request.normalize,
+        is_full_decode: request.full_decode,
         tiling: request.tiling()?,
         ..OutputSpec::default()
     };
@@ -335,29 +335,29 @@ fn choose_task(request: &OutputRequest, selected: &[&Output], manifest: &Manifes
         (None, [_]) if manifest.detector.is_some() => OutputKind::Raw,
         (None, [Output { role: Some(Role::Scores | Role::Map), .. }]) => manifest.task,
         (None, [Output { role: Some(Role::Embedding), .. }]) => OutputKind::Embedding,
-        (None, [_]) if request.has_embedding => OutputKind::Embedding,
+        (None, [_]) if request.embeddings => OutputKind::Embedding,
         (None, [output]) if has_labels(output) && manifest.task.is_classifier() => manifest.task,
         (None, _) => OutputKind::Raw,
     };
     // The class indices of a model without labels are of no use beside its embedding.
     let wants_labels =
         !manifest.labels.is_empty() || request.top.is_some() || request.threshold.is_some();
-    let wants_only_embedding = task.is_classifier() && request.has_embedding && !wants_labels;
+    let wants_only_embedding = task.is_classifier() && request.embeddings && !wants_labels;
     if wants_only_embedding { OutputKind::Embedding } else { task }
 }
 
 fn check_options(request: &OutputRequest, task: OutputKind) -> Result<(), RequestError> {
     use OutputKind::{Detection, Embedding, Raw};
-    let has_embedding = task == Embedding || task.is_classifier() && request.has_embedding;
+    let has_embedding = task == Embedding || task.is_classifier() && request.embeddings;
     // Each entry has an option's name, whether it was given, and whether it applies to the task.
     let options = [
         ("--top", request.top.is_some(), task.is_classifier()),
         ("--threshold", request.threshold.is_some(), task.is_classifier() || task == Detection),
-        ("--embeddings", request.has_embedding, has_embedding),
-        ("--normalize without embeddings", request.is_normalized, has_embedding),
-        ("--output", !request.outputs.is_empty(), task != Detection),
+        ("--embeddings", request.embeddings, has_embedding),
+        ("--normalize without embeddings", request.normalize, has_embedding),
+        ("--output", !request.output.is_empty(), task != Detection),
         ("--tile", request.tile.is_some(), task == Detection),
-        ("a second --output", request.outputs.len() > 1, task == Raw),
+        ("a second --output", request.output.len() > 1, task == Raw),
     ];
     match options.into_iter().find(|(_, is_given, applies)| *is_given && !applies) {
         Some((option, ..)) => Err(RequestError::Option { task, option }),

@@ -138,8 +138,8 @@ fn a_threshold_lists_all_labels_above_it_and_top_any_number() {
 #[test]
 fn an_embedding_is_exact_and_is_the_first_of_several_tokens() {
     let model = manifest("task = 'embedding'\noutputs = [{ name = 'e', role = 'embedding' }]");
-    let embed = |tensor, is_normalized| {
-        let request = OutputRequest { is_normalized, ..OutputRequest::default() };
+    let embed = |tensor, normalize| {
+        let request = OutputRequest { normalize, ..OutputRequest::default() };
         json_row(&model, &request, &[("e", tensor)])
     };
     let tokens = matrix(&[[3e7, -4e7], [1.0, 1.0]]);
@@ -358,17 +358,17 @@ fn options_that_would_have_no_effect_or_mislabel_an_output_are_refused() {
     );
     let detector = yolo("layout = 'yolov8'");
     let none = OutputRequest::default;
-    let select = |name: &str, task| OutputRequest { outputs: vec![name.into()], task, ..none() };
+    let select = |name: &str, task| OutputRequest { output: vec![name.into()], task, ..none() };
     assert_eq!(resolve(&select("age", None), &classifier).unwrap().kind, OutputKind::Raw);
     for (model, request, expected) in [
         (&classifier, select("age", Some(OutputKind::Classification)), "has 2 labels"),
         (&classifier, select("ages", None), "\"age\" [1], \"species\" [2]"),
         (&classifier, select("mask", None), "9.0 MiB per image"),
         (&classifier, select("mask", Some(OutputKind::Embedding)), "no such output for embedding"),
-        (&classifier, OutputRequest { is_normalized: true, ..none() }, "--normalize"),
+        (&classifier, OutputRequest { normalize: true, ..none() }, "--normalize"),
         (&classifier, OutputRequest { task: Some(OutputKind::Detection), ..none() }, "detection"),
         (&detector, OutputRequest { top: Some(3), ..none() }, "--top"),
-        (&detector, OutputRequest { has_embedding: true, ..none() }, "--embeddings"),
+        (&detector, OutputRequest { embeddings: true, ..none() }, "--embeddings"),
     ] {
         let error = resolve(&request, model).expect_err(expected).to_string();
         assert!(error.contains(expected), "{error}");

@@ -6,9 +6,10 @@
 //! a model is to store it in the cluster under a name that jobs can use.
 
 use clap::{CommandFactory as _, Parser};
+use dlc_client::jobs::request::parse_dataset;
+use dlc_protocol::text::positive;
 use dlc_protocol::types::{FileName, JobId};
 
-use crate::arguments::{dataset, positive};
 use crate::embed_text::EmbedTextArguments;
 use crate::infer::{InferArguments, UsageError};
 use crate::predictor::PackArguments;
@@ -124,7 +125,7 @@ pub enum Command {
     UploadData {
         /// A directory, or a pattern: photos/cat.jpg means the local files photos/cat*.jpg. A
         /// pattern without DIR that matches nothing here is looked up in data/samples
-        #[arg(value_name = "DIR|[DIR/]PATTERN", value_parser = dataset)]
+        #[arg(value_name = "DIR|[DIR/]PATTERN", value_parser = parse_dataset)]
         source: String,
         /// Upload only the first COUNT files; required for a pattern
         #[arg(value_parser = positive::<usize>)]
@@ -137,7 +138,7 @@ pub enum Command {
     #[command(after_help = "Example: download_data flowers copies")]
     DownloadData {
         /// An uploaded dataset, or a pattern: cat.jpg means the SDFS files cat*.jpg
-        #[arg(value_parser = dataset)]
+        #[arg(value_parser = parse_dataset)]
         dataset: String,
         /// The local directory to write to
         dir: String,

@@ -16,59 +16,39 @@ use std::num::NonZero;
 use std::path::Path;
 use std::time::Instant;
 
+use dlc_client::jobs::request::{
+    EXECUTION, INPUTS, JobRequest, OUTPUT, RowOptions, TableOptionError,
+};
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::{Client, ClientError, ErrorKind, registry};
-use dlc_model::postprocess;
+use dlc_model::postprocess::{self, ROWS};
 use dlc_protocol::client::Refusal;
-use dlc_protocol::job::{JobSpec, SinkSpec};
+use dlc_protocol::job::{ExtraColumn, OutputSpec};
 use dlc_protocol::kept::KeptColumn;
-use dlc_protocol::model::ModelFiles;
-use dlc_protocol::parts::TableChange;
+use dlc_protocol::model::{ModelFiles, OutputKind};
 use dlc_protocol::precision::Precision;
 use dlc_protocol::scheme::{SchemeError, check_scheme};
 use dlc_protocol::selection::{Selection, split_root};
 use dlc_protocol::types::{JobId, ModelName};
+use dlc_table::Schema;
 use dlc_util::parent;
 use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
 use self::submission::Submission;
-use crate::arguments::{self, InferenceOptions, positive};
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::precision::Suggestion;
 use crate::report::ReportFile;
 use crate::summary::{self, Pace};
 use crate::table_output::{TableOutput, TablePath, is_table_path};
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, labels, wait};
+use crate::{
+    Caller, CommandError, CommandOutput, NodeKind, arguments, command_output, labels, wait,
+};
 
-const OUTPUT: &str = "Output";
-const INPUTS: &str = "Inputs";
-const EXECUTION: &str = "Execution";
-
-/// The arguments of `infer`.
+/// The arguments of `infer`: the job's request, and the options that concern only this client.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct InferArguments {
-    /// OWNER/NAME on Hugging Face, a model's directory, or NAME.onnx
-    ///
-    /// A directory must have been written by `save_pretrained`. OWNER/NAME@REVISION names a branch
-    /// or a commit, and OWNER/NAME:PATH.onnx names a file in the repository. MODEL may also be a
-    /// model that `train` has made, or that `models` lists.
-    model: String,
-    /// A directory, a quoted glob, shards, or a list of paths or URLs
-    ///
-    /// DATASET is a local path or an s3:// address. Shards are .tar or .parquet files. A list is a
-    /// .txt, .csv, .tsv, .jsonl or .parquet file, or - for standard input. Archives and lists may
-    /// be compressed with gzip or zstd.
-    ///
-    /// On a cluster, DATASET may also be a name from `upload_data`, where cat.jpg means the files
-    /// cat*.jpg. If the cluster cannot read your images, dlc uploads them first. The limit is 1 GB.
-    #[arg(value_parser = arguments::dataset)]
-    dataset: String,
-    /// The maximum batch size; the same as --batch-size
-    #[arg(value_parser = positive::<u32>)]
-    batch: Option<u32>,
-
     /// Write NAME.parquet, NAME.csv, NAME.jsonl or DIR/
     ///
     /// With DIR/ or s3://BUCKET/PREFIX/, dlc writes a table of Parquet files. If you run the
@@ -85,72 +65,51 @@ pub struct InferArguments {
     #[arg(long, value_name = "PAGE.html", requires = "out", conflicts_with = "detach")]
     #[arg(help_heading = OUTPUT)]
     report: Option<String>,
-    /// Keep the rows in DIR/ whose images are gone
-    ///
-    /// Without --append, those rows move to DIR/_removed/. The table remembers this setting, and
-    /// you can then add further datasets to it.
-    #[arg(long, requires = "out", help_heading = OUTPUT)]
-    append: bool,
-    /// Continue DIR/ with another `model`, `dataset` or `size`
-    ///
-    /// `size` lets the table shrink by more than a tenth. The columns must stay the same.
-    #[arg(long, value_name = "CHANGE", value_delimiter = ',', requires = "out")]
-    #[arg(help_heading = OUTPUT, hide_short_help = true)]
-    allow_change: Vec<TableChange>,
 
-    /// Try only the first N images, and estimate a large job
-    ///
-    /// The output must be a single file.
-    #[arg(long, value_name = "N", value_parser = positive::<u64>, help_heading = INPUTS)]
-    limit: Option<u64>,
-    /// The column that has the images or their addresses
-    #[arg(long, value_name = "NAME", help_heading = INPUTS)]
-    column: Option<String>,
-    /// Copy these columns of the dataset into the rows
-    ///
-    /// For tar shards, name the members txt, cls or json.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = INPUTS)]
-    keep: Vec<String>,
+    #[command(flatten)]
+    request: JobRequest,
+
     /// Let a list name URLs that begin like this, even at a private address
     ///
     /// May be repeated. In a running cluster, `node --share` decides that.
     #[arg(long, value_name = "URL", value_parser = arguments::url_prefix, help_heading = INPUTS)]
     pub(crate) share: Vec<String>,
-
-    #[command(flatten)]
-    options: InferenceOptions,
-
+    /// Zero-shot labels for CLIP or SigLIP: "rose, tulip"
+    ///
+    /// LIST may also be a file NAME.txt with one label per line, which may contain commas.
+    #[arg(long, value_name = "LIST", help_heading = ROWS)]
+    labels: Option<String>,
     /// auto, cpu, cuda, cuda:N or webgpu [default: auto]
     ///
     /// In a running cluster, each node has its own device, which `node --device` sets.
     #[arg(long, value_parser = arguments::device, help_heading = EXECUTION)]
     pub(crate) device: Option<String>,
-    /// The maximum batch size [default: automatic]
-    #[arg(long, value_name = "N", value_parser = positive::<u32>, conflicts_with = "batch")]
-    #[arg(help_heading = EXECUTION)]
-    batch_size: Option<u32>,
     /// Also print the model's settings and the bottleneck
     #[arg(short, long, help_heading = EXECUTION)]
     pub(crate) verbose: bool,
     /// On a cluster, return without waiting for DIR/ to be written
     #[arg(long, requires = "out", help_heading = EXECUTION, hide_short_help = true)]
     pub(crate) detach: bool,
-    /// On a cluster, the job's rate relative to the other jobs
-    #[arg(long, value_name = "W", default_value_t = 1, value_parser = positive::<u32>)]
-    #[arg(help_heading = EXECUTION, hide_short_help = true)]
-    weight: u32,
 }
 
 impl InferArguments {
     /// Returns the directory or the S3 address that contains the dataset, if the dataset is a path.
     pub(crate) fn root(&self) -> String {
-        if self.dataset == dataset::STDIN { ".".into() } else { dataset::split(&self.dataset).0 }
+        let name = &self.request.dataset;
+        if name == dataset::STDIN { ".".into() } else { dataset::split(name).0 }
     }
 
     /// Returns the absolute path or the S3 address of `--out DIR/`, or `None` for any other output.
     pub(crate) fn destination(&self) -> Option<String> {
         let out = self.out.as_ref().filter(|out| destination::is_destination(out))?;
         destination::roots(out).ok()?.into_iter().next()
+    }
+
+    /// Returns the request of a job that writes to the destination `out`, or else to SDFS.
+    fn request_for(&self, out: Option<String>) -> JobRequest {
+        let mut request = self.request.clone();
+        request.out = out;
+        request
     }
 
     /// Checks the combinations of arguments that clap cannot check.
@@ -160,24 +119,20 @@ impl InferArguments {
         {
             return Err(UsageError::SameOutput(out.clone()));
         }
-        if let Some(table) = self.options.outputs.iter().find(|name| is_table_path(name)) {
+        if let Some(table) = self.request.rows.output.output.iter().find(|name| is_table_path(name))
+        {
             return Err(UsageError::OutputForOut(table.clone()));
         }
         self.check_placement()?;
         self.out.iter().chain(&self.report).try_for_each(|path| check_scheme(path))?;
+        let out = self.out.clone().filter(|out| destination::is_destination(out));
+        self.request_for(out).check_table_options()?;
         match &self.out {
-            Some(out) if destination::is_destination(out) && self.limit.is_some() => {
-                Err(UsageError::LimitedParts)
-            }
             Some(out) if destination::is_destination(out) => destination::roots(out).map(drop),
             Some(out) if Path::new(out).is_dir() => {
                 Err(UsageError::InvalidDestination(out.clone()))
             }
-            Some(_) if self.detach => Err(UsageError::NeedsParts("--detach")),
-            Some(_) if self.append => Err(UsageError::NeedsParts("--append")),
-            Some(_) if !self.allow_change.is_empty() => {
-                Err(UsageError::NeedsParts("--allow-change"))
-            }
+            Some(_) if self.detach => Err(TableOptionError::NeedsTable("--detach").into()),
             _ => Ok(()),
         }
     }
@@ -192,7 +147,7 @@ impl InferArguments {
         }
         // Refuse only a new `labels.csv` here. The module `output_file` decides whether an existing
         // file may be replaced.
-        if absolute(&self.dataset).is_some_and(|root| root.join("labels.csv") == out)
+        if absolute(&self.request.dataset).is_some_and(|root| root.join("labels.csv") == out)
             && !out.exists()
         {
             return Err(UsageError::PredictionsAsTruth);
@@ -218,17 +173,16 @@ pub(crate) fn infer(
         return Err(UsageError::ShareOfCluster.into());
     }
     let Some(out) = &arguments.out else {
-        return announce(prepare(client, arguments, SinkSpec::Sdfs, caller.node)?.submit(client)?);
+        return announce(prepare(client, arguments, None, caller.node)?.submit(client)?);
     };
     let report = arguments.report.as_deref().map(ReportFile::open).transpose()?;
-    let suggestion = match arguments.options.precision {
+    let suggestion = match arguments.request.rows.precision {
         None => Suggestion::HalfPrecision,
         Some(_) => Suggestion::None,
     };
     if destination::is_destination(out) {
         let root = destination::resolve(client, out)?;
-        let sink = jobs::parts_sink(root, arguments.append, arguments.allow_change.clone());
-        let prepared = prepare(client, arguments, sink, caller.node)?;
+        let prepared = prepare(client, arguments, Some(root), caller.node)?;
         // An existing table refuses another precision.
         let suggestion = if destination::has_table(out) { Suggestion::None } else { suggestion };
         let submission = Submission::new(client, prepared, caller.node)?;
@@ -241,14 +195,15 @@ pub(crate) fn infer(
         return destination::wait_for_parts(client, submission, out, report, suggestion, caller);
     }
     let path = TablePath::new(out, caller)?;
-    path.check(arguments.options.known_columns())?;
-    let prepared = prepare(client, arguments, SinkSpec::Sdfs, caller.node)?;
+    path.check(known_columns(&arguments.request.rows))?;
+    let prepared = prepare(client, arguments, None, caller.node)?;
     let output = path.open(postprocess::schema(&prepared.spec.output))?;
     let job = prepared.submit(client)?;
     if caller.node == NodeKind::Lasting {
         notice(&format!("submitted job {job}"));
     }
-    match wait_and_write(client, job, arguments.limit, output, report, suggestion, caller) {
+    let limit = arguments.request.limit;
+    match wait_and_write(client, job, limit, output, report, suggestion, caller) {
         Err(CommandError::Client(ClientError::Interrupted)) => match caller.node {
             NodeKind::Lasting => Err(InferError::JobLeftRunning { job, out: out.clone() }.into()),
             NodeKind::Temporary => Err(InferError::JobDiscarded.into()),
@@ -276,28 +231,43 @@ fn announce(job: JobId) -> Result<CommandOutput, CommandError> {
     command_output(text, json!({ "job": job }))
 }
 
-/// Resolves the dataset and the model, and returns a job that is ready to submit. `sink` is where
-/// its rows will go.
+/// Returns the columns that follow from the options alone, before the model is known.
+fn known_columns(RowOptions { output, also, each_box, .. }: &RowOptions) -> Schema {
+    let has_boxes = output.tile.is_some() || each_box.is_some();
+    let kind = if has_boxes { OutputKind::Detection } else { output.task.unwrap_or_default() };
+    let also =
+        also.iter().map(|(name, _)| ExtraColumn { name: name.clone(), ..ExtraColumn::default() });
+    postprocess::schema(&OutputSpec {
+        also: also.collect(),
+        has_metadata: output.metadata,
+        kind,
+        has_embedding: output.embeddings,
+        ..Default::default()
+    })
+}
+
+/// Resolves the dataset and the model, and returns a job that is ready to submit. Its rows will go
+/// to the destination `out`, or else to SDFS.
 fn prepare(
     client: &mut Client,
     arguments: &InferArguments,
-    sink: SinkSpec,
+    out: Option<String>,
     node: NodeKind,
 ) -> Result<PreparedJob, CommandError> {
-    let InferArguments { model, dataset, batch, column, keep, options, weight, .. } = arguments;
-    let labels = options.labels.as_deref().map(labels::parse).transpose()?;
-    let request = options.request();
+    let labels = arguments.labels.as_deref().map(labels::parse).transpose()?;
+    let mut request = arguments.request_for(out);
+    let JobRequest { model, dataset, out, limit, column, keep, rows, .. } = &request;
     // If both the model and the dataset are wrong, report the model, which is the first argument.
     // Do so only for a plain name, because other models may need a slow export.
     let is_name = ModelName::resolve(model).is_ok()
         && !registry::is_onnx_path(model)
         && !Path::new(model).exists();
-    let limit = arguments.limit.and_then(NonZero::new);
     let kept = keep.iter().map(|name| KeptColumn::new(name)).collect();
-    let selection = Selection { column: column.clone(), kept, limit, ..Selection::default() };
-    let dataset = match dataset::resolve(client, dataset, selection, &sink, node) {
+    let selection =
+        Selection { column: column.clone(), kept, limit: *limit, ..Selection::default() };
+    let dataset = match dataset::resolve(client, dataset, selection, out.as_deref(), node) {
         Err(error) if is_name && node == NodeKind::Lasting => {
-            registry::find_for(client, model, &request)?;
+            registry::find_for(client, model, &rows.output)?;
             return Err(error);
         }
         dataset => dataset?,
@@ -305,17 +275,10 @@ fn prepare(
     if (column.is_some() || !keep.is_empty()) && split_root(&dataset.name).is_none() {
         return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
     }
-    let model = jobs::find_model(client, &options.models(model), &request, &sink)?;
-    let key = model.model.key().at(options.precision.unwrap_or_default());
-    let spec = JobSpec::new(key.clone(), &dataset.name).with_columns(column.clone(), keep);
-    let spec = JobSpec {
-        batch_size: batch.or(arguments.batch_size),
-        weight: *weight,
-        sink,
-        limit,
-        ..spec
-    };
-    let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;
+    request.dataset = dataset.name;
+    let model = jobs::find_model(client, &request)?;
+    let mut job = request.prepare(client, &model, labels)?;
+    let key = job.spec.model.clone();
     job.unshared = dataset.unshared;
     // Publishing has loaded the model only at full precision. The job should not begin with a wait
     // for its only node, which may even have to download OpenVINO.
@@ -329,7 +292,7 @@ fn prepare(
 fn wait_and_write(
     client: &mut Client,
     job: JobId,
-    limit: Option<u64>,
+    limit: Option<NonZero<u64>>,
     output: TableOutput,
     report: Option<ReportFile>,
     suggestion: Suggestion,
@@ -455,15 +418,9 @@ pub enum UsageError {
          local file that ends in .parquet, .jsonl or .csv"
     )]
     InvalidDestination(String),
-    /// The named option requires `--out DIR/`, but the output is a single file or a stream.
-    #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those")]
-    NeedsParts(&'static str),
-    /// `--limit` was given with `--out DIR/`, whose table must cover the whole dataset.
-    #[error(
-        "--limit cannot be used with --out DIR/, whose table would lose the rows of all other \
-         inputs: try the job with --out NAME.parquet"
-    )]
-    LimitedParts,
+    /// An option needs `--out DIR/`, or cannot be used with it.
+    #[error(transparent)]
+    TableOption(#[from] TableOptionError),
     /// The address of an output has an unsupported URL scheme.
     #[error("cannot write the output: {0}")]
     Scheme(#[from] SchemeError),

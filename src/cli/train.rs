@@ -17,7 +17,7 @@ use dlc_evaluation::metrics::Evaluation;
 use dlc_evaluation::probe::{self, Example, Examples, FOLDS, mislabeled};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::job::{JobSpec, SinkSpec};
+use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
@@ -63,13 +63,8 @@ pub(crate) fn train_probe(
         // Without `./`, an uploaded dataset of the same name would take precedence.
         path = Path::new(".").join(folder);
     }
-    let dataset = dataset::resolve(
-        client,
-        &path.to_string_lossy(),
-        Selection::default(),
-        &SinkSpec::Sdfs,
-        caller.node,
-    )?;
+    let dataset =
+        dataset::resolve(client, &path.to_string_lossy(), Selection::default(), None, caller.node)?;
     let backbone = find_backbone(client, name, backbone)?;
     if is_taken(client, name)? {
         confirm_replacement(name, caller.prompt)?;

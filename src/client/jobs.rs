@@ -10,6 +10,7 @@ mod error;
 mod last_rows;
 mod merge;
 mod parts;
+pub mod request;
 mod results;
 mod rows;
 pub mod stages;

@@ -1,21 +1,21 @@
 //! `/api/jobs`: submits, inspects and controls batch jobs, and streams their tables.
 //!
-//! `openapi.json` describes the requests and responses.
+//! The module [`openapi`] describes the requests and responses.
 //!
 //! To *publish* a model is to store it in the cluster, under a name that jobs can use. A job's
 //! *sink* is where its rows go: SDFS, or Parquet files (*parts*) in the directory `out`.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::num::NonZero;
 
-use dlc_client::jobs::{self, IfIncomplete, JobResults, PreparedJob, stages};
+use dlc_client::jobs::request::{JobRequest, PATH_BYTES_MAX, TableOptionError};
+use dlc_client::jobs::{self, IfIncomplete, JobResults, stages};
 use dlc_client::{Client, ClientError, ask, registry};
-use dlc_model::postprocess::{OutputRequest, parse_threshold};
+use dlc_model::postprocess::parse_threshold;
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::address::normalize_root;
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{IdempotencyKey, JobSpec, SinkSpec};
+use dlc_protocol::job::IdempotencyKey;
 use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::scheme::{SchemeError, check_scheme};
@@ -23,17 +23,14 @@ use dlc_protocol::types::{Digest, JobId, ModelName, NameError};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::HttpError;
 use crate::gallery::Filter;
 use crate::message::{Method, Request};
+use crate::{HttpError, openapi};
 
 /// The maximum size of a submission, in bytes.
 pub(crate) const BODY_BYTES_MAX: u64 = 1 << 20;
-/// The maximum length of a dataset's name, in bytes. Equals Linux's limit for a path.
-const DATASET_BYTES_MAX: usize = 4_096;
 
 /// Serializes the storing of models in the cluster, so that concurrent requests do not upload the
 /// same weights.
@@ -50,15 +47,17 @@ enum JobsError {
     WrongMethod,
     #[error("the request is not valid: {0}")]
     InvalidJson(#[from] serde_json::Error),
-    #[error("the request is not valid: missing field `{0}`")]
-    MissingField(&'static str),
+    #[error("the request is not valid: missing field `out`")]
+    MissingOut,
     #[error("the request is not valid: unknown field `{0}`. /api/openapi.json lists the fields")]
     UnknownField(String),
     #[error("the request is not valid: field `{name}`: {cause}")]
-    InvalidField { name: &'static str, cause: serde_json::Error },
+    InvalidField { name: String, cause: serde_json::Error },
+    #[error("{name} is out of range: {cause}")]
+    OutOfRange { name: String, cause: serde_json::Error },
     #[error("partial must be true or false")]
     InvalidPartial,
-    #[error("dataset must have 1 to {DATASET_BYTES_MAX} bytes")]
+    #[error("dataset must have 1 to {PATH_BYTES_MAX} bytes")]
     InvalidDataset,
     #[error("out must be an absolute directory or s3://BUCKET/PREFIX/, with a final slash")]
     InvalidOut,
@@ -68,10 +67,6 @@ enum JobsError {
     LimitedParts,
     #[error("the Idempotency-Key header is empty: use a unique text, such as a UUID")]
     EmptyKey,
-    #[error("top must be a positive integer")]
-    InvalidTop,
-    #[error("threshold must be a number from 0 to 1")]
-    InvalidThreshold,
     #[error("below must be a number from 0 to 1")]
     InvalidBelow,
     #[error(
@@ -87,13 +82,22 @@ enum JobsError {
     Layout(#[from] TableError),
 }
 
+impl From<TableOptionError> for JobsError {
+    fn from(error: TableOptionError) -> JobsError {
+        match error {
+            TableOptionError::NeedsTable(_) => JobsError::MissingOut,
+            TableOptionError::LimitedTable => JobsError::LimitedParts,
+        }
+    }
+}
+
 impl From<JobsError> for HttpError {
     fn from(error: JobsError) -> HttpError {
         let (status, code) = match error {
             JobsError::UnknownPath => (404, "not_found"),
             JobsError::WrongMethod => (405, "wrong_method"),
             JobsError::InvalidJson(_)
-            | JobsError::MissingField(_)
+            | JobsError::MissingOut
             | JobsError::UnknownField(_)
             | JobsError::InvalidField { .. } => (400, "invalid_json"),
             _ => (400, "invalid_parameter"),
@@ -164,88 +168,16 @@ fn if_incomplete(request: &Request) -> Result<IfIncomplete, JobsError> {
     }
 }
 
-/// The fields of a JSON object that have not been read yet.
-struct Fields(Map<String, Value>);
-
-impl Fields {
-    fn optional<T: DeserializeOwned>(
-        &mut self,
-        name: &'static str,
-    ) -> Result<Option<T>, JobsError> {
-        let value = self.0.remove(name).unwrap_or_default();
-        serde_json::from_value(value).map_err(|cause| JobsError::InvalidField { name, cause })
-    }
-
-    fn required<T: DeserializeOwned>(&mut self, name: &'static str) -> Result<T, JobsError> {
-        self.optional(name)?.ok_or(JobsError::MissingField(name))
-    }
-
-    /// Builds an idempotency key from the header value `key` and a digest of the request's fields.
-    /// Call it first, because reading a field removes that field. The order of the fields and the
-    /// spacing of the JSON do not matter.
-    fn identify(&self, key: &[u8]) -> Result<IdempotencyKey, JobsError> {
-        if key.is_empty() {
-            return Err(JobsError::EmptyKey);
-        }
-        let sorted = serde_json::to_vec(&BTreeMap::from_iter(&self.0))?;
-        Ok(IdempotencyKey { key: Digest::of(key), request: Digest::of(&sorted) })
-    }
-
-    /// Fails if a field is left unread, because the API does not know that field.
-    fn finish(self) -> Result<(), JobsError> {
-        self.0.into_iter().next().map_or(Ok(()), |(name, _)| Err(JobsError::UnknownField(name)))
-    }
-}
-
-/// The request's field `output`, which names the model's output tensors to use, like `--output`.
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "output must be a name, or a list of names")]
-enum OutputNames {
-    One(String),
-    Several(Vec<String>),
-}
-
-impl OutputNames {
-    fn into_vec(self) -> Vec<String> {
-        match self {
-            OutputNames::One(name) => vec![name],
-            OutputNames::Several(names) => names,
-        }
-    }
-}
-
-/// `POST /api/jobs`. The body has the arguments of `infer`.
+/// `POST /api/jobs`. The body is a [`JobRequest`].
 pub(crate) fn submit(
     client: &mut Client,
     request: &Request,
     body: &[u8],
 ) -> Result<Value, HttpError> {
-    let mut fields = Fields(json::parse(body, JsonKind::Message).map_err(JobsError::from)?);
+    let fields = json::parse(body, JsonKind::Message).map_err(JobsError::from)?;
     let idempotency_key =
-        request.idempotency_key.as_ref().map(|key| fields.identify(key)).transpose()?;
-    let model: String = fields.required("model")?;
-    let dataset: String = fields.required("dataset")?;
-    let batch_size = fields.optional("batch_size")?.or(fields.optional("batch")?).map(NonZero::get);
-    let weight = fields.optional("weight")?.map_or(1, NonZero::get);
-    if fields.optional::<Value>("labels")?.is_some() {
-        return Err(JobsError::LabelsNeedPython.into());
-    }
-    let output = read_output_request(&mut fields)?;
-    let each_box: Option<String> = fields.optional("each_box")?;
-    let also: BTreeMap<String, String> = fields.optional("also")?.unwrap_or_default();
-    let column = fields.optional("column")?;
-    let keep: Vec<String> = fields.optional("keep")?.unwrap_or_default();
-    let sink = read_sink(&mut fields)?;
-    let limit = fields.optional("limit")?;
-    let precision = fields.optional("precision")?.unwrap_or_default();
-    fields.finish()?;
-    if limit.is_some() && sink != SinkSpec::Sdfs {
-        return Err(JobsError::LimitedParts.into());
-    }
-    check_scheme(&dataset).map_err(JobsError::from)?;
-    if !(1..=DATASET_BYTES_MAX).contains(&dataset.len()) {
-        return Err(JobsError::InvalidDataset.into());
-    }
+        request.idempotency_key.as_ref().map(|key| identify(key, &fields)).transpose()?;
+    let request = parse_request(fields)?;
     // Check for a retry before resolving the model, which may have been removed since. Concurrent
     // retries are deduplicated when the Raft log is applied.
     if let Some(key) = idempotency_key
@@ -253,25 +185,70 @@ pub(crate) fn submit(
     {
         return Ok(json!({ "job": job }));
     }
-    let names = registry::JobModels { first: model, each_box, also: Vec::from_iter(also) };
+    let names = request.rows.models(&request.model);
     names.iter().try_for_each(|name| check_model_name(name))?;
     let model = {
         // Looking up a built-in model first stores it in the cluster.
         let _guard = PUBLISHING.lock();
-        let found = names
-            .find(&output, |name, _, _| registry::find_by_name(client, &ModelName::resolve(name)?));
+        let found = names.find(&request.rows.output, |name, _, _| {
+            registry::find_by_name(client, &ModelName::resolve(name)?)
+        });
         found?.publish(client)?
     };
-    let spec = JobSpec {
-        batch_size,
-        weight,
-        idempotency_key,
-        sink,
-        limit,
-        ..JobSpec::new(model.model.key().at(precision), &dataset).with_columns(column, &keep)
-    };
-    let job = PreparedJob::new(client, &model, spec, &output, None)?;
+    let mut job = request.prepare(client, &model, None)?;
+    job.spec.idempotency_key = idempotency_key;
     Ok(json!({ "job": job.submit(client)? }))
+}
+
+/// Builds an idempotency key from the header value `key` and a digest of the request's `fields`.
+/// The order of the fields and the spacing of the JSON do not matter.
+fn identify(key: &[u8], fields: &Map<String, Value>) -> Result<IdempotencyKey, JobsError> {
+    if key.is_empty() {
+        return Err(JobsError::EmptyKey);
+    }
+    let sorted = serde_json::to_vec(&BTreeMap::from_iter(fields))?;
+    Ok(IdempotencyKey { key: Digest::of(key), request: Digest::of(&sorted) })
+}
+
+/// Parses a request, and normalizes its `out`. A field that is `null` has its default.
+fn parse_request(mut fields: Map<String, Value>) -> Result<JobRequest, JobsError> {
+    if fields.remove("labels").is_some_and(|labels| !labels.is_null()) {
+        return Err(JobsError::LabelsNeedPython);
+    }
+    if let Some(name) = fields.keys().find(|name| !openapi::is_request_field(name)) {
+        return Err(JobsError::UnknownField(name.clone()));
+    }
+    fields.retain(|_, value| !value.is_null());
+    fields.iter().try_for_each(|(name, value)| check_field(name, value))?;
+    let mut request = JobRequest::deserialize(fields)?;
+    request.check_table_options()?;
+    check_scheme(&request.dataset)?;
+    if !(1..=PATH_BYTES_MAX).contains(&request.dataset.len()) {
+        return Err(JobsError::InvalidDataset);
+    }
+    request.out = request.out.as_deref().map(normalize_out).transpose()?;
+    Ok(request)
+}
+
+/// Parses a request with only this field, because serde's errors do not name the field.
+fn check_field(name: &str, value: &Value) -> Result<(), JobsError> {
+    let mut request = json!({ "model": "", "dataset": "" });
+    request[name] = value.clone();
+    let Err(cause) = JobRequest::deserialize(request) else { return Ok(()) };
+    let name = name.to_string();
+    // The code of an error is stable, and these two ranges have a different code than the others.
+    if value.is_number() && ["top", "threshold"].contains(&name.as_str()) {
+        return Err(JobsError::OutOfRange { name, cause });
+    }
+    Err(JobsError::InvalidField { name, cause })
+}
+
+fn normalize_out(out: &str) -> Result<String, JobsError> {
+    check_scheme(out)?;
+    if !out.ends_with('/') || out.len() > PATH_BYTES_MAX {
+        return Err(JobsError::InvalidOut);
+    }
+    normalize_root(out).ok_or(JobsError::InvalidOut)
 }
 
 /// A request must not make the node read a local file or download from Hugging Face.
@@ -281,46 +258,6 @@ fn check_model_name(name: &str) -> Result<(), HttpError> {
         Err(error @ NameError::RetiredModel) => Err(ClientError::from(error).into()),
         _ => Err(JobsError::NotAModelName(name.into()).into()),
     }
-}
-
-fn read_sink(fields: &mut Fields) -> Result<SinkSpec, JobsError> {
-    let is_appending = fields.optional("append")?.unwrap_or(false);
-    let allowed_changes: Vec<_> = fields.optional("allow_change")?.unwrap_or_default();
-    let out: String = match fields.optional("out")? {
-        Some(out) => out,
-        None if is_appending || !allowed_changes.is_empty() => {
-            return Err(JobsError::MissingField("out"));
-        }
-        None => return Ok(SinkSpec::Sdfs),
-    };
-    check_scheme(&out)?;
-    if !out.ends_with('/') || out.len() > DATASET_BYTES_MAX {
-        return Err(JobsError::InvalidOut);
-    }
-    let root = normalize_root(&out).ok_or(JobsError::InvalidOut)?;
-    Ok(jobs::parts_sink(root, is_appending, allowed_changes))
-}
-
-fn read_output_request(fields: &mut Fields) -> Result<OutputRequest, JobsError> {
-    let request = OutputRequest {
-        task: fields.optional("task")?,
-        output: fields.optional("output")?.map_or(Vec::new(), OutputNames::into_vec),
-        top: fields.optional("top")?,
-        threshold: fields.optional("threshold")?,
-        metadata: fields.optional("metadata")?.unwrap_or(false),
-        embeddings: fields.optional("embeddings")?.unwrap_or(false),
-        normalize: fields.optional("normalize")?.unwrap_or(false),
-        full_decode: fields.optional("full_decode")?.unwrap_or(false),
-        tile: fields.optional("tile")?,
-        overlap: fields.optional("overlap")?,
-    };
-    if request.top == Some(0) {
-        return Err(JobsError::InvalidTop);
-    }
-    if request.threshold.is_some_and(|threshold| !(0.0..=1.0).contains(&threshold)) {
-        return Err(JobsError::InvalidThreshold);
-    }
-    Ok(request)
 }
 
 /// `GET /api/jobs`: lists all jobs.
@@ -437,5 +374,55 @@ impl Table<'_> {
         table.record_model(rows.model_record(&summary.spec));
         table.describe_coverage(summary.skipped, summary.is_complete);
         table.finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(mut options: Value) -> Result<JobRequest, HttpError> {
+        let fields = options.as_object_mut().unwrap();
+        fields.entry("model").or_insert("lenet".into());
+        fields.entry("dataset").or_insert("digits".into());
+        Ok(parse_request(fields.clone())?)
+    }
+
+    #[test]
+    fn json_has_its_own_forms_of_some_options() {
+        let options = json!({
+            "output": "logits", "also": { "b": "x", "a": "y" }, "out": "/tables//a/",
+            "normalize": null, "labels": null, "threshold": 0.1,
+        });
+        let request = parse(options).unwrap();
+        assert_eq!(request.rows.output.output, ["logits"]);
+        assert_eq!(request.rows.output.threshold, Some(0.1));
+        assert_eq!(request.rows.also, [("a".into(), "y".into()), ("b".into(), "x".into())]);
+        assert_eq!(request.out.as_deref(), Some("/tables/a"));
+        assert_eq!(parse(json!({ "output": ["a", "b"] })).unwrap().rows.output.output, ["a", "b"]);
+    }
+
+    #[test]
+    fn a_refusal_names_the_field_and_has_a_stable_code() {
+        for (options, field, code) in [
+            (json!({ "model": null }), "model", "invalid_json"),
+            (json!({ "embedings": null }), "embedings", "invalid_json"),
+            (json!({ "report": "/tmp/page.html" }), "report", "invalid_json"),
+            (json!({ "normalize": 1 }), "normalize", "invalid_json"),
+            (json!({ "batch_size": 0 }), "batch_size", "invalid_json"),
+            (json!({ "top": "many" }), "top", "invalid_json"),
+            (json!({ "append": true }), "out", "invalid_json"),
+            (json!({ "top": 0 }), "top", "invalid_parameter"),
+            (json!({ "threshold": 50 }), "threshold", "invalid_parameter"),
+            (json!({ "dataset": "a".repeat(4_097) }), "dataset", "invalid_parameter"),
+            (json!({ "labels": "/etc/labels.txt" }), "labels", "invalid_parameter"),
+            (json!({ "out": "/tmp/rows.csv" }), "out", "invalid_parameter"),
+            (json!({ "out": "tables/" }), "out", "invalid_parameter"),
+            (json!({ "out": "/tables/", "limit": 1 }), "limit", "invalid_parameter"),
+        ] {
+            let HttpError { status, body } = parse(options).expect_err(field);
+            assert_eq!((status, &body["code"]), (400, &json!(code)), "{body}");
+            assert!(body["error"].as_str().unwrap().contains(field), "{body}");
+        }
     }
 }

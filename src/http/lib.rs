@@ -9,7 +9,7 @@
 //! | `server`, `admission`, `message` | HTTP/1.1 and TLS; connection, size and rate limits |
 //! | `auth`, `web/api.js` | client authentication, and server authentication for the dashboard |
 //! | `routes`, `metrics` | the read-only `GET` endpoints |
-//! | `jobs`, `openapi.json` | `/api/jobs`, and the description of the API |
+//! | `jobs`, `openapi` | `/api/jobs`, and the description of the API |
 //! | `gallery` | the latest rows of a job, and their images |
 //! | `assets`, `web/` | the dashboard and its static assets |
 
@@ -21,6 +21,7 @@ mod gallery;
 mod jobs;
 mod message;
 mod metrics;
+mod openapi;
 mod routes;
 mod server;
 

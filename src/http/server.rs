@@ -17,6 +17,7 @@ use crate::auth::{self, Clearance, ConnectionInfo};
 use crate::gallery::Gallery;
 use crate::jobs::{self, JobRoute, TableRequest};
 use crate::message::{ChunkedBody, HeadError, Method, Request, Response, read_head};
+use crate::openapi;
 use crate::routes::{CommandRunner, Routes};
 
 /// The size of each read from a request body, in bytes.
@@ -27,9 +28,6 @@ const WRITE_CHUNK_BYTES: usize = 8 << 10;
 const LINGER_TIME: Duration = Duration::from_millis(500);
 /// The first byte of a TLS connection: the record type `handshake`.
 const TLS_HANDSHAKE: u8 = 22;
-
-/// The OpenAPI description of `/api/jobs`.
-const OPENAPI: &str = include_str!("openapi.json");
 
 /// The response to a request, either buffered or streamed.
 enum Answer {
@@ -204,7 +202,7 @@ impl Server {
 
     fn get(&self, request: &Request, port: u16, clearance: Clearance) -> Response {
         if request.path == ["api", "openapi.json"] {
-            return Response::new(200, "application/json", OPENAPI);
+            return Response::json(200, &openapi::DOCUMENT);
         }
         if request.path == ["api", "proof"] {
             return auth::answer_challenge(self.client.keyring(), port, request);

@@ -25,8 +25,8 @@ use dlc_table::Schema;
 pub use self::budget::StopSignal;
 use self::classification::{Classification, LabelSet, USUAL_TOP};
 pub use self::request::{
-    OutputRequest, RequestError, crops_edges, describe_outputs, parse_threshold, resolve,
-    resolve_for_crops, resolve_for_extra,
+    DETECTORS, OutputRequest, ROWS, RequestError, crops_edges, describe_outputs, parse_threshold,
+    resolve, resolve_for_crops, resolve_for_extra,
 };
 use crate::manifest::{Manifest, Output, Role};
 use crate::tensor::{NamedTensors, Tensor};

@@ -85,7 +85,7 @@ pub mod stages;
 pub mod stored;
 pub mod task;
 pub mod task_times;
-mod text;
+pub mod text;
 pub mod types;
 
 pub use self::counter::Counter;

@@ -32,6 +32,7 @@ use std::ops::Range;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::identity::{Identity, IdentityKind, hash};
@@ -75,7 +76,7 @@ pub struct PartsSpec {
 }
 
 /// A value of `--allow-change`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TableChange {
     /// The job may use another model or other options than the earlier jobs of the table did, as

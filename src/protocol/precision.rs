@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::types::NodeId;
@@ -13,9 +14,11 @@ const NODES_MAX: usize = 1_024;
 /// The number of nodes of each arithmetic whose reasons a job keeps. Each node logs its own.
 const EXPLAINED_NODES_MAX: usize = 4;
 
-/// The value of `--precision`. It belongs to a table's identity, whereas the [`Arithmetic`] does
-/// not.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The value of `--precision`. It belongs to a table's identity, whereas the arithmetic that each
+/// node chooses does not.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Precision {
     /// The model runs as it is.

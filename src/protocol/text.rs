@@ -1,4 +1,16 @@
-//! Formatting for error messages.
+//! Parses the values of options, and formats error messages.
+
+use std::num::NonZero;
+use std::str::FromStr;
+
+/// Parses a count. Clap's own range check would print Rust's range syntax.
+///
+/// # Errors
+/// `word` is not a positive integer, or is too large for `T`.
+pub fn positive<T: FromStr>(word: &str) -> Result<T, &'static str> {
+    let is_positive = word.parse::<NonZero<u64>>().is_ok();
+    word.parse().ok().filter(|_| is_positive).ok_or("expected a positive integer")
+}
 
 /// Joins `items` with commas.
 pub(crate) fn list<T: ToString>(items: &[T]) -> String {

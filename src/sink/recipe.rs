@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::job::{BoxField, ExtraColumn, JobSpec, SelectedOutput};
-use dlc_protocol::model::{HubCommit, OutputKind};
+use dlc_protocol::job::{BoxField, ExtraColumn, JobSpec, OutputSpec, SelectedOutput, Tiling};
+use dlc_protocol::model::{HubCommit, ModelIdentity, ModelKey, OutputKind};
 use dlc_protocol::parts::PartsSpec;
 use dlc_protocol::precision::Precision;
 use serde::{Deserialize, Serialize};
@@ -46,40 +46,58 @@ pub(crate) struct Recipe {
 }
 
 impl Recipe {
+    /// Takes from a job what belongs to the identity of its table.
+    ///
+    /// The patterns here and in [`options_of`] have no `..`, so each new field of a job must be
+    /// placed. Ignore a field only if it cannot change a row.
     pub(crate) fn new(spec: &JobSpec, parts: &PartsSpec) -> Recipe {
-        let output = &spec.output;
-        let precision = Some(spec.model.precision).filter(|chosen| *chosen != Precision::Full);
-        let options = [
-            ("task", json!(output.kind)),
-            ("top", json!(output.top)),
-            ("threshold", json!(output.threshold.map(|threshold| threshold.to_string()))),
-            ("embeddings", json!(output.has_embedding)),
-            ("normalize", json!(output.is_normalized)),
-            ("full-decode", json!(output.is_full_decode)),
-            ("precision", json!(precision)),
-            ("tile", json!(output.tiling.map(|tiling| tiling.size))),
-            ("tile overlap", json!(output.tiling.map(|tiling| tiling.overlap))),
-            ("each-box", json!(output.each_box)),
-            ("also", output.also.iter().map(|column| column.name.as_str()).collect()),
-            ("metadata", json!(output.has_metadata)),
-            ("output", output.outputs.iter().map(|output| output.name.as_str()).collect()),
-            ("keep", output.kept.iter().map(|column| column.name.as_str()).collect()),
-            ("column", json!(spec.column)),
-            ("labels", json!(parts.labels.map(|digest| digest.to_string()))),
-        ];
+        let JobSpec {
+            model: ModelKey { name, digest, precision },
+            output,
+            column,
+            // These choose the inputs. The table's settings compare the dataset.
+            dataset: _,
+            source: _,
+            uploaded: _,
+            limit: _,
+            // These decide how the job runs, and how it is recorded.
+            sink: _,
+            batch_size: _,
+            weight: _,
+            idempotency_key: _,
+            is_from_v2: _,
+            model_record: _,
+        } = spec;
+        let PartsSpec {
+            model: ModelIdentity { aspects, commit, each_box_commit, also_commits },
+            labels,
+            embedding_length,
+            // These say where the table is, and what this run may do to it.
+            root: _,
+            run: _,
+            is_appending: _,
+            allowed_changes: _,
+            landmark: _,
+        } = parts;
+        let mut options = options_of(output);
+        options.extend([
+            ("precision", json!(Some(precision).filter(|chosen| **chosen != Precision::Full))),
+            ("column", json!(column)),
+            ("labels", json!(labels.map(|digest| digest.to_string()))),
+        ]);
         let defaults = [Value::Null, json!(false), json!([])];
         let options = options.into_iter().filter(|(_, value)| !defaults.contains(value));
         Recipe {
-            model: spec.model.name.to_string(),
-            digest: spec.model.digest.to_string(),
-            identity: parts.model.aspects.clone(),
-            commit: parts.model.commit.clone(),
-            each_box_commit: parts.model.each_box_commit.clone(),
-            also_commits: parts.model.also_commits.clone(),
+            model: name.to_string(),
+            digest: digest.to_string(),
+            identity: aspects.clone(),
+            commit: commit.clone(),
+            each_box_commit: each_box_commit.clone(),
+            also_commits: also_commits.clone(),
             extra_columns: output.also.clone(),
             box_field: output.box_field,
             options: options.map(|(name, value)| (name.into(), value)).collect(),
-            embedding_length: parts.embedding_length,
+            embedding_length: *embedding_length,
             raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
         }
     }
@@ -174,6 +192,44 @@ impl Recipe {
             None => format!("no option --{name}"),
         }
     }
+}
+
+/// Returns the options in `output`, under the names that tables store.
+fn options_of(output: &OutputSpec) -> Vec<(&'static str, Value)> {
+    let OutputSpec {
+        kind,
+        top,
+        threshold,
+        has_embedding,
+        is_normalized,
+        outputs,
+        kept,
+        is_full_decode,
+        tiling,
+        each_box,
+        also,
+        has_metadata,
+        // The embeddings of the labels differ between CPUs, so `PartsSpec::labels` stands for them.
+        parameters: _,
+        // The model decides this field, so the recipe has it outside the options.
+        box_field: _,
+    } = output;
+    let (tile, overlap) = tiling.map(|Tiling { size, overlap }| (size, overlap)).unzip();
+    vec![
+        ("task", json!(kind)),
+        ("top", json!(top)),
+        ("threshold", json!(threshold.map(|threshold| threshold.to_string()))),
+        ("embeddings", json!(has_embedding)),
+        ("normalize", json!(is_normalized)),
+        ("full-decode", json!(is_full_decode)),
+        ("tile", json!(tile)),
+        ("tile overlap", json!(overlap)),
+        ("each-box", json!(each_box)),
+        ("also", also.iter().map(|column| column.name.as_str()).collect()),
+        ("metadata", json!(has_metadata)),
+        ("output", outputs.iter().map(|output| output.name.as_str()).collect()),
+        ("keep", kept.iter().map(|column| column.name.as_str()).collect()),
+    ]
 }
 
 pub(crate) fn describe_lengths(old: u32, new: u32) -> String {

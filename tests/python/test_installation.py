@@ -1,16 +1,15 @@
 """The commands of the wheel."""
 
-import json
 import re
 import subprocess
 import sys
 from pathlib import Path
 from typing import get_args
 
-from conftest import ROOT, command
+from conftest import command
 
 import dlc
-from dlc._options import Task
+from dlc._options import Options, Task
 
 
 def test_the_commands_are_dlc_and_dlc_cluster_but_not_node():
@@ -27,12 +26,15 @@ def test_a_list_on_standard_input_starts_at_the_working_directory():
     assert rows[1].startswith("photos/01.png,green,")
 
 
-def test_the_program_the_api_and_the_package_list_the_same_tasks():
+def test_the_program_and_the_package_list_the_same_tasks():
     *tasks, last = get_args(Task)
     listed = f"{', '.join(tasks)} or {last}"
     refused = subprocess.run(["dlc", "infer", "--task=other"], capture_output=True, text=True)
     assert listed in refused.stderr
     assert listed in " ".join(command("help", "infer").split())
-    api = (ROOT / "src/http/openapi.json").read_text()
-    lists = re.findall(r'\[\s*"classification",[^]]*]', api)
-    assert list(map(json.loads, lists)) == [[*tasks, last]] * 2
+
+
+def test_the_package_has_every_option_of_infer():
+    flags = re.findall(r"^ {2}(?:-\w,| {3}) --([\w-]+)", command("help", "infer"), re.MULTILINE)
+    names = {flag.replace("-", "_") for flag in flags}
+    assert names - {"help", "out", "report", "detach"} == set(Options.__annotations__)

@@ -23,7 +23,6 @@ use dlc_client::jobs::Unshared;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::client::Refusal;
-use dlc_protocol::job::SinkSpec;
 use dlc_protocol::scheme::{SchemeError, check_scheme};
 use dlc_protocol::selection::{Format, Selection, UPLOADED_BYTES_MAX, join_glob, split_glob};
 use dlc_source::names::has_image_extension;
@@ -126,8 +125,8 @@ pub(crate) struct Dataset {
     pub(crate) unshared: Option<Unshared>,
 }
 
-/// Resolves the argument `dataset` for a job that writes to `sink`. `selection` holds the values of
-/// `--column`, `--keep` and `--limit`.
+/// Resolves the argument `dataset` for a job that writes to the destination `out`, or else to SDFS.
+/// `selection` holds the values of `--column`, `--keep` and `--limit`.
 ///
 /// # Errors
 /// `dataset` names no inputs that the nodes may read, or a request fails.
@@ -135,7 +134,7 @@ pub(crate) fn resolve(
     client: &mut Client,
     dataset: &str,
     selection: Selection,
-    sink: &SinkSpec,
+    out: Option<&str>,
     node: NodeKind,
 ) -> Result<Dataset, CommandError> {
     if dataset == STDIN {
@@ -157,7 +156,7 @@ pub(crate) fn resolve(
         }
         // Do not upload images for `--out DIR/`: later runs compare the table with its dataset, but
         // an upload is deleted when its job ends.
-        if format == Format::Images && *sink == SinkSpec::Sdfs {
+        if format == Format::Images && out.is_none() {
             return list_images(dataset, absolute, &selection);
         }
     }

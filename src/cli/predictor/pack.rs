@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use dlc_client::jobs::request::RowOptions;
 use dlc_client::registry::{JobModels, ModelCopy};
 use dlc_client::{Client, jobs};
 use dlc_model::backend::Device;
@@ -16,7 +17,6 @@ use serde_json::json;
 
 use super::package::Package;
 use super::{PredictorError, loader};
-use crate::arguments::InferenceOptions;
 use crate::table_output::EncodeError;
 use crate::{CommandError, CommandOutput, command_output, labels};
 
@@ -27,8 +27,11 @@ pub struct PackArguments {
     model: String,
     /// The file to create
     file: PathBuf,
+    /// Zero-shot labels, as for `infer`
+    #[arg(long, value_name = "LIST")]
+    labels: Option<String>,
     #[command(flatten)]
-    options: InferenceOptions,
+    options: RowOptions,
 }
 
 impl PackArguments {
@@ -36,8 +39,8 @@ impl PackArguments {
     /// node. Returns `None` if only a node can resolve the name of one of the models.
     pub fn pack_imported(&self) -> Option<Result<CommandOutput, CommandError>> {
         let names = self.options.models(&self.model);
-        let found = names
-            .find(&self.options.request(), |name, _, request| ModelCopy::import(name, request));
+        let found =
+            names.find(&self.options.output, |name, _, request| ModelCopy::import(name, request));
         match found {
             Ok(models) => Some(self.pack(models.transpose()?)),
             Err(error) => Some(Err(error.into())),
@@ -50,7 +53,7 @@ impl PackArguments {
         client: &mut Client,
     ) -> Result<CommandOutput, CommandError> {
         let names = self.options.models(&self.model);
-        let found = names.find(&self.options.request(), |name, _, request| {
+        let found = names.find(&self.options.output, |name, _, request| {
             ModelCopy::download(client, name, request)
         });
         self.pack(found?)
@@ -60,9 +63,8 @@ impl PackArguments {
     /// `digest`, and the `schema` of the rows as an empty Arrow stream in Base64.
     fn pack(&self, models: JobModels<ModelCopy>) -> Result<CommandOutput, CommandError> {
         let ModelCopy { manifest, weights, origin } = models.into_copy()?;
-        let labels = self.options.labels.as_deref().map(labels::parse).transpose()?;
-        let (output, labels) =
-            jobs::choose_rows(&origin, &manifest, &self.options.request(), labels)?;
+        let labels = self.labels.as_deref().map(labels::parse).transpose()?;
+        let (output, labels) = jobs::choose_rows(&origin, &manifest, &self.options.output, labels)?;
         let spec = RowSpec { output, labels: labels.map(Into::into) };
         let precision = self.options.precision.unwrap_or_default();
         let mut package = Package { manifest, spec, precision, embedding_length: None, weights };

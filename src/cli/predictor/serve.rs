@@ -23,13 +23,13 @@ use dlc_model::backend::Device;
 use dlc_predictor::{ImageFile, Predictor, decoder};
 use dlc_protocol::listing::RelativePath;
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::text::positive;
 use dlc_source::{Root, SourceError, Store as _};
 use dlc_util::{compute_threads, parent, terminal};
 
 use super::package::Package;
 use super::{PredictorError, loader};
 use crate::CommandError;
-use crate::arguments::positive;
 use crate::frames::{read_frame, write_frame};
 
 /// How long the process waits for a request before it exits. Data processing engines keep their

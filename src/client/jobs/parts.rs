@@ -4,17 +4,18 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use dlc_model::postprocess::{self, OutputRequest};
+use dlc_model::postprocess;
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{OutputSpec, SinkSpec};
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::{HubCommit, ModelRecord, ModelSlot};
-use dlc_protocol::parts::{PartFile, PartsSummary, TableChange};
+use dlc_protocol::parts::{PartFile, PartsSummary};
 use dlc_protocol::results::Row;
 use dlc_protocol::types::JobId;
 use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, decode_part, read_model_record};
 use dlc_table::decode_parquet;
 
 use super::POLL_PERIOD_MIN;
+use super::request::JobRequest;
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, registry};
 
@@ -39,27 +40,25 @@ pub fn find_writers(client: &mut Client, root: &str) -> Result<Vec<SocketAddr>, 
     }
 }
 
-/// Finds the `models` of a job, and returns one model, stored in the cluster, that combines them
-/// all. If `sink` is an existing table, a name on Hugging Face means the commit with which that
+/// Finds the models of `request`, and returns one model, stored in the cluster, that combines them
+/// all. If `out` is an existing table, a name on Hugging Face means the commit with which that
 /// table was computed.
 ///
 /// # Errors
 /// As for [`registry::find_for`], or the models cannot be combined.
 pub fn find_model(
     client: &mut Client,
-    models: &registry::JobModels<String>,
-    request: &OutputRequest,
-    sink: &SinkSpec,
+    request: &JobRequest,
 ) -> Result<PublishedModel, ClientError> {
+    let models = request.rows.models(&request.model);
     let mut commits = Vec::new();
-    if let SinkSpec::Parts(parts) = sink
-        && !parts.allowed_changes.contains(&TableChange::Model)
+    if let Some(root) = request.table_with_fixed_model()
         // Only a name such as OWNER/NAME can have a commit.
         && models.iter().any(|name| name.contains('/'))
     {
-        commits = recorded_commits(client, &parts.root)?;
+        commits = recorded_commits(client, root)?;
     }
-    let found = models.find(request, |name, slot, request| {
+    let found = models.find(&request.rows.output, |name, slot, request| {
         let recorded = commits.iter().find(|(recorded_slot, _)| recorded_slot == slot);
         registry::find_pinned(client, name, request, recorded.map(|(_, commit)| commit))
     });

@@ -18,6 +18,7 @@
 //! Reduced decoding saves time by decoding a large JPEG at a lower resolution.
 
 use std::fmt;
+use std::num::NonZero;
 use std::path::Path;
 
 use dlc_image::{InputImage, InputSpec, Layout, Samples, View, isolated};
@@ -379,7 +380,7 @@ impl Verifier<'_> {
         }
         if task.is_classifier() {
             let rows =
-                self.predict(OutputRequest { top: Some(USUAL_TOP), ..Default::default() })?;
+                self.predict(OutputRequest { top: NonZero::new(USUAL_TOP), ..Default::default() })?;
             self.compare_most(&rows, Agreement::add_ranking)?;
         }
         if let Some(embedding) = self.manifest.output(Role::Embedding) {

@@ -5,10 +5,16 @@
 //! second model on each box that a detector finds, and `--also` runs more models on the same
 //! images.
 
+use std::num::NonZero;
+
 use dlc_image::Plan;
 use dlc_protocol::job::{BoxField, ExtraColumn, OutputSpec, SelectedOutput, Tiling};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
+use dlc_protocol::text::positive;
+use schemars::JsonSchema;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 
 use super::classification::USUAL_TOP;
 use super::detection::DEFAULT_THRESHOLD;
@@ -21,29 +27,90 @@ const USUAL_IMAGE_SIZES: [(u32, u32); 2] = [(640, 480), (480, 640)];
 /// The default of `--overlap`, as in SAHI.
 const DEFAULT_OVERLAP: f64 = 0.2;
 
-/// The options of `infer` that concern the rows.
-#[derive(Clone, Debug, Default, PartialEq)]
+/// The heading in the help for the options that decide what the rows hold.
+pub const ROWS: &str = "Contents of the rows";
+/// The heading in the help for the options of detectors.
+pub const DETECTORS: &str = "Detectors";
+
+// The doc comments of the fields are the help of `infer`, and the descriptions in the HTTP API.
+/// The part of a job's request that chooses the postprocessor and its columns.
+#[derive(Clone, Debug, Default, PartialEq, clap::Args, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct OutputRequest {
-    /// `--task`: what to compute. The default is the model's own task.
+    /// What to compute [default: the model's own task]
+    ///
+    /// TASK is classification, multi-label, embedding, detection, segmentation, matting,
+    /// depth or raw.
+    #[arg(long, help_heading = ROWS)]
     pub task: Option<OutputKind>,
-    /// `--output`: the names of the outputs to use.
-    pub output: Vec<String>,
-    /// `--top`: the number of ranked labels per image, at least 1.
-    pub top: Option<u32>,
-    /// `--threshold`: the confidence that a label or a box must exceed, from 0 to 1.
+    /// List up to K labels per row
+    #[arg(long, value_name = "K", value_parser = positive::<NonZero<u32>>, help_heading = ROWS)]
+    pub top: Option<NonZero<u32>>,
+    /// List all labels or boxes with a confidence above T
+    ///
+    /// The default for boxes is 0.5.
+    #[arg(long, value_name = "T", value_parser = parse_threshold, help_heading = ROWS)]
+    #[serde(deserialize_with = "deserialize_threshold")]
+    #[schemars(range(min = 0, max = 1))]
     pub threshold: Option<f32>,
-    /// `--embeddings`: whether the rows include the embedding.
+    /// Also write each image's embedding beside its label
+    ///
+    /// The table must be Parquet or JSON Lines.
+    #[arg(long, help_heading = ROWS)]
     pub embeddings: bool,
-    /// `--normalize`: whether embeddings are scaled to unit L2 norm.
+    /// Scale embeddings to length 1
+    #[arg(long, help_heading = ROWS)]
     pub normalize: bool,
-    /// `--full-decode`: whether images are always decoded at their full resolution.
-    pub full_decode: bool,
-    /// `--tile`: the side of the tiles on which a detector runs, in pixels.
-    pub tile: Option<u32>,
-    /// `--overlap`: the overlap of neighboring tiles, as a fraction of a tile's side.
-    pub overlap: Option<f64>,
-    /// `--metadata`: whether the rows include the metadata of each image file.
+    /// Add each image's size, format, SHA-256, time and position
+    ///
+    /// These values are the fields of the column `metadata`. The time and the position come from
+    /// EXIF. The table must be Parquet or JSON Lines.
+    #[arg(long, help_heading = ROWS)]
     pub metadata: bool,
+    /// Use the model's output tensor of this name
+    ///
+    /// Repeat the option to select several raw outputs.
+    #[arg(long, value_name = "NAME", help_heading = ROWS, hide_short_help = true)]
+    #[serde(deserialize_with = "deserialize_names")]
+    #[schemars(with = "Names", description = "The output to use, or a list of raw outputs.")]
+    pub output: Vec<String>,
+    /// Never decode a large JPEG at a reduced scale
+    ///
+    /// Decoding at full scale is slower, but matches Python's pixels more closely. Segmentation,
+    /// matting and depth always decode at full scale.
+    #[arg(long, help_heading = ROWS, hide_short_help = true)]
+    pub full_decode: bool,
+    /// Also detect on tiles of SIZE x SIZE pixels
+    ///
+    /// The boxes of the tiles and of the whole image are merged.
+    #[arg(long, value_name = "SIZE", value_parser = positive::<u32>, help_heading = DETECTORS)]
+    #[schemars(range(min = 1, max = u32::MAX))]
+    pub tile: Option<u32>,
+    /// The fraction of a tile's side by which it overlaps the next tile [default: 0.2]
+    #[arg(long, value_name = "FRACTION", requires = "tile", value_parser = parse_overlap)]
+    #[arg(help_heading = DETECTORS, hide_short_help = true)]
+    #[schemars(range(min = 0), extend("exclusiveMaximum" = 1))]
+    pub overlap: Option<f64>,
+}
+
+/// One name, or a list of names.
+#[derive(Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "expected a name, or a list of names")]
+enum Names {
+    One(String),
+    Several(Vec<String>),
+}
+
+fn deserialize_names<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<String>, D::Error> {
+    Ok(match Names::deserialize(json)? {
+        Names::One(name) => vec![name],
+        Names::Several(names) => names,
+    })
+}
+
+fn deserialize_threshold<'de, D: Deserializer<'de>>(json: D) -> Result<Option<f32>, D::Error> {
+    let text = Option::<f32>::deserialize(json)?.map(|number| number.to_string());
+    text.as_deref().map(parse_threshold).transpose().map_err(D::Error::custom)
 }
 
 impl OutputRequest {
@@ -61,18 +128,18 @@ impl OutputRequest {
         };
         [detector, second]
     }
+}
 
-    fn tiling(&self) -> Result<Option<Tiling>, RequestError> {
-        if self.tile.is_none() && self.overlap.is_none() {
-            return Ok(None);
-        }
-        let size = self.tile.unwrap_or(0);
-        let share = self.overlap.unwrap_or(DEFAULT_OVERLAP);
-        if size == 0 || !(0.0..1.0).contains(&share) {
-            return Err(RequestError::Tiling);
-        }
-        Ok(Some(Tiling { size, overlap: (share * f64::from(size)) as u32 }))
+fn choose_tiling(tile: Option<u32>, overlap: Option<f64>) -> Result<Option<Tiling>, RequestError> {
+    if tile.is_none() && overlap.is_none() {
+        return Ok(None);
     }
+    let size = tile.unwrap_or(0);
+    let share = overlap.unwrap_or(DEFAULT_OVERLAP);
+    if size == 0 || !(0.0..1.0).contains(&share) {
+        return Err(RequestError::Tiling);
+    }
+    Ok(Some(Tiling { size, overlap: (share * f64::from(size)) as u32 }))
 }
 
 /// Why a model cannot give the requested rows. Each message lacks a subject, so the caller must put
@@ -166,6 +233,11 @@ pub fn parse_threshold(text: &str) -> Result<f32, &'static str> {
     threshold.ok_or("expected a number from 0 to 1")
 }
 
+fn parse_overlap(text: &str) -> Result<f64, &'static str> {
+    let overlap = text.parse().ok().filter(|overlap| (0.0..1.0).contains(overlap));
+    overlap.ok_or("expected a number from 0 to below 1, such as 0.2")
+}
+
 /// Lists outputs with their shapes per image, as in `"age" [1], "species" [2]`.
 pub fn describe_outputs(outputs: &[Output]) -> String {
     let describe = |Output { name, shape, .. }: &Output| match shape {
@@ -255,7 +327,21 @@ fn resolve_single(
     request: &OutputRequest,
     manifest: &Manifest,
 ) -> Result<OutputSpec, RequestError> {
-    let mut selected = select(&request.output, manifest)?;
+    // The pattern has no `..`, so that a new option must find its place in the specification.
+    // `choose_task` reads `task`, and `resolve` reads `metadata`.
+    let OutputRequest {
+        task: _,
+        top,
+        threshold,
+        embeddings,
+        normalize,
+        metadata: _,
+        ref output,
+        full_decode,
+        tile,
+        overlap,
+    } = *request;
+    let mut selected = select(output, manifest)?;
     let kind = choose_task(request, &selected, manifest);
     check_options(request, kind)?;
     // If the model has a single output, `--task` selects it without `--output`.
@@ -264,11 +350,11 @@ fn resolve_single(
     }
     let mut spec = OutputSpec {
         kind,
-        threshold: request.threshold,
-        has_embedding: request.embeddings || kind == OutputKind::Embedding,
-        is_normalized: request.normalize,
-        is_full_decode: request.full_decode,
-        tiling: request.tiling()?,
+        threshold,
+        has_embedding: embeddings || kind == OutputKind::Embedding,
+        is_normalized: normalize,
+        is_full_decode: full_decode,
+        tiling: choose_tiling(tile, overlap)?,
         ..OutputSpec::default()
     };
     if !is_suitable(&spec, &selected, manifest) {
@@ -280,11 +366,11 @@ fn resolve_single(
             let scores = selected.first().copied().or(manifest.output(Role::Scores));
             let classes = count_classes(kind, scores, manifest)?;
             // Limit `--top`, because a CSV file has columns for each rank, even for unused ranks.
-            spec.top = request.top.map(|top| top.min(classes.max(USUAL_TOP)));
+            spec.top = top.map(|top| top.get().min(classes.max(USUAL_TOP)));
         }
         OutputKind::Embedding => {}
         OutputKind::Detection => {
-            spec.threshold = request.threshold.or(Some(DEFAULT_THRESHOLD));
+            spec.threshold = threshold.or(Some(DEFAULT_THRESHOLD));
             spec.box_field = choose_box_field(request, manifest)?;
         }
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {

@@ -1,5 +1,7 @@
 //! Tests of the postprocessors, on handwritten tensors.
 
+use std::num::NonZero;
+
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::results::Row;
 use ndarray::array;
@@ -122,7 +124,8 @@ fn accuracy_counts_error_rows_as_wrong_and_ignores_rows_without_truth() {
 fn a_threshold_lists_all_labels_above_it_and_top_any_number() {
     let tagger = manifest("labels = []");
     let scores = Vec::from_iter((0..16u8).map(|class| f32::from(class) / 16.0));
-    let listed = |top, threshold| {
+    let listed = |top: Option<u32>, threshold| {
+        let top = top.and_then(NonZero::new);
         let request = OutputRequest { top, threshold, ..OutputRequest::default() };
         let row = json_row(&tagger, &request, &[(PROBABILITIES, Tensor::vector(scores.clone()))]);
         assert_eq!(row["label"], "15");
@@ -367,7 +370,7 @@ fn options_that_would_have_no_effect_or_mislabel_an_output_are_refused() {
         (&classifier, select("mask", Some(OutputKind::Embedding)), "no such output for embedding"),
         (&classifier, OutputRequest { normalize: true, ..none() }, "--normalize"),
         (&classifier, OutputRequest { task: Some(OutputKind::Detection), ..none() }, "detection"),
-        (&detector, OutputRequest { top: Some(3), ..none() }, "--top"),
+        (&detector, OutputRequest { top: NonZero::new(3), ..none() }, "--top"),
         (&detector, OutputRequest { embeddings: true, ..none() }, "--embeddings"),
     ] {
         let error = resolve(&request, model).expect_err(expected).to_string();

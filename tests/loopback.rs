@@ -447,7 +447,7 @@ fn why_names_the_client_that_asked_for_a_delete() {
             panic!("no events");
         };
         let expected = format!("{from} asked n1 to delete \"f\"");
-        assert!(events.iter().any(|event| event.ends_with(&expected)), "{events:?}");
+        assert!(events.iter().any(|event| event.line.ends_with(&expected)), "{events:?}");
     });
 }
 

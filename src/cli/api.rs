@@ -75,7 +75,7 @@ fn redact_rows(mut tail: Value) -> Value {
 /// of the array that contains it.
 fn redact_names(value: Value, key: &str) -> Value {
     /// Allowlist of string fields. Any other string may contain a private name.
-    const PUBLIC_KEYS: [&str; 14] = [
+    const PUBLIC_KEYS: [&str; 15] = [
         "id",
         "name",
         "node",
@@ -89,6 +89,7 @@ fn redact_names(value: Value, key: &str) -> Value {
         "status",
         "digest",
         "events",
+        "event_topics",
         "failover",
     ];
     match value {

@@ -169,6 +169,7 @@ pub(crate) fn why(
 ) -> Result<CommandOutput, CommandError> {
     let request = ConnectionRequest::Why { node: Some(node.into()), filter };
     let events = ask!(client.request(request), Reply::Events)?;
+    let events = Vec::from_iter(events.into_iter().map(|event| event.line));
     let mut text = events.join("\n");
     if events.is_empty() {
         text = describe_without_events(client, node)?;

@@ -12,7 +12,7 @@ use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{
     ConnectionRequest, EventFilter, JobStatus, JobSummary, MemberInfo, ModelDevice, NodeRequest,
-    ReadRequest, Reply, Role, Straggler, UnderReplicated,
+    ReadRequest, RecordedEvent, Reply, Role, Straggler, UnderReplicated,
 };
 use dlc_protocol::precision::Precision;
 use dlc_protocol::types::{NodeId, REPLICAS};
@@ -75,7 +75,7 @@ struct Snapshot {
     node: String,
     members: Vec<MemberInfo>,
     health: Health,
-    events: Vec<String>,
+    events: Vec<RecordedEvent>,
     /// What the coordinator reports about files, jobs and nodes. `None` if there is no coordinator.
     cluster: Option<CoordinatorView>,
 }
@@ -141,7 +141,9 @@ impl Snapshot {
             "work": self.cluster.as_ref().map(CoordinatorView::work_by_node).unwrap_or_default(),
             "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members,
             "coordinator": coordinator.map(|member| &member.name),
-            "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
+            "files": files, "jobs": jobs.collect::<Vec<_>>(),
+            "events": Vec::from_iter(self.events.iter().map(|event| &event.line)),
+            "event_topics": Vec::from_iter(self.events.iter().map(|event| event.topic)),
             "departed": self.health.departed, "survives_failure": self.health.survives_failure,
             "failover": coordinator.map(|_| self.health.describe_failover()),
         });
@@ -172,7 +174,8 @@ impl Snapshot {
             ),
         }
         let newest = self.events.len().saturating_sub(EVENTS_PRINTED);
-        parts.push(self.events[newest..].join("\n"));
+        let lines = Vec::from_iter(self.events[newest..].iter().map(|event| event.line.as_str()));
+        parts.push(lines.join("\n"));
         parts.retain(|part| !part.is_empty());
         parts.join("\n\n")
     }

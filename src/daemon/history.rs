@@ -6,74 +6,69 @@
 use std::collections::VecDeque;
 use std::fmt::Display;
 
-use dlc_protocol::client::EventFilter;
+use dlc_protocol::client::{EventFilter, EventTopic, RecordedEvent};
 use dlc_protocol::types::{NodeId, WallTime};
 use parking_lot::Mutex;
 
 /// Maximum number of events in the history. The oldest events are dropped first.
 const LINES_MAX: usize = 2_000;
-
-/// The kind of an event.
-#[derive(Clone, Copy)]
-pub(crate) enum Topic {
-    Membership,
-    Audit,
-}
-
-impl Topic {
-    /// Identifies the topic in the saved history.
-    fn tag(self) -> &'static str {
-        match self {
-            Topic::Membership => "membership",
-            Topic::Audit => "audit",
-        }
-    }
-}
+/// The tag of each topic in the saved history, whose lines are `NODE<tab>TAG<tab>LINE`.
+const TAGS: [(EventTopic, &str); 6] = [
+    (EventTopic::Audit, "audit"),
+    (EventTopic::Suspicion, "suspicion"),
+    (EventTopic::Failed, "failed"),
+    (EventTopic::Stopped, "stopped"),
+    (EventTopic::Left, "left"),
+    (EventTopic::Membership, "membership"),
+];
 
 #[derive(Debug, Default)]
 pub(crate) struct History(Mutex<Buffer>);
 
 #[derive(Debug, Default)]
 struct Buffer {
-    /// The events, oldest first, each formatted as `NODE<tab>TOPIC<tab>TEXT`.
-    entries: VecDeque<String>,
+    /// The events, oldest first.
+    entries: VecDeque<RecordedEvent>,
     unsaved: bool,
 }
 
 impl History {
     /// Restores the history saved by a previous run.
     pub(crate) fn restore(&self, saved: &str) {
-        self.0.lock().entries = saved.lines().map(String::from).collect();
+        self.0.lock().entries = saved.lines().filter_map(decode).collect();
     }
 
     /// Records and logs an event that concerns `node`.
-    pub(crate) fn record(&self, at: WallTime, node: &NodeId, topic: Topic, event: impl Display) {
+    pub(crate) fn record(
+        &self,
+        at: WallTime,
+        node: &NodeId,
+        topic: EventTopic,
+        event: impl Display,
+    ) {
         let event = event.to_string().replace('\n', " ");
         match topic {
-            Topic::Membership => log::info!("{event}"),
-            Topic::Audit => log::info!(target: "audit", "{event}"),
+            EventTopic::Audit => log::info!(target: "audit", "{event}"),
+            _ => log::info!("{event}"),
         }
         let mut lines = self.0.lock();
-        let date = at.format_datetime();
-        lines.entries.push_back(format!("{node}\t{}\t{date} {event}", topic.tag()));
+        let line = format!("{} {event}", at.format_datetime());
+        lines.entries.push_back(RecordedEvent { node: node.to_string(), topic, line });
         let excess = lines.entries.len().saturating_sub(LINES_MAX);
         lines.entries.drain(..excess);
         lines.unsaved = true;
     }
 
     /// The events of `node`, or of all nodes if it is `None`, oldest first.
-    pub(crate) fn lines(&self, node: Option<&str>, filter: EventFilter) -> Vec<String> {
-        let buffer = self.0.lock();
-        let mut lines = Vec::new();
-        for entry in &buffer.entries {
-            let Some((subject, rest)) = entry.split_once('\t') else { continue };
-            let Some((topic, text)) = rest.split_once('\t') else { continue };
-            let is_wanted = filter == EventFilter::All || topic == Topic::Membership.tag();
-            if is_wanted && node.is_none_or(|node| node == subject) {
-                lines.push(text.to_owned());
+    pub(crate) fn events(&self, node: Option<&str>, filter: EventFilter) -> Vec<RecordedEvent> {
+        let mut events = Vec::new();
+        for event in &self.0.lock().entries {
+            let is_wanted = filter == EventFilter::All || event.topic != EventTopic::Audit;
+            if is_wanted && node.is_none_or(|node| node == event.node) {
+                events.push(event.clone());
             }
         }
-        lines
+        events
     }
 
     /// Serializes the whole history if it has changed since the last call.
@@ -83,6 +78,18 @@ impl History {
             return None;
         }
         lines.unsaved = false;
-        Some(lines.entries.iter().flat_map(|line| [line, "\n"]).collect())
+        Some(lines.entries.iter().filter_map(encode).collect())
     }
+}
+
+fn encode(RecordedEvent { node, topic, line }: &RecordedEvent) -> Option<String> {
+    let (_, tag) = TAGS.iter().find(|(known, _)| known == topic)?;
+    Some(format!("{node}\t{tag}\t{line}\n"))
+}
+
+fn decode(saved: &str) -> Option<RecordedEvent> {
+    let (node, rest) = saved.split_once('\t')?;
+    let (tag, line) = rest.split_once('\t')?;
+    let (topic, _) = TAGS.into_iter().find(|(_, known)| *known == tag)?;
+    Some(RecordedEvent { node: node.into(), topic, line: line.into() })
 }

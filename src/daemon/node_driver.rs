@@ -17,7 +17,7 @@ use dlc_model::postprocess::StopSignal;
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken};
 use dlc_protocol::Counter;
-use dlc_protocol::client::Reply;
+use dlc_protocol::client::{EventTopic, Reply};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{ServerId, View};
@@ -25,7 +25,6 @@ use dlc_raft::LogWrite;
 
 use crate::channels::send_queued;
 use crate::driver_request::DriverRequest;
-use crate::history::Topic;
 use crate::net::peers::{Peer, PeerHandle};
 use crate::parts::job_files::JobFileCommand;
 use crate::parts::{InspectionThreads, PartThreads, WriterThreads};
@@ -370,7 +369,7 @@ impl NodeDriver {
             Output::NewCoordinator(node, term) => {
                 let event = format!("{node} is the coordinator, term {}", term.0);
                 let Shared { history, clock, .. } = &*self.shared;
-                history.record(clock.wall(), &node, Topic::Membership, event);
+                history.record(clock.wall(), &node, EventTopic::Membership, event);
             }
             Output::CheckSource { job, source } => {
                 self.source_commands.push_back(SourceCommand::Check { job, source });

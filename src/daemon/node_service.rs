@@ -17,8 +17,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{
-    BLOB_SHARDS, ConnectionRequest, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request,
-    UploadRequest, Verified,
+    BLOB_SHARDS, ConnectionRequest, EventTopic, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
+    Request, UploadRequest, Verified,
 };
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
 use dlc_protocol::types::{BlobId, ServerId};
@@ -33,7 +33,6 @@ use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 use crate::audit;
 use crate::disk::{BlobBatch, BlobStore};
 use crate::driver_request::{DriverRequest, call_driver};
-use crate::history::Topic;
 use crate::net::bandwidth;
 use crate::net::connections::{Connection, Service, call_membership, send_reply};
 use crate::parts;
@@ -105,7 +104,12 @@ impl NodeService {
             let message: PeerMessage = match read_frame(&mut connection.channel)? {
                 Frame::Message(bytes) => match decode(&bytes) {
                     Ok(PeerMessage::Audit(entry)) => {
-                        self.shared.history.record(entry.at, &entry.node, Topic::Audit, &entry);
+                        self.shared.history.record(
+                            entry.at,
+                            &entry.node,
+                            EventTopic::Audit,
+                            &entry,
+                        );
                         continue;
                     }
                     Ok(message) => message,
@@ -199,7 +203,7 @@ impl NodeService {
             let at = self.shared.clock.wall();
             let node = self.shared.me.node.clone();
             let entry = AuditEntry { at, client, node, request };
-            self.shared.history.record(at, &entry.node, Topic::Audit, &entry);
+            self.shared.history.record(at, &entry.node, EventTopic::Audit, &entry);
             // Best effort: the entry is in the local history either way.
             let _ = self.driver_requests.try_send(DriverRequest::Audit(entry));
         }
@@ -218,7 +222,7 @@ impl NodeService {
         Ok(Some(match request {
             ConnectionRequest::Stats => self.stats(),
             ConnectionRequest::Why { node, filter } => {
-                Reply::Events(self.shared.history.lines(node.as_deref(), filter))
+                Reply::Events(self.shared.history.events(node.as_deref(), filter))
             }
             ConnectionRequest::LocalModels => self.models.list(),
             ConnectionRequest::ListShard(shard) => self.survey(shard),

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use dlc_protocol::client::EventTopic;
 use dlc_protocol::types::{Incarnation, NodeId, WallTime};
 
 /// Why a probe failed.
@@ -87,6 +88,21 @@ pub struct Event {
     pub(crate) by: NodeId,
     /// What happened.
     pub(crate) kind: EventKind,
+}
+
+impl Event {
+    /// Returns the topic under which the node's history records the event.
+    pub fn topic(&self) -> EventTopic {
+        match self.kind {
+            EventKind::ProbeFailed(_) | EventKind::Suspected | EventKind::Returned => {
+                EventTopic::Suspicion
+            }
+            EventKind::Removed(_) => EventTopic::Failed,
+            EventKind::Stopped => EventTopic::Stopped,
+            EventKind::Left => EventTopic::Left,
+            _ => EventTopic::Membership,
+        }
+    }
 }
 
 impl fmt::Display for Event {

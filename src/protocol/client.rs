@@ -683,6 +683,35 @@ pub enum EventFilter {
     Membership,
 }
 
+/// An event in a node's history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedEvent {
+    /// The name of the node that the event concerns.
+    pub node: String,
+    /// What kind of event it is.
+    pub topic: EventTopic,
+    /// The time in UTC, and then a description for people.
+    pub line: String,
+}
+
+/// The kind of a [`RecordedEvent`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EventTopic {
+    /// A client has made an audited request.
+    Audit,
+    /// A member did not answer, was suspected, or has returned after its removal.
+    Suspicion,
+    /// A member was removed as failed.
+    Failed,
+    /// A member was stopped, and may return.
+    Stopped,
+    /// A member has left the cluster.
+    Left,
+    /// Any other change of the members or of the coordinator.
+    Membership,
+}
+
 /// A node's reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
@@ -710,8 +739,8 @@ pub enum Reply {
     StoredVersions(Vec<StoredVersion>),
     /// Reply to `Stats`: the value of every counter.
     Stats(BTreeMap<Counter, u64>),
-    /// Reply to `Why`: one line for each event, oldest first.
-    Events(Vec<String>),
+    /// Reply to `Why`: the events, oldest first.
+    Events(Vec<RecordedEvent>),
     /// Reply to `LocalModels`.
     LocalModels(Vec<LocalModel>),
     /// Reply to `RateChart`.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use dlc_protocol::client::{MemberInfo, Role};
+use dlc_protocol::client::{EventTopic, MemberInfo, RecordedEvent, Role};
 use dlc_protocol::types::{MemberState, NodeId, WallTime};
 use serde::Serialize;
 
@@ -37,11 +37,11 @@ pub(super) struct Health {
 
 impl Health {
     /// Assesses the cluster's health. `missing_voters` are the Raft voters that are not live
-    /// members. `events` are the lines of the node's event log, oldest first.
+    /// members. `events` are the node's history, oldest first.
     pub(super) fn new(
         members: &[MemberInfo],
         missing_voters: &[NodeId],
-        events: &[String],
+        events: &[RecordedEvent],
     ) -> Health {
         let mut departed = find_departures(events);
         for voter in missing_voters {
@@ -93,26 +93,20 @@ impl Health {
     }
 }
 
-/// Returns the latest departure of each node within [`DEPARTURE_SHOWN`]. `events` are lines such as
-/// `2027-01-01 12:00:00.000 UTC n3 was removed: …`, whose wording comes from
-/// `dlc_membership::Event`.
-fn find_departures(events: &[String]) -> BTreeMap<&str, Departure> {
+/// Returns the latest departure of each node within [`DEPARTURE_SHOWN`].
+fn find_departures(events: &[RecordedEvent]) -> BTreeMap<&str, Departure> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let oldest = WallTime(now.saturating_sub(DEPARTURE_SHOWN).as_millis() as u64).format_datetime();
     let mut departures = BTreeMap::new();
     // Each line starts with a timestamp, so text order is chronological order.
-    for line in events.iter().filter(|line| **line >= oldest) {
-        let Some((_, event)) = line.split_once(" UTC ") else { continue };
-        let Some((name, change)) = event.split_once(' ') else { continue };
-        for (words, departure) in [
-            ("was removed:", Departure::Failed),
-            ("was stopped", Departure::Stopped),
-            ("left", Departure::Left),
-        ] {
-            if change.starts_with(words) {
-                departures.insert(name, departure);
-            }
-        }
+    for event in events.iter().filter(|event| event.line >= oldest) {
+        let departure = match event.topic {
+            EventTopic::Failed => Departure::Failed,
+            EventTopic::Stopped => Departure::Stopped,
+            EventTopic::Left => Departure::Left,
+            EventTopic::Audit | EventTopic::Suspicion | EventTopic::Membership => continue,
+        };
+        departures.insert(event.node.as_str(), departure);
     }
     departures
 }

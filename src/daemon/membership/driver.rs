@@ -20,7 +20,6 @@ use super::ping::{MembershipHandler, Step};
 use crate::channels::{send_latest, send_queued};
 use crate::config::{NameSource, ResolvedHosts};
 use crate::counters::Counters;
-use crate::history::Topic;
 use crate::net::address;
 use crate::ping_handle::{Exchange, PingCommand};
 use crate::shared::Shared;
@@ -336,7 +335,7 @@ impl MembershipHandler for MembershipDriver {
         self.report_join();
         self.report_udp_reachability();
         for event in self.membership.take_events() {
-            self.shared.history.record(event.at, &event.member, Topic::Membership, &event);
+            self.shared.history.record(event.at, &event.member, event.topic(), &event);
         }
         send_queued(&mut self.queued_events, &self.channels.events);
         self.send_view();

@@ -2,7 +2,7 @@
 
 import { $, element } from "../dom.js";
 
-const WARNING_EVENT = /removed|no answer|could not reach|suspects/;
+const WARNING_TOPICS = ["suspicion", "failed"];
 const DATE_FORMAT = { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" };
 
 function parseEvent(line) {
@@ -10,12 +10,12 @@ function parseEvent(line) {
   return { timestamp, time: new Date(`${timestamp.replace(" ", "T")}Z`), text };
 }
 
-function eventItem({ timestamp, time, text }) {
+function eventItem({ timestamp, time, text }, topic) {
   const isToday = time.toDateString() === new Date().toDateString();
   const localTime = isToday
     ? time.toLocaleTimeString("en-GB")
     : time.toLocaleString("en-GB", DATE_FORMAT);
-  const className = WARNING_EVENT.test(text) ? "warn" : "";
+  const className = WARNING_TOPICS.includes(topic) ? "warn" : "";
   return element(
     "li",
     { className },
@@ -24,8 +24,9 @@ function eventItem({ timestamp, time, text }) {
   );
 }
 
-export function renderEvents(events) {
+export function renderEvents(events, topics) {
   // Do not move the entries while the user reads older ones.
   if ($("events").scrollTop !== 0) return;
-  $("events").replaceChildren(...events.toReversed().map(parseEvent).map(eventItem));
+  const items = events.map((line, index) => eventItem(parseEvent(line), topics[index]));
+  $("events").replaceChildren(...items.toReversed());
 }

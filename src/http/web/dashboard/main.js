@@ -56,7 +56,7 @@ function render(status) {
   renderJobs(status);
   renderRates(status.rates, status.jobs);
   renderFiles(status.files);
-  renderEvents(status.events);
+  renderEvents(status.events, status.event_topics);
   renderHealth(status, departed);
 }
 

@@ -154,10 +154,7 @@ fn explain_wait(info: &JobInfo, node: NodeKind) -> Option<String> {
     let problem = info.problem.as_deref()?;
     Some(match node {
         NodeKind::Lasting => format!("job {job} waits: {problem}"),
-        // Drop the advice to run `status`, because no other command can reach this node.
-        NodeKind::Temporary => {
-            format!("the job waits: {}", problem.trim_end_matches(": see `status`"))
-        }
+        NodeKind::Temporary => format!("the job waits: {problem}"),
     })
 }
 

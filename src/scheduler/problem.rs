@@ -52,7 +52,9 @@ impl Scheduler {
             .or_else(|| active.shard_reads.explain(job))
             .or_else(|| files?.lister.explain(job, &self.nodes))
             .unwrap_or_else(|| {
-                "no node takes its inputs, or SDFS is slow to store its rows: see `status`".into()
+                "no node takes its inputs, or SDFS is slow to store its rows: on a cluster, see \
+                 `status`"
+                    .into()
             });
         Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
     }

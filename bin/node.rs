@@ -9,7 +9,6 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use dlc_cli::console::StartMode;
-use dlc_cli::temporary_node::NO_LANDLOCK;
 use dlc_cli::{api, console, temporary_node};
 use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments, parse_arguments};
@@ -60,8 +59,10 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
         log::warn!("DLC_SANDBOX is off: a malicious model or file can do all that this user can");
     } else if !dlc_sandbox::has_landlock() {
         log::warn!(
-            "{NO_LANDLOCK}, so a malicious model could read this user's files and the cluster key: \
-             use Linux 5.13 or newer with Landlock enabled, or only models that you trust"
+            target: terminal::FOR_USER,
+            "this kernel has no Landlock, so a malicious model could read this user's files and \
+             the cluster key: use Linux 5.13 or newer with Landlock enabled, or only models that \
+             you trust"
         );
     }
     let programs = std::env::current_exe()?.with_file_name("");

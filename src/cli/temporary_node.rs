@@ -23,9 +23,9 @@ use std::time::Duration;
 
 use dlc_client::transfer::UploadError;
 use dlc_client::{Client, ClientError};
-use dlc_model::backend::GPU_UNUSED;
 use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::client::Refusal;
+use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::types::NodeId;
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
@@ -38,9 +38,6 @@ use crate::members::{self, JoinMode};
 use crate::temporary_disk::{BYTES_LOW, RowsNotStored, free_bytes};
 use crate::{CommandError, command};
 
-/// The start of a node's warning that Landlock is unavailable. A command relays this warning from
-/// the log of the node that it has started for itself.
-pub const NO_LANDLOCK: &str = "this kernel has no Landlock";
 /// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
 /// larger model or a large table needs more.
 const BYTES_MIN: u64 = 300 << 20;
@@ -179,6 +176,12 @@ impl Invitation {
     }
 }
 
+/// A line in the node's log that is [meant for the user](terminal::FOR_USER).
+#[derive(Deserialize)]
+struct Warning {
+    notice: String,
+}
+
 /// The cluster that a node belongs to when `dlc` starts it for a single command.
 pub(crate) enum Cluster<'a> {
     /// A new cluster with a new key, which other nodes can join at this address of the machine.
@@ -282,10 +285,9 @@ impl TemporaryNode {
     fn relay_warnings(&mut self) {
         let log = fs::read_to_string(self.directory.path.path().join(STDERR_FILE));
         let log = log.unwrap_or_default();
-        let start = |line: &str| line.find(GPU_UNUSED).or(line.find(NO_LANDLOCK));
-        let warnings = log.lines().filter_map(|line| line.get(start(line)?..));
-        for warning in warnings.skip(self.relayed) {
-            terminal::notice(warning);
+        let parse = |line: &str| json::parse(line.as_bytes(), JsonKind::Message).ok();
+        for Warning { notice } in log.lines().filter_map(parse).skip(self.relayed) {
+            terminal::notice(&notice);
             self.relayed += 1;
         }
     }
@@ -352,6 +354,7 @@ fn node_command(program: &Path, cluster: &Cluster, served: &command::Command) ->
             command.env_remove(name);
         }
     }
+    command.env("DLC_PARENT", std::process::id().to_string());
     // Ctrl-C in the terminal is meant for the command.
     command.process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());

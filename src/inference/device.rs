@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use dlc_model::backend::{BackendError, Device, GPU_UNUSED};
+use dlc_model::backend::{BackendError, Device};
 use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
+use dlc_util::terminal::FOR_USER;
 
 use crate::gpu::{Gpu, Provider};
 use crate::open_gpu::PROBE_WORKLOAD;
@@ -48,13 +49,15 @@ impl Gpus {
     fn find_any() -> Option<Gpus> {
         if NVIDIA_FILES.iter().any(|file| Path::new(file).exists()) {
             let gpus = Gpus::probe(Provider::Cuda, None);
-            let gpus = gpus.inspect_err(|error| log::warn!("{GPU_UNUSED}: {error}")).ok()?;
-            return Some(Gpus { is_optional: true, ..gpus });
+            let gpus = gpus
+                .inspect_err(|error| log::warn!(target: FOR_USER, "the GPU is not used: {error}"));
+            return Some(Gpus { is_optional: true, ..gpus.ok()? });
         }
         if Path::new(RENDER_FILE).exists() {
             log::warn!(
-                "{GPU_UNUSED}, because it is not NVIDIA's and may be slower than the CPU: try \
-                 DLC_DEVICE=webgpu, or set DLC_DEVICE=cpu"
+                target: FOR_USER,
+                "the GPU is not used, because it is not NVIDIA's and may be slower than the CPU: \
+                 try DLC_DEVICE=webgpu, or set DLC_DEVICE=cpu"
             );
         }
         None

@@ -8,8 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use dlc_model::backend::{
-    Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle, Device, GPU_UNUSED,
-    WeightsError,
+    Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle, Device, WeightsError,
 };
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::precision::Arithmetic;
@@ -17,6 +16,7 @@ use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
 use dlc_util::compute_threads;
 use dlc_util::memory::{available_memory, oom_kill_count};
+use dlc_util::terminal::FOR_USER;
 
 use crate::agreement;
 use crate::bfloat16::Bfloat16Policy;
@@ -88,7 +88,7 @@ impl ModelLoader {
         let Some(gpus) = &self.gpus else { return Ok(RunnerPool::on_cpu(on_cpu, None)) };
         let runtime = options(manifest, None).runtime();
         if let Some(reason) = self.launcher.gpu_obstacle(runtime, gpus.list[0].provider) {
-            log::warn!("{GPU_UNUSED} for model `{}`: {reason}", manifest.name);
+            warn_of_unused_gpu(manifest, reason);
             return Ok(RunnerPool::on_cpu(on_cpu, Some(reason)));
         }
         let expected = agreement::compute(&on_cpu, manifest)?;
@@ -104,7 +104,7 @@ impl ModelLoader {
         match runners {
             Ok(runners) => Ok(RunnerPool::on_gpus(runners, &gpus.description)),
             Err(error) if gpus.is_optional => {
-                log::warn!("{GPU_UNUSED} for model `{}`: {error}", manifest.name);
+                warn_of_unused_gpu(manifest, &error.to_string());
                 Ok(RunnerPool::on_cpu(on_cpu, Some(&error.to_string())))
             }
             Err(error) => Err(BackendError::OnGpu(error.into())),
@@ -114,6 +114,10 @@ impl ModelLoader {
 
 fn runner_key(manifest: &Manifest, weights: Digest) -> RunnerKey {
     (weights, format!("{:?}", options(manifest, None)))
+}
+
+fn warn_of_unused_gpu(manifest: &Manifest, reason: &str) {
+    log::warn!(target: FOR_USER, "the GPU is not used for model `{}`: {reason}", manifest.name);
 }
 
 /// Returns the options for a process that runs the model on `gpu`, or on the CPU for `None`.

@@ -18,7 +18,7 @@ use dlc_image::InputImage;
 use dlc_protocol::precision::Arithmetic;
 
 pub use self::bfloat16::{Bfloat16Backend, Bfloat16Obstacle};
-pub use self::device::{Device, GPU_UNUSED, GpuError, UnknownDevice};
+pub use self::device::{Device, GpuError, UnknownDevice};
 pub use self::error::{BackendError, SignatureError, WeightsError};
 pub use self::runtime::Runtime;
 use crate::manifest::Manifest;

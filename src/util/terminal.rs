@@ -24,6 +24,10 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 /// line.
 const BUFFERED_LOG_MAX: usize = 1 << 20;
 
+/// The log target of the warnings that a user must see even if nobody reads the node's log. A
+/// [subprocess](crate::parent) reports them as a [`notice`].
+pub const FOR_USER: &str = "user";
+
 /// A log message is suppressed if it repeats within this interval.
 const DEDUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of distinct messages remembered for deduplication.
@@ -294,6 +298,10 @@ pub fn init_logging(level: &str) {
         // Indent continuation lines, so that text from another machine cannot forge a log entry.
         let text = sanitize(&record.args().to_string()).replace('\n', "\n    ");
         if !recent.lock().is_new(Instant::now(), record.level(), &text) {
+            return Ok(());
+        }
+        if record.target() == FOR_USER && crate::parent::is_program() {
+            notice(&text);
             return Ok(());
         }
         let level = record.level();

@@ -4,9 +4,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The phrase that appears in every warning about a GPU that is present but unused.
-pub const GPU_UNUSED: &str = "the GPU is not used";
-
 /// Where a node runs its models.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Device {

@@ -3,8 +3,6 @@
 A `scaling` is a resize, and a `window` is the rectangle to which an image is cropped or padded.
 """
 
-import re
-
 SIDES = {"shorter": "the shorter side", "longer": "the longer side", "each": "each side"}
 # The names of a window's extreme positions, on the vertical and then on the horizontal axis.
 POSITIONS = [{0.0: "top", 1.0: "bottom"}, {0.0: "left", 1.0: "right"}]
@@ -20,12 +18,19 @@ def numbers(values):
     return texts[0] if len(set(texts)) == 1 else f"({', '.join(texts)})"
 
 
-def describe_scaling(scaling):
+def is_square(size):
+    return bool(size) and size[0] == size[1]
+
+
+def describe_scaling(scaling, is_brief=False):
     goals = {"to": "to", "cover": "to cover", "within": "to fit", "closest": "towards"}
     sizes = {goal: getattr(scaling, name) for name, goal in goals.items()}
     if scaling.cover == scaling.within:
         del sizes["to cover"]
-    text = " and ".join(f"{goal} {pixels(size)}" for goal, size in sizes.items() if size)
+    sizes = {goal: size for goal, size in sizes.items() if size}
+    text = " and ".join(f"{goal} {pixels(size)}" for goal, size in sizes.items())
+    if is_brief and list(sizes) == ["to cover"] and is_square(scaling.cover):
+        text = f"to {scaling.cover[0]} pixels"
     details = [scaling.filter]
     if scaling.enlarging_filter != scaling.filter:
         details.append(f"{scaling.enlarging_filter} to enlarge")
@@ -34,7 +39,7 @@ def describe_scaling(scaling):
     return f"{'shrunk' if scaling.only_shrinks else 'resized'} {text} ({', '.join(details)})"
 
 
-def describe_window(window, fill):
+def describe_window(window, fill, is_brief=False):
     if window.kind == "pixels":
         size = pixels(window.value)
     elif window.kind == "multiple_of":
@@ -44,6 +49,8 @@ def describe_window(window, fill):
     edges = [names[share] for names, share in zip(POSITIONS, window.position) if share in names]
     position = " ".join(edges) or "centered"
     if fill is None:
+        if is_brief and not edges and window.kind == "pixels" and is_square(window.value):
+            return f"cropped to {window.value[0]}"
         return f"cropped to {size} ({position})"
     return f"padded or cropped to {size} ({position}, on {numbers(fill)})"
 
@@ -66,11 +73,8 @@ def describe_briefly(steps, fill):
     """Returns the short description of the resize and crop that a model's first job prints."""
     parts = []
     for scaling, window in steps:
-        # Shorten squares: "cover 256x256" to "256 pixels", and "224x224 (centered)" to "224".
-        if scaling:
-            parts.append(re.sub(r"cover (\d+)x\1 (?=\()", r"\1 pixels ", describe_scaling(scaling)))
-        if window:
-            parts.append(re.sub(r" (\d+)x\1 \(centered\)", r" \1", describe_window(window, fill)))
+        parts += [describe_scaling(scaling, is_brief=True)] if scaling else []
+        parts += [describe_window(window, fill, is_brief=True)] if window else []
     return f"images are {', and '.join(parts) or 'used at their own size'}"
 
 

@@ -109,27 +109,26 @@ fn record(component: Component, fetch: Result<Fetch, FetchError>) {
 }
 
 /// Runs `python -m dlc.fetch` to completion, and records its progress. That program writes progress
-/// and errors to stderr, and on success the component's directory to stdout.
+/// to stderr, and the component's directory or an error to stdout.
 fn run(python: &Path, component: Component) -> io::Result<Result<Fetch, FetchError>> {
     let (messages, stderr) = io::pipe()?;
     let (output, stdout) = io::pipe()?;
     let mut command = Command::new(python);
     // Run in `/`, because a package `dlc` in the working directory would shadow the installed one.
-    command.args(["-m", "dlc.fetch", component.name()]).current_dir("/");
-    let _child = TiedChild::spawn(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))?;
+    command.args(["-m", "dlc.fetch", "--errors-to-stdout", component.name()]).current_dir("/");
+    let mut child = TiedChild::spawn(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))?;
     // Close this process's write ends of the pipes, so that reading ends when the child exits.
     drop(command);
     let mut last_line = format!("fetching {} was interrupted", component.name());
     for line in BufReader::new(messages).lines() {
         last_line = line?;
-        // A line that begins with "cannot" is an error message, not progress.
-        if !last_line.starts_with("cannot ") {
-            log::info!("{last_line}");
-            record(component, Ok(Fetch::Running(last_line.clone())));
-        }
+        log::info!("{last_line}");
+        record(component, Ok(Fetch::Running(last_line.clone())));
     }
     Ok(match io::read_to_string(output)?.trim_end_matches('\n') {
+        // Python has crashed, or was killed.
         "" => Err(FetchError(last_line)),
-        directory => Ok(Fetch::Done(directory.into())),
+        directory if child.wait()?.success() => Ok(Fetch::Done(directory.into())),
+        error => Err(FetchError(error.into())),
     })
 }

@@ -43,6 +43,11 @@ impl TiedChild {
     pub fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
         self.0.try_wait()
     }
+
+    /// Blocks until the child has ended, and returns its exit status.
+    pub(crate) fn wait(&mut self) -> io::Result<ExitStatus> {
+        self.0.wait()
+    }
 }
 
 impl Drop for TiedChild {

@@ -34,7 +34,7 @@ use dlc_model::onnx::GraphInfo;
 use dlc_protocol::json::{self, JsonKind};
 use serde_json::{Value, json};
 
-use crate::conflict::{EMBEDDED, GRAPH};
+use crate::conflict::{GRAPH, Source};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::labels::{self, TAGS_FILE, are_placeholders};
 use crate::preprocessor::{InputError, Preprocessing, Sourced, Sources, read_processor_file};
@@ -43,8 +43,9 @@ use crate::ultralytics::UltralyticsTask;
 /// The settings of KerasHub's preprocessing.
 pub(crate) const KERAS_HUB_CONFIG: &str = "image_converter.json";
 /// The source of the labels that an exporter has written into the ONNX file.
-const ONNX_METADATA: &str = "the ONNX metadata";
-const KERAS_GUESS: &str = "a guess, as usual in Keras";
+const ONNX_METADATA: Source = Source::Other("the ONNX metadata");
+const CONFIG: Source = Source::File("config.json");
+const KERAS_GUESS: Source = Source::Guess("a guess, as usual in Keras");
 /// The side of the input of YOLO, in pixels, if neither the graph nor its metadata says anything.
 const YOLO_SIDE: u32 = 640;
 /// The side of the input of RF-DETR's base model, in pixels.
@@ -83,26 +84,28 @@ impl ExportMetadata {
         let preprocessing = [
             read_processor_file(directory)?,
             timm_settings(&config),
-            Sourced::new(keras_hub_settings(&keras_hub["config"]), KERAS_HUB_CONFIG),
-            Sourced::new(is_tagger.then(tagger_settings), TAGS_FILE),
-            Sourced::new(ultralytics_settings(model), "as in Ultralytics"),
-            Sourced::new(rf_detr_settings(&rf_detr), "as in RF-DETR"),
-            Sourced::new(custom_vision_settings(model), "as in Custom Vision"),
+            Sourced::new(keras_hub_settings(&keras_hub["config"]), Source::File(KERAS_HUB_CONFIG)),
+            Sourced::new(is_tagger.then(tagger_settings), Source::File(TAGS_FILE)),
+            Sourced::new(ultralytics_settings(model), Source::Exporter("Ultralytics")),
+            Sourced::new(rf_detr_settings(&rf_detr), Source::Exporter("RF-DETR")),
+            Sourced::new(custom_vision_settings(model), Source::Exporter("Custom Vision")),
         ];
         let assumptions = [
-            Sourced::new(custom_vision_defaults(model), "as in Custom Vision"),
-            Sourced::new(unknown_ultralytics_settings(model), "a guess, as usual in Ultralytics"),
+            Sourced::new(custom_vision_defaults(model), Source::Exporter("Custom Vision")),
+            Sourced::new(
+                unknown_ultralytics_settings(model),
+                Source::Guess("a guess, as usual in Ultralytics"),
+            ),
             Sourced::new(keras_settings(model), KERAS_GUESS),
         ];
-        let mut lists = Vec::from_iter(Sourced::new(configured_labels(&config)?, "config.json"));
+        let mut lists = Vec::from_iter(Sourced::new(configured_labels(&config)?, CONFIG));
         lists.extend(labels::read_files(directory)?);
         if is_tagger && (config.is_object() || config.is_null()) {
             config["problem_type"] = "multi_label_classification".into();
         }
         let mut label_lists = with_embedded_labels(lists, model);
         // transformers numbers the classes that nobody has named, which renames nothing.
-        label_lists
-            .sort_by_key(|list| list.source == "config.json" && are_placeholders(&list.value));
+        label_lists.sort_by_key(|list| list.source == CONFIG && are_placeholders(&list.value));
         Ok(ExportMetadata {
             preprocessing: preprocessing.into_iter().flatten().collect(),
             assumptions: assumptions.into_iter().flatten().collect(),
@@ -115,7 +118,7 @@ impl ExportMetadata {
     /// Creates metadata from the `labels` that a user has given and from the ONNX file itself,
     /// without reading other files.
     pub(crate) fn of_labels(labels: &[String], model: &GraphInfo) -> ExportMetadata {
-        let lists = vec![Sourced { value: labels.to_vec(), source: "Python" }];
+        let lists = vec![Sourced { value: labels.to_vec(), source: Source::Other("Python") }];
         let label_lists = with_embedded_labels(lists, model);
         ExportMetadata { label_lists, rf_detr: rf_detr_record(model), ..ExportMetadata::default() }
     }
@@ -137,7 +140,8 @@ impl ExportMetadata {
 
     /// Makes the metadata in the ONNX file count only where the graph and the files are silent.
     pub(crate) fn prefer_graph(&mut self) {
-        let is_embedded = |settings: &mut Sourced<Value>| settings.source.starts_with(EMBEDDED);
+        let is_embedded =
+            |settings: &mut Sourced<Value>| matches!(settings.source, Source::Exporter(_));
         self.assumptions.splice(..0, self.preprocessing.extract_if(.., is_embedded));
     }
 
@@ -167,7 +171,8 @@ impl ExportMetadata {
 
     /// Adds a fallback that resizes the whole image, in place of the usual guess of a center crop.
     pub(crate) fn guess_stretch(&mut self) {
-        self.assumptions.push(Sourced { value: json!({ "size": 512 }), source: "a guess" });
+        self.assumptions
+            .push(Sourced { value: json!({ "size": 512 }), source: Source::Guess("a guess") });
     }
 
     /// Adds the usual preprocessing of a detector's family, with the lowest precedence.
@@ -186,29 +191,29 @@ impl ExportMetadata {
         let (value, source) = match layout {
             _ if is_rf_detr => (
                 json!({ "size": RF_DETR_SIDE, "interpolation": "linear", "do_normalize": true }),
-                "a guess, as for RF-DETR",
+                Source::Guess("a guess, as for RF-DETR"),
             ),
             Layout::Detr => {
                 let is_yolos = self.config["model_type"] == "yolos";
                 let class = if is_yolos { "YolosImageProcessor" } else { "DetrImageProcessor" };
                 self.preprocessing.iter_mut().for_each(|file| name_class(&mut file.value, class));
-                (json!({ "image_processor_type": class }), "a guess, as for DETR")
+                (json!({ "image_processor_type": class }), Source::Guess("a guess, as for DETR"))
             }
             Layout::UltralyticsDetr => {
-                (stretch_settings(json!(YOLO_SIDE)), "a guess, as in Ultralytics")
+                (stretch_settings(json!(YOLO_SIDE)), Source::Guess("a guess, as in Ultralytics"))
             }
             Layout::RtDetr | Layout::RfDetr | Layout::DFine => (
                 json!({ "image_processor_type": "RTDetrImageProcessor" }),
-                "a guess, as for RT-DETR",
+                Source::Guess("a guess, as for RT-DETR"),
             ),
             // RF-DETR's processor class is borrowed here, because it has the sizes and the filter
             // with which torchvision's detectors resize by default.
             Layout::Torchvision => (
                 json!({ "image_processor_type": "RfDetrImageProcessor", "do_normalize": false }),
-                "a guess, as for torchvision's detectors",
+                Source::Guess("a guess, as for torchvision's detectors"),
             ),
             Layout::Yolov5 | Layout::Yolov8 | Layout::EndToEnd => {
-                (letterbox_settings(self.yolo_size(model)?), "as in YOLO")
+                (letterbox_settings(self.yolo_size(model)?), Source::Exporter("YOLO"))
             }
         };
         // Drop the guess for Keras, which matches any channels-last graph and would take
@@ -222,7 +227,8 @@ impl ExportMetadata {
     /// configured size, because it does not record whether it was trained at 640 or 1,280 pixels.
     fn yolo_size(&self, model: &GraphInfo) -> Result<Value, MetadataError> {
         let is_configured = self.preprocessing.iter().any(|settings| {
-            settings.source.ends_with(".json") && !settings.value["size"].is_null()
+            matches!(settings.source, Source::File(name) if name.ends_with(".json"))
+                && !settings.value["size"].is_null()
         });
         match image_size(model) {
             None if dynamic_stride(model).is_some() && !is_configured => {
@@ -269,7 +275,7 @@ pub(crate) fn timm_settings(config: &Value) -> Option<Sourced<Value>> {
         && config["mean"].is_array()
         && config["pretrained_cfg"].is_null();
     let settings = if is_early { config } else { &config["pretrained_cfg"] };
-    Sourced::new(settings.is_object().then(|| settings.clone()), "config.json")
+    Sourced::new(settings.is_object().then(|| settings.clone()), CONFIG)
 }
 
 fn tagger_settings() -> Value {

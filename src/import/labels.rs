@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use crate::conflict::Conflict;
+use crate::conflict::{Conflict, Source};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::preprocessor::Sourced;
 
@@ -21,9 +21,15 @@ pub(crate) fn read_files(
 ) -> Result<Vec<Sourced<Vec<String>>>, ReadError> {
     let mut lists = Vec::new();
     for name in LABEL_FILES {
-        lists.extend(Sourced::new(directory.read_text(name)?.map(|text| lines(&text)), name));
+        lists.extend(Sourced::new(
+            directory.read_text(name)?.map(|text| lines(&text)),
+            Source::File(name),
+        ));
     }
-    lists.extend(Sourced::new(directory.read_text(TAGS_FILE)?.and_then(tags), TAGS_FILE));
+    lists.extend(Sourced::new(
+        directory.read_text(TAGS_FILE)?.and_then(tags),
+        Source::File(TAGS_FILE),
+    ));
     Ok(lists)
 }
 

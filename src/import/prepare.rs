@@ -16,7 +16,7 @@ use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
-use crate::conflict::{Conflict, SETTLE};
+use crate::conflict::{Conflict, SETTLE, Source};
 use crate::detectors::{DetectorSettings, Evidence, test_run};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::exporters::{self, ExportMetadata, MetadataError};
@@ -259,9 +259,9 @@ fn choose_labels(meaning: &Meaning, metadata: &ExportMetadata) -> Option<Sourced
             {
                 value.insert(0, format!("not {only}"));
             }
-            Some(Sourced { value, source })
+            Some(Sourced { value, source: *source })
         }
-        None if is_classifier => Sourced::new(imagenet_labels(classes), "ImageNet"),
+        None if is_classifier => Sourced::new(imagenet_labels(classes), Source::Other("ImageNet")),
         None => None,
     }
 }

@@ -7,15 +7,16 @@ use dlc_model::onnx::OwnResize;
 use super::layout::{GraphSides, Layout};
 use super::settings::{PreprocessingError, Settings};
 use super::{Evidence, InputError, Sourced, unanimous, with_class, without_class};
-use crate::conflict::{Conflict, GRAPH};
+use crate::conflict::{Conflict, GRAPH, Source};
 
 /// The settings that determine the size of the input.
 const SIZE_KEYS: [&str; 5] = ["size", "crop_size", "input_size", "crop_pct", "letterbox"];
 const FILTER_KEYS: [&str; 2] = ["resample", "interpolation"];
 /// The source of a layout that leaves the work to the graph.
-const OWN_GEOMETRY: &str = "because the graph resizes or crops them itself";
+const OWN_GEOMETRY: Source = Source::Other("because the graph resizes or crops them itself");
 /// The source of a layout that limits the size of the images, for a graph that then resizes them.
-const SHRUNK_IN_ADVANCE: &str = "a guess at the size to which the graph resizes them itself";
+const SHRUNK_IN_ADVANCE: Source =
+    Source::Guess("a guess at the size to which the graph resizes them itself");
 
 /// Returns the layout on which the stated sources and the graph agree, or else an assumed one.
 pub(super) fn choose(evidence: &Evidence) -> Result<Sourced<Layout>, InputError> {
@@ -68,7 +69,7 @@ fn check_against_graph(layout: &Sourced<Layout>, evidence: &Evidence) -> Result<
         }
         _ => return Ok(()),
     };
-    Err(Conflict::new((source, format!("asks for {}", layout.describe())), (GRAPH, claim)))
+    Err(Conflict::new((*source, format!("asks for {}", layout.describe())), (GRAPH, claim)))
 }
 
 /// Returns the layout of a model whose files give no size.
@@ -89,7 +90,10 @@ fn assume(evidence: &Evidence, filter: Filter) -> Result<Sourced<Layout>, Prepro
     // An image must be brought to a fixed input somehow, but the graph gets all of it.
     if has_own_geometry && usual.cuts_margin() {
         let value = Layout::stretch(usual.sides(), evidence.sides).with_filter(filter);
-        return Ok(Sourced { value, source: "a guess, to fill the model's fixed input" });
+        return Ok(Sourced {
+            value,
+            source: Source::Guess("a guess, to fill the model's fixed input"),
+        });
     }
     Ok(Sourced { value: usual, source: settings.source })
 }

@@ -34,7 +34,7 @@ use serde_json::Value;
 use self::layout::GraphSides;
 pub use self::settings::PreprocessingError;
 use self::settings::Settings;
-use crate::conflict::{Conflict, SETTLE};
+use crate::conflict::{Conflict, SETTLE, Source};
 use crate::directory::{ModelDirectory, ReadError};
 
 /// The configuration file of a Hugging Face image processor.
@@ -42,25 +42,22 @@ const HUGGING_FACE_CONFIG: &str = "preprocessor_config.json";
 /// The configuration file of a processor for images and text.
 const PROCESSOR_CONFIG: &str = "processor_config.json";
 
-/// The prefix of [`Sourced::source`] for settings that are guessed instead of read from the model's
-/// files.
-const GUESS: &str = "a guess";
 /// An empty preprocessing configuration, which yields the ImageNet defaults. It is used for the
 /// settings that none of the model's configurations specifies.
 static NO_SETTINGS: Sourced<Value> =
-    Sourced { value: Value::Null, source: "a guess, as for ImageNet" };
+    Sourced { value: Value::Null, source: Source::Guess("a guess, as for ImageNet") };
 
 /// A piece of metadata, and where it was found.
 pub(crate) struct Sourced<T> {
     /// The metadata.
     pub(crate) value: T,
-    /// Where the metadata was found, for messages: a file name, or a phrase such as "as in YOLO".
-    pub(crate) source: &'static str,
+    /// Where the metadata was found.
+    pub(crate) source: Source,
 }
 
 impl<T> Sourced<T> {
     /// Pairs `value` with its `source`, or returns `None` if there is no value.
-    pub(crate) fn new(value: Option<T>, source: &'static str) -> Option<Sourced<T>> {
+    pub(crate) fn new(value: Option<T>, source: Source) -> Option<Sourced<T>> {
         Some(Sourced { value: value?, source })
     }
 }
@@ -79,7 +76,7 @@ pub(crate) fn read_processor_file(
     };
     let settings = serde_json::from_value::<Option<serde_json::Map<_, _>>>(value)
         .map_err(|cause| ReadError::InvalidJson { name: source.into(), cause })?;
-    Ok(Sourced::new(settings.map(Value::Object), source))
+    Ok(Sourced::new(settings.map(Value::Object), Source::File(source)))
 }
 
 /// How an image becomes a model's input tensor. `input`, `mean` and `std` go into the manifest.
@@ -158,7 +155,8 @@ impl Preprocessing {
             mean: colors.value.mean,
             std: colors.value.std,
             description,
-            is_guess: layout.source.starts_with(GUESS) || colors.source.starts_with(GUESS),
+            is_guess: matches!(layout.source, Source::Guess(_))
+                || matches!(colors.source, Source::Guess(_)),
         })
     }
 }

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::classes::CLASSES;
 use super::*;
+use crate::conflict::Source;
 
 /// An input shape with three channels, and any batch size, height and width.
 const DYNAMIC: [Option<u64>; 4] = [None, Some(3), None, None];
@@ -37,7 +38,7 @@ fn derive_manifest(case_directory: &Path) -> Result<Manifest, InputError> {
     let directory = ModelDirectory::locate(&case_directory.join("model.onnx")).unwrap();
     let timm = directory.read_json("config.json").unwrap()["pretrained_cfg"].clone();
     let source = read_processor_file(&directory).unwrap();
-    let source = source.unwrap_or(Sourced { value: timm, source: "config.json" });
+    let source = source.unwrap_or(Sourced { value: timm, source: Source::File("config.json") });
     let Preprocessing { input, mean, std, .. } = resolve_stated(&[source], &DYNAMIC)?;
     let manifest = json!({
         "name": "net", "architecture": "onnx", "weights": "net.onnx",
@@ -86,7 +87,7 @@ fn find_difference(root: &Path, case: &Case) -> Option<String> {
 /// Each row is `[image width, image height, expected tensor width, expected tensor height]`.
 fn find_size_difference(class: &str, rows: &[[u32; 4]]) -> Option<String> {
     let value = json!({ "image_processor_type": format!("{class}ImageProcessor") });
-    let sources = [Sourced { value, source: HUGGING_FACE_CONFIG }];
+    let sources = [Sourced { value, source: Source::File(HUGGING_FACE_CONFIG) }];
     let input = resolve_stated(&sources, &DYNAMIC).unwrap().input;
     let sizes =
         rows.iter().map(|row| (row, dlc_image::Plan::new(&input, (row[0], row[1])).tensor_size()));

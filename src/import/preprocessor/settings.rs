@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::classes::{CLASSES, Class, Family};
 use super::{HUGGING_FACE_CONFIG, PROCESSOR_CONFIG, Sourced};
+use crate::conflict::Source;
 
 /// The settings that name the image processor class, in order of precedence.
 const CLASS_KEYS: [&str; 2] = ["image_processor_type", "feature_extractor_type"];
@@ -90,8 +91,8 @@ pub(super) enum Size {
 /// `null`, and its default only if the setting is absent, as `transformers` does.
 pub(super) struct Settings<'a> {
     values: &'a Value,
-    /// Where the settings were found, for messages: a file name or a phrase.
-    pub(super) source: &'static str,
+    /// Where the settings were found.
+    pub(super) source: Source,
     /// The processor class that the source names.
     pub(super) class: Option<&'static Class>,
 }
@@ -102,7 +103,7 @@ impl<'a> Settings<'a> {
     pub(super) fn new(
         Sourced { value: values, source }: &'a Sourced<Value>,
     ) -> Result<Settings<'a>, PreprocessingError> {
-        let mut settings = Settings { values, source, class: None };
+        let mut settings = Settings { values, source: *source, class: None };
         settings.class = settings.find_class()?;
         // The other sources are written by us, or mix in unrelated metadata as timm's does.
         if settings.is_processor_file() {
@@ -120,7 +121,7 @@ impl<'a> Settings<'a> {
             Some(class) => Ok(Some(class)),
             None if name.as_str().is_some_and(Class::is_generic) && self.is_complete() => Ok(None),
             None => Err(PreprocessingError::UnknownClass {
-                file: self.source,
+                file: self.source.to_string(),
                 class: name.to_string(),
                 choices: CLASSES.iter().map(|class| class.name).collect(),
             }),
@@ -149,7 +150,7 @@ impl<'a> Settings<'a> {
                 || (key == "use_square_size" && (*value == false || is_clip));
             if !is_known {
                 return Err(PreprocessingError::UnknownSetting {
-                    file: self.source,
+                    file: self.source.to_string(),
                     setting: key.into(),
                     choices,
                 });
@@ -160,7 +161,7 @@ impl<'a> Settings<'a> {
 
     /// Returns whether the source is a file of a Hugging Face processor.
     pub(super) fn is_processor_file(&self) -> bool {
-        [HUGGING_FACE_CONFIG, PROCESSOR_CONFIG].contains(&self.source)
+        matches!(self.source, Source::File(HUGGING_FACE_CONFIG | PROCESSOR_CONFIG))
     }
 
     /// Returns whether the source has no settings at all.
@@ -186,7 +187,7 @@ impl<'a> Settings<'a> {
     /// Returns the error for a value that we cannot reproduce. `expected` names the choices.
     pub(super) fn refuse(&self, key: &'static str, expected: &'static str) -> PreprocessingError {
         PreprocessingError::UnsupportedValue {
-            file: self.source,
+            file: self.source.to_string(),
             setting: key,
             value: self.values.get(key).map_or("left at its default".into(), Value::to_string),
             expected,
@@ -345,7 +346,7 @@ pub enum PreprocessingError {
     )]
     UnknownClass {
         /// The file's name.
-        file: &'static str,
+        file: String,
         /// The name of the class, in quotes.
         class: String,
         /// The supported classes.
@@ -358,7 +359,7 @@ pub enum PreprocessingError {
     )]
     UnknownSetting {
         /// The file's name.
-        file: &'static str,
+        file: String,
         /// The name of the setting.
         setting: String,
         /// The settings that this file may have.
@@ -368,7 +369,7 @@ pub enum PreprocessingError {
     #[error("the setting {setting:?} in {file} is {value}, but must be {expected}")]
     UnsupportedValue {
         /// The file's name.
-        file: &'static str,
+        file: String,
         /// The name of the setting.
         setting: &'static str,
         /// The value, as JSON.

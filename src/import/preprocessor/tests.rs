@@ -3,6 +3,7 @@ use dlc_model::manifest::{Filter, Fit};
 use serde_json::json;
 
 use super::*;
+use crate::conflict::Source;
 
 /// A graph's input shape (batch, channels, height, width), in which `None` is a dynamic dimension.
 const DYNAMIC: [Option<u64>; 4] = [None, Some(3), None, None];
@@ -12,7 +13,7 @@ fn fixed(side: u64) -> [Option<u64>; 4] {
 }
 
 fn resolve(settings: &Value, graph: [Option<u64>; 4]) -> Result<Preprocessing, InputError> {
-    let sources = [Sourced { value: settings.clone(), source: HUGGING_FACE_CONFIG }];
+    let sources = [Sourced { value: settings.clone(), source: Source::File(HUGGING_FACE_CONFIG) }];
     resolve_stated(&sources, &graph)
 }
 
@@ -199,7 +200,7 @@ fn a_refusal_names_the_file_the_cause_the_choices_and_the_way_out() {
 fn an_assumption_counts_only_if_no_stated_source_sets_the_normalization() {
     let resolve = |settings: Value| {
         let sources = [json!({"size": 9}), settings, json!({"mean": 7, "std": 7})]
-            .map(|value| Sourced { value, source: "" });
+            .map(|value| Sourced { value, source: Source::File("") });
         let (stated, assumed) = sources.split_at(2);
         let prologue = Prologue::default();
         Preprocessing::resolve(&Sources { stated, assumed, shape: &DYNAMIC, prologue }).unwrap()

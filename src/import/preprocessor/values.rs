@@ -5,7 +5,7 @@ use dlc_model::onnx::{OwnNormalization, PixelRange};
 use super::colors::{Colors, are_close};
 use super::settings::{PreprocessingError, Settings};
 use super::{Evidence, InputError, Sourced, unanimous, with_class, without_class};
-use crate::conflict::{Conflict, GRAPH};
+use crate::conflict::{Conflict, GRAPH, Source};
 
 const VALUE_KEYS: [&str; 7] =
     ["image_mean", "image_std", "mean", "std", "do_normalize", "do_rescale", "rescale_factor"];
@@ -90,7 +90,7 @@ fn assume(evidence: &Evidence) -> Result<Sourced<Colors>, InputError> {
         std: vec![(white - black).recip(); channels],
         is_bgr: evidence.assumption(&[ORDER_KEY]).get(ORDER_KEY) == true,
     };
-    Ok(Sourced { value, source: "from the input's type and first operators" })
+    Ok(Sourced { value, source: Source::Other("from the input's type and first operators") })
 }
 
 /// Returns whether the stated sources and the graph ask for BGR, or `None` if all are silent.
@@ -113,7 +113,7 @@ fn stated_order(evidence: &Evidence) -> Result<Option<bool>, InputError> {
         claims.push(Sourced { value: is_bgr, source });
     }
     if prologue.has_bgr_mean {
-        claims.push(Sourced { value: true, source: "the mean in the graph" });
+        claims.push(Sourced { value: true, source: Source::Other("the mean in the graph") });
     }
     let describe = |is_bgr: &bool| if *is_bgr { "BGR" } else { "RGB" }.into();
     Ok(unanimous(claims, bool::eq, describe)?.map(|claim| claim.value))

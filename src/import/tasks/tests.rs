@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use test_support::onnx::{file, graph, value, with_metadata};
 
 use super::*;
+use crate::conflict::Source;
 use crate::preprocessor::Sourced;
 
 /// The files of a model whose input is 640 x 640 pixels, and the options of its import.
@@ -59,7 +60,7 @@ impl Case {
         let file = with_metadata(file, &self.metadata);
         let labels = Some(vec![String::from("a"); self.labels]).filter(|list| !list.is_empty());
         let metadata = ExportMetadata {
-            label_lists: Sourced::new(labels, "").into_iter().collect(),
+            label_lists: Sourced::new(labels, Source::File("")).into_iter().collect(),
             config: self.config,
             ..ExportMetadata::default()
         };

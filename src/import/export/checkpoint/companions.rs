@@ -4,6 +4,7 @@
 //! cannot notice what another file says.
 
 use super::library::read_json;
+use crate::conflict::Source;
 use crate::directory::ModelDirectory;
 use crate::export::error::ExportError;
 use crate::exporters::{configured_labels, timm_settings};
@@ -25,7 +26,7 @@ pub(super) fn check(directory: &ModelDirectory) -> Result<(), ExportError> {
     // A file that dlc cannot read is no evidence. The library judges its own files later.
     if let Ok(Some(own)) = configured_labels(&config) {
         let count = own.len();
-        let mut lists = vec![Sourced { value: own, source: CONFIG_FILES[0] }];
+        let mut lists = vec![Sourced { value: own, source: Source::File(CONFIG_FILES[0]) }];
         lists.extend(labels::read_files(directory).unwrap_or_default());
         labels::check_order(&lists, count..=count)?;
     }

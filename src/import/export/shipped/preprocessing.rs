@@ -10,6 +10,7 @@ use dlc_model::manifest::{Filter, InputSpec};
 use serde_json::Value;
 
 use super::Library;
+use crate::conflict::Source;
 use crate::export::description::Description;
 use crate::exporters::timm_settings;
 use crate::file_names::CONFIG_FILES;
@@ -89,7 +90,8 @@ fn of_transformers(class: &str, settings: &Value) -> Result<Preprocessing, Strin
         Some(Value::Null) => false,
         Some(value) => value.as_bool().ok_or("its do_convert_rgb is not true or false")?,
     };
-    let mut own = resolve(Sourced { value: settings.into(), source: CONFIG_FILES[1] })?;
+    let mut own =
+        resolve(Sourced { value: settings.into(), source: Source::File(CONFIG_FILES[1]) })?;
     if converts {
         // A pipeline drops an alpha channel before the processor gets the image. A transparent
         // color survives that, and the processor then makes it white.

@@ -51,7 +51,9 @@ impl ActiveJob {
             .or_else(|| self.explain_downloads())
             .or_else(|| self.discovery.explain(job, nodes, &self.source))
             .unwrap_or_else(|| {
-                "no node takes its inputs, or SDFS is slow to store its rows: see `status`".into()
+                "no node takes its inputs, or SDFS is slow to store its rows: on a cluster, see \
+                 `status`"
+                    .into()
             });
         Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
     }

@@ -21,12 +21,14 @@ FETCH := . bin/scripts/common.sh && fetch >/dev/null
 WITH_MINIO := PATH="$$PATH:$$(tests/support/minio.sh)"
 # A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
 FAILPOINT_TESTS := $(CARGO) test $(PROFILE) --package dlc-sim --package dlc-raft --features failpoints
+# The tier of tests/slow.txt that `make test` runs.
+TIER := fast
 BENCHMARKS := bench-pytorch bench-peers bench-scale bench-membership bench-sdfs bench-takeover bench-jobs
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist wheel bundle image prerequisites deps libtorch gpu-libraries data data-flowers samples models graphs \
-	test full-test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
+	test test-inputs cluster-test python-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 help: ## lists the targets
@@ -91,36 +93,27 @@ graphs: build ## exports and verifies the graphs that `dlc` ships, which models/
 	@PYTHONPATH=src/python tests/models/python.sh -m dlc_export.shipping models/graphs.toml models/graphs.tar.gz $(DLC_BIN)/dlc
 
 # The tests on real processes often wait, so many run at once, and those of Python beside them.
-test extended-test cluster-test: export RUST_TEST_THREADS = $(shell echo $$((4 * $$(nproc 2>/dev/null || echo 1))))
-extended-test cluster-test: FULL := 1
-test: test-inputs ## runs the fast tests, with a test of each guarantee; with ALL_TESTS=1 a skipped test fails
-	@$(WITH_MINIO) tests/run.sh $(ALL_RUST_TESTS) -- --include-ignored --skip extended_
-
-full-test: ## runs `test` together with the slow tests in tests/slow.txt, as CI does
-	@$(MAKE) --no-print-directory test FULL=1
-
-extended-test: test-inputs ## runs what `full-test` leaves out: comparisons with torch, rarer faults, a minute of chaos, and more seeds of the simulator
-	$(WITH_MINIO) LIBCUDA=$$(tests/support/libcuda.sh) $(ALL_RUST_TESTS) -- --include-ignored extended_
+test cluster-test: export RUST_TEST_THREADS = $(shell echo $$((4 * $$(nproc 2>/dev/null || echo 1))))
+test: test-inputs ## runs the fast tests; TIER=ci adds the slow tests, and TIER=nightly runs the rest; with ALL_TESTS=1 a skipped test fails
+	@$(WITH_MINIO) tests/run.sh $(TIER) $(ALL_RUST_TESTS) -- --include-ignored
+ifeq ($(TIER),nightly)
 	$(CARGO) test $(FLAGS) --doc
 	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
+endif
 
 # Only slow tests need the archive. Packing it uses one core, so the tests are compiled meanwhile.
 test-inputs: build data models
-	@set -o pipefail; $(if $(FULL),bin/scripts/dist.sh $(BIN) >&2 |) $(ALL_RUST_TESTS) --no-run
+	@set -o pipefail; $(if $(filter-out fast,$(TIER)),bin/scripts/dist.sh $(BIN) >&2 |) $(ALL_RUST_TESTS) --no-run
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 
+# The suite has slow tests, which need the archive.
+cluster-test: TIER := ci
 cluster-test: test-inputs ## runs the tests on real processes: start, join, put, get, infer, kill, restart
 	$(WITH_MINIO) $(CARGO) test $(FLAGS) --test cluster
 
-python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=
-	@tests/python/run.sh $(ARGS)
-
-rerun-test: build ## changes datasets at random between runs of `infer --out DIR/`, and checks each table; MINUTES=30
-	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/test_repeated_runs.py
-
-reader-test: build ## writes random datasets with pyarrow, Polars, csv and tarfile, and checks what `infer` reads; MINUTES=30
-	@PROPERTY_MINUTES=$(or $(MINUTES),30) tests/python/run.sh --capture=no tests/python/readers
+python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=, MINUTES= (property tests draw new cases for that long)
+	@$(if $(MINUTES),PROPERTY_MINUTES=$(MINUTES) PYTEST_ADDOPTS=--capture=no) tests/python/run.sh $(ARGS)
 
 model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped shipped-exports shipped-settings architectures wrong-crop reproducible from-torch checkpoints workloads exporters yolo-outputs yolo maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
 	@tests/models/run.sh $(PARTS)

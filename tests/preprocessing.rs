@@ -53,7 +53,7 @@ fn read_floats(path: &Path) -> Vec<f32> {
 
 #[test]
 #[ignore = "needs downloads"]
-fn extended_preprocessing_matches_torchvision() {
+fn preprocessing_matches_torchvision() {
     let photographs = test_support::sample_images(PHOTOGRAPHS);
     if photographs.is_empty() {
         skipped("there are no photographs; run `make data-flowers`, or set FLOWERS");

@@ -1,37 +1,84 @@
 #!/usr/bin/env bash
-# Usage: run.sh CARGO_TEST_COMMAND...
+# Usage: run.sh TIER CARGO_TEST_COMMAND...
 # Runs the tests of Rust and of Python side by side, and ends with their counts. Run by `make test`.
-# Unless FULL is set, it leaves out the tests in slow.txt.
+# TIER is fast, ci or nightly. Only slow.txt says which tier a test belongs to.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 
+tier=$1
+shift
 rust_log=$DLC_BIN/rust-test.log
 python_log=$DLC_BIN/python-test.log
 
 # The tests keep all cores busy, so threads that spin while they wait would only take time from them.
 export OMP_WAIT_POLICY=passive OPENBLAS_NUM_THREADS=1
 
+# entries TIER: prints the entries of that tier in slow.txt.
+entries() {
+    awk -v wanted="[$1]" '/^\[/ { tier = $0; next } tier == wanted && /^[^#]/' tests/slow.txt
+}
+
 rust_options=()
 python_options=(-rfEs --numprocesses=2 --dist=worksteal)
-further="\`make extended-test\` runs more"
-if [ -z "${FULL:-}" ]; then
-    further="\`make full-test\` also runs the slow tests"
-    export SEEDS=${SEEDS:-12}
-    while read -r name; do
-        case $name in
-        '' | '#'*) ;;
-        tests/python/*) python_options+=(--deselect "$name") ;;
-        *) rust_options+=(--skip "$name") ;;
+
+# leave_out TIER: adds the options that leave out the tests of that tier.
+leave_out() {
+    while read -r entry; do
+        case $entry in
+        tests/python/*) python_options+=(--deselect "$entry") ;;
+        *) rust_options+=(--skip "$entry") ;;
         esac
-    done <tests/slow.txt
-fi
+    done < <(entries "$1")
+}
+
+case $tier in
+fast)
+    leave_out ci
+    leave_out nightly
+    export SEEDS=${SEEDS:-12}
+    ;;
+ci) leave_out nightly ;;
+nightly)
+    mapfile -t rust_options < <(entries nightly)
+    LIBCUDA=$(tests/support/libcuda.sh)
+    export LIBCUDA
+    ;;
+*)
+    echo "error: there is no tier \"$tier\": use TIER=fast, TIER=ci or TIER=nightly" >&2
+    exit 2
+    ;;
+esac
+
+run_python_tests() {
+    [ "$tier" = nightly ] || tests/python/run.sh "${python_options[@]}"
+}
+
+# check_entries TIER NAMES: fails if an entry of that tier matches no line of NAMES. Without this
+# check, a renamed slow test would silently join the fast tests.
+check_entries() {
+    local status=0
+    while read -r entry; do
+        grep -qF -e "$entry" <<<"$2" && continue
+        echo "error: \"$entry\" in tests/slow.txt matches no test: correct or remove it" >&2
+        status=1
+    done < <(entries "$1")
+    return "$status"
+}
 
 # Unlike a background job, all parts of a pipe end on Ctrl-C.
 # shellcheck disable=SC2260
-tests/python/run.sh "${python_options[@]}" >"$python_log" 2>&1 |
-    "$@" "${rust_options[@]}" 2>&1 | tee "$rust_log"
+run_python_tests >"$python_log" 2>&1 | "$@" "${rust_options[@]}" 2>&1 | tee "$rust_log"
 status=$?
 cat "$python_log"
+
+if [ "$status" = 0 ]; then
+    rust_names=$("$@" --list 2>/dev/null)
+    check_entries nightly "$rust_names" || status=1
+    if [ "$tier" != nightly ]; then
+        python_names=$(target/python/bin/python -B -m pytest --collect-only --quiet)
+        check_entries ci "$rust_names"$'\n'"$python_names" || status=1
+    fi
+fi
 
 # Prints the last summary of each executable. Earlier ones are from tests that run themselves again.
 rust_summaries() {
@@ -50,5 +97,5 @@ grep -ao 'SKIPPED .*' "$rust_log" | sort -u
 skips=$(grep -ao 'SKIPPED [^ ]*' "$rust_log" | sort -u | wc -l)
 verdict=$([ "$status" = 0 ] && echo ok || echo FAILED)
 echo "$verdict: $(($(count passed) - skips)) passed, $(count 'failed|error') failed," \
-    "$(($(count 'skipped|ignored') + skips)) skipped. $further"
+    "$(($(count 'skipped|ignored') + skips)) skipped, in the tier $tier"
 exit "$status"

@@ -17,8 +17,8 @@ jobs:
       matrix:
         include:
           - { target: lint, runner: ubuntu-22.04 }
-          - { target: full-test, runner: ubuntu-22.04 }
-          - { target: full-test, runner: ubuntu-22.04-arm }
+          - { target: test, arguments: TIER=ci, runner: ubuntu-22.04 }
+          - { target: test, arguments: TIER=ci, runner: ubuntu-22.04-arm }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
@@ -27,7 +27,7 @@ jobs:
         with:
           cache: ${{ matrix.target }}-${{ runner.arch }}
       # The tests that need root or a missing package skip themselves, and say so.
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} ${{ matrix.arguments }}
   cargo:
     name: cargo test without the downloads
     runs-on: ubuntu-22.04

@@ -13,9 +13,9 @@ jobs:
       fail-fast: false
       matrix:
         target:
-          - extended-test
-          - rerun-test
-          - reader-test
+          - test TIER=nightly
+          - python-test MINUTES=30 ARGS=tests/python/test_repeated_runs.py
+          - python-test MINUTES=30 ARGS=tests/python/readers
           - engine-test
           - examples
           - model-test

@@ -104,7 +104,7 @@ fn list_differences(directory: &Path) -> Vec<String> {
 
 #[test]
 #[ignore = "needs downloads"]
-fn extended_tokens_match_transformers() {
+fn tokens_match_transformers() {
     let python = test_support::Reference::Models.program("python");
     let directory = tempfile::tempdir().unwrap();
     let script = test_support::root().join("tests/reference/tokens.py");

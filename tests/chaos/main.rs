@@ -29,12 +29,12 @@ use self::run::Run;
 
 #[test]
 #[ignore = "needs downloads"]
-fn extended_guarantees_hold_under_random_faults() {
+fn guarantees_hold_under_random_faults() {
     if machines::libfaketime().is_none() {
         return test_support::skipped("the chaos test needs libfaketime");
     }
     if !namespaces::is_in_hub() {
-        let name = "extended_guarantees_hold_under_random_faults";
+        let name = "guarantees_hold_under_random_faults";
         return namespaces::run_in_hub("the chaos test", &[name, "--include-ignored"], NODES);
     }
     let seed = env_number("SEED", 0);

@@ -66,7 +66,7 @@ fn two_machines_run_from_the_archive_alone() {
 }
 
 #[test]
-fn extended_install_and_uninstall_work_in_any_order() {
+fn install_and_uninstall_work_in_any_order() {
     let Some(archive) = archive() else {
         return test_support::skipped("there is no archive: run `make dist`");
     };

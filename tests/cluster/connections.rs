@@ -58,7 +58,7 @@ fn assert_serves_files(cluster: &Cluster) {
 }
 
 #[test]
-fn extended_a_node_with_250_members_serves_clients_and_closes_only_idle_reads() {
+fn a_node_with_250_members_serves_clients_and_closes_only_idle_reads() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::without_models(dir.path());
     cluster.start_nodes(1);

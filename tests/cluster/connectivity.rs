@@ -6,9 +6,9 @@ use test_support::{TIMEOUT, executable, namespaces, wait_until};
 const NODES: usize = 4;
 
 #[test]
-fn extended_a_put_passes_around_a_cut_link() {
+fn a_put_passes_around_a_cut_link() {
     if !namespaces::is_in_hub() {
-        return run_in_hub("a cut link", &["extended_a_put_passes_around_a_cut_link"], NODES);
+        return run_in_hub("a cut link", &["a_put_passes_around_a_cut_link"], NODES);
     }
     let dir = tempfile::tempdir().unwrap();
     let cluster = namespaces::cluster(dir.path(), NODES);

@@ -191,7 +191,7 @@ fn a_directory_of_examples_trains_a_model() {
 }
 
 #[test]
-fn extended_any_model_can_be_the_backbone_of_a_probe() {
+fn any_model_can_be_the_backbone_of_a_probe() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     draw_bars(&dir.join("bars"));

@@ -180,7 +180,7 @@ fn a_node_does_not_start_without_the_device_that_it_was_given() {
 /// NVIDIA's real driver must start in the sandbox. The driver fails with error 304 if the sandbox
 /// denies it something, and with error 100 if it only lacks a GPU.
 #[test]
-fn extended_nvidias_own_driver_starts_in_the_sandbox() {
+fn nvidias_own_driver_starts_in_the_sandbox() {
     let Some(driver) = std::env::var_os("LIBCUDA").filter(|path| !path.is_empty()) else {
         return test_support::skipped(
             "set LIBCUDA to libcuda.so.1 of conda-forge's cuda-compat-impl",

@@ -67,7 +67,7 @@ fn a_full_file_system_stops_no_node() {
 }
 
 #[test]
-fn extended_a_disk_without_inodes_is_full_and_one_without_its_blob_directory_is_failing() {
+fn a_disk_without_inodes_is_full_and_one_without_its_blob_directory_is_failing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let Some(disk) = Disk::ext4(&dir.join("n2"), 200) else {

@@ -121,7 +121,7 @@ fn signals_stop_a_process_with_status_0() {
 }
 
 #[test]
-fn extended_a_node_under_nohup_ignores_sighup_and_stops_cleanly_during_a_job() {
+fn a_node_under_nohup_ignores_sighup_and_stops_cleanly_during_a_job() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cluster = Cluster::with_nodes(dir, 1);

@@ -306,7 +306,7 @@ const ENLARGE: &str = "const real = fetch; window.fetch = async (...request) => 
 }";
 
 #[test]
-fn extended_the_overview_stays_short_with_a_hundred_nodes_and_jobs() {
+fn the_overview_stays_short_with_a_hundred_nodes_and_jobs() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = start_cluster(dir.path(), 1);
     let (addr, _) = split_url(&dashboard_url(&cluster, "n1"));

@@ -77,7 +77,7 @@ fn triggered_memory_bomb() -> Vec<u8> {
 }
 
 #[test]
-fn extended_a_model_that_fails_after_warm_up_fails_only_the_triggering_images() {
+fn a_model_that_fails_after_warm_up_fails_only_the_triggering_images() {
     for count in [1, 3] {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();

@@ -51,7 +51,7 @@ fn a_second_upload_sends_only_what_is_new() {
 }
 
 #[test]
-fn extended_a_full_job_queue_refuses_jobs_and_can_be_cancelled() {
+fn a_full_job_queue_refuses_jobs_and_can_be_cancelled() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(dir, Split::Test, 1).is_none() {

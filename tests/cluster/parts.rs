@@ -259,7 +259,7 @@ fn a_full_destination_makes_the_job_wait_and_links_lead_nowhere() {
 }
 
 #[test]
-fn extended_other_tools_write_the_shards_and_read_the_parts() {
+fn other_tools_write_the_shards_and_read_the_parts() {
     let python = test_support::Reference::Data.program("python");
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

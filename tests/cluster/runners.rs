@@ -163,7 +163,7 @@ fn runners_that_fail_without_exiting_are_replaced_and_cost_no_row() {
 }
 
 #[test]
-fn extended_runners_that_are_killed_while_they_load_only_delay_the_job() {
+fn runners_that_are_killed_while_they_load_only_delay_the_job() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     write_inputs(dir);

@@ -86,7 +86,7 @@ fn uploaded_images_get_the_rows_that_they_get_in_place() {
 }
 
 #[test]
-fn extended_the_upload_of_a_killed_client_expires() {
+fn the_upload_of_a_killed_client_expires() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cluster = start(dir);

@@ -2,7 +2,7 @@
 never replaces a result, and that a table shrinks by more than a tenth only if the user allows it.
 Hypothesis changes a dataset between runs of the real `dlc`.
 
-The cases are a short fixed sample. `make rerun-test MINUTES=30` draws new ones for that long.
+The cases are a short fixed sample. `make python-test MINUTES=30` draws new ones for that long.
 """
 
 import json

@@ -33,8 +33,8 @@ fn apply_scenario(plan: &mut Plan) {
 }
 
 #[test]
-#[ignore = "slow: `make extended-test` runs it"]
-fn extended_two_hundred_members_finish_their_jobs_under_faults() {
+#[ignore = "too slow for plain `cargo test`"]
+fn two_hundred_members_finish_their_jobs_under_faults() {
     let mut sim = Sim::with_plan(SEED, std::env::var_os("SHOW").is_some(), apply_scenario);
     sim.schedule_plan();
     sim.run();

@@ -69,7 +69,7 @@ use dlc_protocol::types::Time;
 use self::event_loop::Sim;
 use self::invariants::Violation;
 
-/// The number of random seeds in `make test`. `make extended-test` runs more.
+/// The number of random seeds in CI. The nightly tests run more.
 const SEEDS: u64 = 36;
 const STEPS: u64 = 30;
 

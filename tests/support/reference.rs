@@ -10,7 +10,7 @@ use crate::process::{executable, root};
 pub enum Reference {
     /// The libraries for tables and metrics, which the tests of the wheel use too.
     Data,
-    /// torch, timm and transformers. They take gigabytes of disk space, so only extended tests use
+    /// torch, timm and transformers. They take gigabytes of disk space, so only nightly tests use
     /// them.
     Models,
     /// img2dataset, whose dependencies conflict with the others.

@@ -97,7 +97,7 @@ fn find_size_difference(class: &str, rows: &[[u32; 4]]) -> Option<String> {
 
 #[test]
 #[ignore = "needs downloads"]
-fn extended_tensors_match_python() {
+fn tensors_match_python() {
     let python = test_support::Reference::Models.program("python");
     let directory = tempfile::tempdir().expect("temporary directory");
     let root = directory.path();

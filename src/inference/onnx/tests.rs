@@ -198,7 +198,7 @@ const TOLERANCE: f32 = 1e-3;
 
 #[test]
 #[ignore = "needs downloads"]
-fn extended_logits_match_onnx_runtime_in_python() {
+fn logits_match_onnx_runtime_in_python() {
     let python = test_support::Reference::Models.program("python");
     let dir = tempfile::tempdir().expect("temporary directory");
     let script = test_support::root().join("tests/reference/models.py");

@@ -66,8 +66,8 @@ fn the_leader_receives_and_sends_a_few_bytes_per_embedding() {
 }
 
 #[test]
-#[ignore = "slow: `make extended-test` runs it"]
-fn extended_two_hundred_workers_finish_a_million_splits_and_the_state_does_not_grow() {
+#[ignore = "too slow for plain `cargo test`"]
+fn two_hundred_workers_finish_a_million_splits_and_the_state_does_not_grow() {
     let mut cluster = Lockstep::new(table_job(None), Shards::large(10_000, 100, 1), 200);
     // Parts are due after ten minutes at most, so each worker writes many of them.
     cluster.tick = Duration::from_secs(5);

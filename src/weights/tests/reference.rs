@@ -41,7 +41,7 @@ fn compare_case(path: &Path) {
 
 #[test]
 #[ignore = "needs downloads"]
-fn extended_weights_match_pytorch() {
+fn weights_match_pytorch() {
     let python = test_support::Reference::Models.program("python");
     let directory = tempfile::tempdir().expect("temporary directory");
     let status = Command::new(&python)

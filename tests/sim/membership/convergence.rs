@@ -29,8 +29,8 @@ fn partitioned_cluster_merges_after_healing() {
 /// Checks that all views converge after a minute of random faults. `SEED=n` runs only that seed and
 /// prints its trace. `SEEDS=n` sets the number of seeds.
 #[test]
-#[ignore = "slow: `make extended-test` runs it"]
-fn extended_views_converge_after_churn() {
+#[ignore = "too slow for plain `cargo test`"]
+fn views_converge_after_churn() {
     let env_u64 = |name| std::env::var(name).map(|text| text.parse().expect("a number"));
     if let Ok(seed) = env_u64("SEED") {
         return run_churn(seed, true).unwrap();

@@ -124,8 +124,8 @@ fn a_node_is_stopped_at_some_steps_of_a_part() {
 }
 
 #[test]
-#[ignore = "slow: `make extended-test` runs it"]
-fn extended_a_node_is_stopped_at_every_step_of_a_part() {
+#[ignore = "too slow for plain `cargo test`"]
+fn a_node_is_stopped_at_every_step_of_a_part() {
     // The seeds give the three shapes of datasets, and `--append`.
     for seed in 0..4 {
         stop_nodes(seed, 1);

@@ -90,10 +90,9 @@ fn a_record_beyond_the_limits_costs_one_error_row() {
     assert_eq!(Shard::new("l.csv", garbage, &[]).files().len(), 1_002);
 }
 
-/// The prefix `extended_` moves a test from `make test` to `make extended-test`.
 #[test]
-#[ignore = "slow: `make extended-test` runs it"]
-fn extended_an_endless_line_ends_its_list() {
+#[ignore = "too slow for plain `cargo test`"]
+fn an_endless_line_ends_its_list() {
     assert_rows("l.txt", vec![b'x'; 65 << 20], &[], &["without a complete record"]);
 }
 

@@ -31,13 +31,20 @@ export DLC_BIN = $(abspath $(BIN))
 	test test-inputs cluster-test python-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
-help: ## lists the targets
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+# A line that begins with `##@` is a heading, and `##` after a target describes that target.
+help:
+	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } \
+		/^[a-z0-9-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+##@ Start here
 
 demo: deps models ## classifies digits and flowers on a local cluster of 7 nodes, checks the rates, and kills three nodes at once
 	@FLOWERS="$(FLOWERS)" data/fetch.sh mnist flowers-optional
 	@$(CARGO) build $(FLAGS) --bin introducer --bin node --bin torch-runner --bin dlc --example demo
 	@$(BIN)/examples/demo
+
+build: deps ## builds the executables introducer, node, torch-runner, dlc and train in target/release
+	@$(CARGO) build $(FLAGS) --bins
 
 run-introducer: prerequisites ## starts an introducer; LISTEN=127.0.0.1:6000
 	@$(CARGO) build $(PROFILE) --bin introducer --bin dlc
@@ -47,21 +54,19 @@ run-node: build samples models ## starts a node with its console; NAME=, LISTEN=
 	@exec $(BIN)/node $(if $(NAME),--name '$(NAME)') $(if $(LISTEN),--listen $(LISTEN)) \
 		$(if $(INTRODUCER),--introducer $(INTRODUCER)) $(if $(DATA_DIR),--data-dir '$(DATA_DIR)') $(ARGS)
 
-build: deps ## builds the executables introducer, node, torch-runner, dlc and train in target/release
-	@$(CARGO) build $(FLAGS) --bins
+# The tests on real processes often wait, so many run at once, and those of Python beside them.
+test cluster-test: export RUST_TEST_THREADS = $(shell echo $$((4 * $$(nproc 2>/dev/null || echo 1))))
+test: test-inputs ## runs the fast tests; TIER=ci adds the slow tests, and TIER=nightly runs the rest; with ALL_TESTS=1 a skipped test fails
+	@$(WITH_MINIO) tests/run.sh $(TIER) $(ALL_RUST_TESTS) -- --include-ignored
+ifeq ($(TIER),nightly)
+	$(CARGO) test $(FLAGS) --doc
+	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
+endif
 
-dist: build models ## packs the programs, libraries and models into target/dist, for machines without a compiler
-	@bin/scripts/dist.sh $(BIN)
+lint: deps ## checks formatting, lints, documentation and dependencies
+	@bin/scripts/lint.sh
 
-wheel: ## builds the Python wheel for glibc 2.28 in target/dist; ARCH= (x86_64 aarch64) cross-builds it (needs micromamba)
-	@bin/scripts/wheel.sh $(ARCH)
-
-# The build backend of the wheel runs this.
-bundle: build
-	@bin/scripts/bundle.sh $(BIN) $(BUNDLE)
-
-image: dist ## builds the container image with Podman or Docker; IMAGE=localhost/dlc:latest, BASE=debian:12-slim
-	@bin/scripts/image.sh
+##@ Downloads
 
 prerequisites: ## lists what the build needs and this machine lacks; each download runs this check first
 	@bin/scripts/prerequisites.sh
@@ -89,17 +94,22 @@ data-flowers: ## like `data`, for the flowers only; fails if they cannot be down
 models: ## downloads ResNet-50 (100 MB) from the Hugging Face hub if possible, and verifies models/
 	@models/fetch.sh
 
-graphs: build ## exports and verifies the graphs that `dlc` ships, which models/graphs.toml lists; ONLY=REGEX
-	@PYTHONPATH=src/python tests/models/python.sh -m dlc_export.shipping models/graphs.toml models/graphs.tar.gz $(DLC_BIN)/dlc
+##@ Packages
 
-# The tests on real processes often wait, so many run at once, and those of Python beside them.
-test cluster-test: export RUST_TEST_THREADS = $(shell echo $$((4 * $$(nproc 2>/dev/null || echo 1))))
-test: test-inputs ## runs the fast tests; TIER=ci adds the slow tests, and TIER=nightly runs the rest; with ALL_TESTS=1 a skipped test fails
-	@$(WITH_MINIO) tests/run.sh $(TIER) $(ALL_RUST_TESTS) -- --include-ignored
-ifeq ($(TIER),nightly)
-	$(CARGO) test $(FLAGS) --doc
-	SEEDS=300 STEPS=300 $(FAILPOINT_TESTS) --no-fail-fast -- failpoints_are_caught random_seeds three_nodes_die
-endif
+dist: build models ## packs the programs, libraries and models into target/dist, for machines without a compiler
+	@bin/scripts/dist.sh $(BIN)
+
+wheel: ## builds the Python wheel for glibc 2.28 in target/dist; ARCH= (x86_64 aarch64) cross-builds it (needs micromamba)
+	@bin/scripts/wheel.sh $(ARCH)
+
+# The build backend of the wheel runs this.
+bundle: build
+	@bin/scripts/bundle.sh $(BIN) $(BUNDLE)
+
+image: dist ## builds the container image with Podman or Docker; IMAGE=localhost/dlc:latest, BASE=debian:12-slim
+	@bin/scripts/image.sh
+
+##@ More tests (see tests/README.md)
 
 # Only slow tests need the archive. Packing it uses one core, so the tests are compiled meanwhile.
 test-inputs: build data models
@@ -115,6 +125,20 @@ cluster-test: test-inputs ## runs the tests on real processes: start, join, put,
 python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=, MINUTES= (property tests draw new cases for that long)
 	@$(if $(MINUTES),PROPERTY_MINUTES=$(MINUTES) PYTEST_ADDOPTS=--capture=no) tests/python/run.sh $(ARGS)
 
+# The test reads its settings from the environment: see tests/sim/main.rs.
+sim: ## runs the deterministic simulator with one seed, SEED=n, or with many, SEEDS=n (each twice, ONCE=1 once)
+	@test -n "$(SEED)$(SEEDS)$(STEPS)" || { echo 'error: no seed given: run `make sim SEED=7` or `make sim SEEDS=2000`' >&2; exit 2; }
+	@$(FAILPOINT_TESTS) --quiet --test sim -- --nocapture $(if $(STEPS),three_nodes_die_at_any_step,random_seeds)
+
+sim-failpoints: ## activates each failpoint, and checks that the simulator catches it within 2,000 seeds
+	@RUST_BACKTRACE=0 $(FAILPOINT_TESTS) --quiet -- --nocapture failpoints_are_caught
+
+chaos: build ## runs ten real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
+	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos -- --include-ignored
+
+fuzz: ## fuzzes the decoders, each for 10 minutes; DECODER=image, SECONDS_EACH=60
+	@DECODER="$(DECODER)" bin/scripts/fuzz.sh
+
 model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped shipped-exports shipped-settings architectures wrong-crop reproducible from-torch checkpoints workloads exporters yolo-outputs yolo maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
 	@tests/models/run.sh $(PARTS)
 
@@ -129,9 +153,6 @@ gpu-test: build data-flowers ## compares the results and the speed of your GPU w
 	@test -n "$(MODEL)" || tests/bench/resnet18.sh
 	@$(or $(PYTHON),python3) -B tests/gpu.py $(or $(DEVICE),cuda) $(or $(MODEL),target/resnet18/resnet18.onnx) $(or $(IMAGES),data/flowers)
 
-chaos: build ## runs ten real nodes under random faults, and checks the guarantees; MINUTES=10, SEED=0 (needs root and libfaketime)
-	@MINUTES=$(or $(MINUTES),10) ALL_TESTS=1 RUST_TEST_NOCAPTURE=1 $(CARGO) test --quiet $(FLAGS) --test chaos -- --include-ignored
-
 arm-test: build samples ## runs three nodes of the Arm wheel under QEMU, and compares their labels with this machine's (needs Debian 12)
 	@bin/scripts/wheel.sh aarch64
 	@tests/arm/run.sh
@@ -139,22 +160,13 @@ arm-test: build samples ## runs three nodes of the Arm wheel under QEMU, and com
 platform-test: dist data ## installs and tests against Slurm, Compose, Kubernetes and Prometheus; PARTS= (http slurm compose kubernetes) (needs root)
 	@tests/platform/run.sh $(PARTS)
 
-# The test reads its settings from the environment: see tests/sim/main.rs.
-sim: ## runs the deterministic simulator with one seed, SEED=n, or with many, SEEDS=n (each twice, ONCE=1 once)
-	@test -n "$(SEED)$(SEEDS)$(STEPS)" || { echo 'error: no seed given: run `make sim SEED=7` or `make sim SEEDS=2000`' >&2; exit 2; }
-	@$(FAILPOINT_TESTS) --quiet --test sim -- --nocapture $(if $(STEPS),three_nodes_die_at_any_step,random_seeds)
-
-sim-failpoints: ## activates each failpoint, and checks that the simulator catches it within 2,000 seeds
-	@RUST_BACKTRACE=0 $(FAILPOINT_TESTS) --quiet -- --nocapture failpoints_are_caught
-
-fuzz: ## fuzzes the decoders, each for 10 minutes; DECODER=image, SECONDS_EACH=60
-	@DECODER="$(DECODER)" bin/scripts/fuzz.sh
+##@ Generated files and weights
 
 docs: build ## writes the reference of the commands from their help texts
 	@WRITE_DOCS=1 $(CARGO) test --quiet $(FLAGS) --test cluster the_reference_of_the_commands
 
-lint: deps ## checks formatting, lints, documentation and dependencies
-	@bin/scripts/lint.sh
+graphs: build ## exports and verifies the graphs that `dlc` ships, which models/graphs.toml lists; ONLY=REGEX
+	@PYTHONPATH=src/python tests/models/python.sh -m dlc_export.shipping models/graphs.toml models/graphs.tar.gz $(DLC_BIN)/dlc
 
 train-lenet: deps data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EPOCHS=
 	@$(TRAIN) lenet --data $(or $(DATA),data/mnist) $(if $(EPOCHS),--epochs $(EPOCHS)) $(ARGS)
@@ -162,6 +174,8 @@ train-lenet: deps data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EP
 
 train-resnet50: build data-flowers models ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
 	@models/train-resnet50.sh $(BIN)
+
+##@ Benchmarks
 
 # `ip`, `tc` and `nft` are there.
 bench-scale bench-membership: export PATH := $(PATH):/usr/sbin:/sbin

@@ -7,6 +7,7 @@
 //! | [`classification`] | applies them to a job, and puts the result into words |
 //! | [`detection`] | COCO's mean average precision (mAP) |
 //! | [`report`] | the HTML page of `evaluate --report` and `infer --report` |
+//! | [`tile`] | draws one row, for a report or for a job's page |
 //! | [`probe`] | fits a linear probe to labelled embeddings, and validates it |
 //! | `spelling` | finds the label that a user has probably meant |
 
@@ -19,5 +20,6 @@ pub mod report;
 mod spelling;
 #[cfg(test)]
 mod tests;
+pub mod tile;
 
 pub use self::job::{EndedJob, EvaluationError};

@@ -10,6 +10,7 @@ use dlc_protocol::types::{Digest, JobId, ModelName};
 use crate::classification::{evaluate, explain_absence, unknown_labels};
 use crate::metrics::{CLASSES_MAX, Evaluation, Evaluator, Prediction};
 use crate::spelling::similar_label;
+use crate::tile::{Palette, Tile};
 use crate::{EndedJob, EvaluationError, report};
 
 impl EndedJob for Vec<Row> {
@@ -149,8 +150,28 @@ fn the_sample_of_a_report_spans_the_job_and_does_not_hide_a_rare_error() {
     rows[7] = row("-", "!");
     let html = report::render(&mut rows, &summary(1000)).unwrap();
     assert_eq!(html.matches("<img ").count(), 48);
-    assert_eq!(html.matches("<b>&lt;last&gt;</b>").count(), 5);
+    assert_eq!(html.matches("<b>&#60;last&#62;</b>").count(), 5);
     assert!(html.contains("not an image") && !html.contains("Accuracy"), "{html}");
+}
+
+#[test]
+fn hostile_names_and_labels_stay_text_in_a_report_and_in_a_tile() {
+    const MARKUP: &str = "\"'><hr>\x1b";
+    let other = format!("{MARKUP}2");
+    let mut rows = vec![row(MARKUP, &other), row(&other, MARKUP), row(MARKUP, "!")];
+    rows.iter_mut().for_each(|row| row.file = MARKUP.into());
+    rows[2].outcome = Outcome::Error(MARKUP.into());
+    let mut summary = summary(rows.len());
+    summary.spec.dataset = MARKUP.into();
+    summary.labels = strings(&[MARKUP, &other]);
+    let mut pages = vec![report::render(&mut rows, &summary).unwrap()];
+    assert!(pages[0].contains("Confusion matrix") && !pages[0].contains('\x1b'));
+    for row in rows {
+        pages.push(Tile::new(row, &summary.spec.output).to_html(&mut Palette::default()));
+    }
+    for html in pages {
+        assert!(html.contains("&#34;&#39;&#62;&#60;hr&#62;") && !html.contains("<hr"), "{html}");
+    }
 }
 
 #[test]

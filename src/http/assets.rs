@@ -6,33 +6,31 @@
 
 use std::collections::BTreeMap;
 
+use askama::Template;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use dlc_evaluation::tile;
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 
 use crate::message::Response;
 
-/// The line of a page's HTML that is replaced by the elements that load its assets.
-const ASSETS_PLACEHOLDER: &str = "<!-- assets -->";
-
-const HTML: &str = include_str!("web/dashboard/index.html");
-
-/// Embeds files of the directory `web` as a `&[Asset]`.
+/// Embeds files of the directory `web` as a `&[Asset]`, followed by the style sheet of tiles.
 macro_rules! assets {
     ($($path:literal),* $(,)?) => {
-        &[$(Asset { path: $path, content: include_str!(concat!("web/", $path)) }),*]
+        &[
+            $(Asset { path: $path, content: include_str!(concat!("web/", $path)) },)*
+            Asset { path: "tiles.css", content: tile::STYLE },
+        ]
     };
 }
 
 /// All embedded assets. Style sheets apply in this order, and `main.js` is the entry point.
 const ASSETS: &[Asset] = assets![
     "base.css",
-    "gallery.css",
     "api.js",
     "bytes.js",
     "dom.js",
-    "gallery.js",
     "location.js",
     "dashboard/events.js",
     "dashboard/files.js",
@@ -48,6 +46,7 @@ const ASSETS: &[Asset] = assets![
     "job/page.js",
     "job/results.js",
     "job/style.css",
+    "job/tiles.js",
 ];
 
 /// A style sheet or an ES module. Assets hold no secrets, and are served without a token.
@@ -67,18 +66,8 @@ impl Asset {
         format!("/static/{}", self.path)
     }
 
-    /// Returns the element that loads the asset.
-    fn element(&self) -> String {
-        let url = self.url();
-        let integrity = format!(r#"integrity="{}""#, hash_source(self.content));
-        if self.is_style_sheet() {
-            format!(r#"<link rel="stylesheet" href="{url}" {integrity}>"#)
-        } else if self.path.ends_with("/main.js") {
-            format!(r#"<script type="module" src="{url}" {integrity}></script>"#)
-        } else {
-            // Without a preload, each level of imports would cost a round trip.
-            format!(r#"<link rel="modulepreload" href="{url}" {integrity}>"#)
-        }
+    fn hash(&self) -> String {
+        hash_source(self.content)
     }
 
     fn response(&self) -> Response {
@@ -89,6 +78,13 @@ impl Asset {
         };
         Response::new(200, content_type, self.content)
     }
+}
+
+#[derive(Template)]
+#[template(path = "dashboard.html")]
+struct Dashboard<'a> {
+    /// JSON with the URL and the hash of each module.
+    import_map: &'a str,
 }
 
 /// Returns the page or the asset at `path`, which has no leading slash, if there is one.
@@ -104,11 +100,9 @@ fn dashboard() -> Response {
     // check fails, Chromium fetches the module again without one.
     let modules = ASSETS.iter().filter(|asset| !asset.is_style_sheet());
     let hashes: BTreeMap<String, String> =
-        modules.map(|asset| (asset.url(), hash_source(asset.content))).collect();
+        modules.map(|asset| (asset.url(), asset.hash())).collect();
     let import_map = json!({ "integrity": hashes }).to_string();
-    let mut elements = vec![format!(r#"<script type="importmap">{import_map}</script>"#)];
-    elements.extend(ASSETS.iter().map(Asset::element));
-    let html = HTML.replace(ASSETS_PLACEHOLDER, &elements.join("\n  "));
+    let html = Dashboard { import_map: &import_map }.to_string();
     let response = Response::new(200, "text/html; charset=utf-8", html);
     Response { import_map_hash: Some(hash_source(&import_map)), ..response }
 }

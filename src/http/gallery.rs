@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_client::{Client, jobs};
+use dlc_evaluation::tile::Palette;
 use dlc_protocol::types::JobId;
 use dlc_util::small_lru::SmallLru;
 use parking_lot::Mutex;
@@ -45,6 +46,8 @@ struct Samples {
     /// The sample before the latest, kept because a browser may still be loading its images.
     previous: Option<Arc<Sample>>,
     fresh_until: Option<Instant>,
+    /// Outlives the samples, because a page keeps the tiles that it has got from earlier samples.
+    palette: Palette,
 }
 
 impl Samples {
@@ -66,7 +69,7 @@ impl Samples {
         self.latest
             .iter()
             .chain(&self.previous)
-            .find(|sample| sample.image_of(row).is_some())
+            .find(|sample| sample.tile_of(row).is_some())
             .cloned()
     }
 }
@@ -83,8 +86,9 @@ impl Gallery {
         job: JobId,
         filter: &Filter,
     ) -> Result<Value, HttpError> {
-        let sample = self.samples_of(job).lock().refresh(client, job)?;
-        let mut description = sample.describe(filter);
+        let samples = self.samples_of(job);
+        let sample = samples.lock().refresh(client, job)?;
+        let mut description = sample.describe(filter, &mut samples.lock().palette);
         description["images_expired"] = sample.have_images_expired(client).into();
         Ok(description)
     }
@@ -101,12 +105,12 @@ impl Gallery {
             HttpError::new(404, "not_found", format!("the gallery of job {job} has no such row"))
         };
         let sample = self.samples_of(job).lock().containing(row).ok_or_else(unknown)?;
-        let image = sample.image_of(row).ok_or_else(unknown)?;
+        let tile = sample.tile_of(row).ok_or_else(unknown)?;
         let location = sample.location.as_ref().ok_or_else(unknown)?;
         let (busy, done) = &self.decoders;
         busy.send(()).expect("the gallery has the receiver");
-        let jpeg = jobs::thumbnail(client, location, image, IMAGE_SIDE);
-        let jpeg = jpeg.map(|jpeg| sample.draw_map(row, jpeg));
+        let jpeg = jobs::thumbnail(client, location, tile.image(), IMAGE_SIDE);
+        let jpeg = jpeg.map(|jpeg| tile.paint(jpeg));
         done.recv().expect("the gallery has the sender");
         if jpeg.is_err() && sample.have_images_expired(client) {
             return Err(HttpError::new(

@@ -11,7 +11,7 @@
 //! | `routes`, `metrics` | the read-only `GET` endpoints |
 //! | `jobs`, `openapi.json` | `/api/jobs`, and the description of the API |
 //! | `gallery` | the latest rows of a job, and their images |
-//! | `assets`, `web/` | the dashboard and its static assets |
+//! | `assets`, `templates/`, `web/` | the dashboard and its static assets |
 
 mod admission;
 mod assets;

@@ -110,7 +110,8 @@ fn boxes_are_compared_with_annotations_and_drawn() {
         Some(mut page) => {
             page.wait_for("[...document.images].filter(image => image.naturalWidth).length === 2");
             assert_eq!(page.evaluate("document.images[0].alt"), "1.png");
-            let width = "document.querySelector('figure .box-missed rect').getBBox().width";
+            let missed = "document.querySelector('figure .box-missed rect')";
+            let width = format!("{missed}.getBBox().width * {missed}.getScreenCTM().a");
             let share = page.evaluate(&format!("{width} / document.images[0].width"));
             assert!((share.as_f64().unwrap() - 1.0 / 3.0).abs() < 0.01, "{share}");
             assert_eq!(page.evaluate("document.documentElement.scrollWidth <= innerWidth"), true);

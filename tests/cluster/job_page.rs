@@ -67,7 +67,7 @@ fn write_hostile_job(dir: &Path) {
 
 /// JavaScript that tests whether each image is red in the middle of its box, and gray beside it.
 const BOXES_FIT: &str = "
-Promise.all([...document.querySelectorAll('.picture:has(rect)')].map(async (picture) => {
+Promise.all([...document.querySelectorAll('.picture:has([src]):has(rect)')].map(async (picture) => {
     const image = picture.querySelector('img');
     await image.decode();
     const context = new OffscreenCanvas(180, 120).getContext('2d');
@@ -94,12 +94,15 @@ fn the_page_follows_a_detection_job_through_a_failover() {
     cluster.ok(viewed, &["infer", "yolo.onnx", "./photos", "1"]);
     page.wait_for("!!document.querySelector('.job a')");
     page.click(".job a");
-    page.wait_for("document.querySelectorAll('.tile rect').length >= 8");
+    page.wait_for("document.querySelectorAll('[src] + svg rect').length >= 8");
     page.click("[name=pause]");
     page.wait_for(&says("paused"));
     assert_eq!(page.evaluate(BOXES_FIT), true);
     assert_eq!(page.evaluate("document.querySelector('.picture text')"), Value::Null);
-    assert_eq!(page.evaluate("document.querySelector('.tile li').innerText.includes('<hr')"), true);
+    assert_eq!(
+        page.evaluate("document.querySelector('.tiles li').innerText.includes('<hr')"),
+        true
+    );
 
     cluster.kill(&coordinator);
     page.wait_for(&says(&format!("running without {coordinator}")));
@@ -122,7 +125,7 @@ fn the_page_follows_a_detection_job_through_a_failover() {
     let phone = Browser::open(&format!("{url}&job=0"), 390).unwrap();
     choose(&mut page, "below", "");
     for (name, mut page) in [("desktop", page), ("phone", phone)] {
-        page.wait_for("document.querySelectorAll('.tile rect').length >= 4");
+        page.wait_for("document.querySelectorAll('[src] + svg rect').length >= 4");
         assert_eq!(page.evaluate("document.getElementById('injected')"), Value::Null);
         assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
         page.check_accessibility(&format!("job page, {name}"));

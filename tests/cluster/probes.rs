@@ -65,7 +65,7 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     assert_eq!(report().matches("<img ").count(), 3);
     assert!(!report().contains("Accuracy"));
     run(home, "infer mine sides/val/left --task raw --out r.jsonl --report page.html", 0);
-    assert_eq!(report().matches("</b>: [").count(), 3);
+    assert_eq!(report().matches("</b> [").count(), 3);
     run(home, "infer mine sides --out other.csv --report rows.csv", 1);
     assert!(!home.join("other.csv").exists(), "the refusal precedes the job");
 

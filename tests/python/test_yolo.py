@@ -67,9 +67,7 @@ def test_the_field_reaches_crops_extra_columns_the_report_and_coco(seed):
     boxes = [box for row in rows for box in row["boxes"]]
     report = Path("report.html").read_text()
     assert report.count(f'<path class="{field}"') == len(boxes)
-    assert len(set(re.findall('class-color:(.*?)"', report))) == len(
-        {box["label"] for box in boxes}
-    )
+    assert len(set(re.findall(' color="(.*?)"', report))) == len({box["label"] for box in boxes})
 
     coco = write_datasets("table", images)
     for annotation, box in zip(coco.anns.values(), boxes, strict=True):

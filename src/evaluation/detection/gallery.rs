@@ -28,6 +28,20 @@ pub enum BoxKind {
     Crowd,
 }
 
+impl BoxKind {
+    /// Returns the word for this kind, which also names its CSS class.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            BoxKind::Detected => "detected",
+            BoxKind::Correct => "correct",
+            BoxKind::Wrong => "wrong",
+            BoxKind::Found => "found",
+            BoxKind::Missed => "missed",
+            BoxKind::Crowd => "crowd",
+        }
+    }
+}
+
 /// A detection or a true box.
 #[derive(Clone, Debug)]
 pub struct DrawnBox {
@@ -47,12 +61,12 @@ pub struct DrawnBox {
 }
 
 impl DrawnBox {
-    /// Returns the text to draw at the box: its label, and the confidence of a detection.
-    pub fn caption(&self) -> String {
-        match (&self.crop, self.confidence) {
-            (Some((label, confidence)), _) => format!("{}: {label} {confidence:.2}", self.label),
-            (None, Some(confidence)) => format!("{} {confidence:.2}", self.label),
-            (None, None) => self.label.clone(),
+    /// Returns the label and the confidence of a detection, or `None` for a true box. If a
+    /// classifier has run on the crop, returns both labels and the confidence of the classifier.
+    pub(crate) fn prediction(&self) -> Option<(String, f32)> {
+        match &self.crop {
+            Some((label, confidence)) => Some((format!("{}: {label}", self.label), *confidence)),
+            None => Some((self.label.clone(), self.confidence?)),
         }
     }
 }
@@ -73,7 +87,7 @@ pub struct DrawnImage {
 impl DrawnImage {
     /// Creates an image with the boxes whose confidence is at least `confidence_min`. `detections`
     /// must be sorted by descending confidence.
-    pub(super) fn new(input: RowImage, detections: &Detections, confidence_min: f32) -> DrawnImage {
+    pub(crate) fn new(input: RowImage, detections: &Detections, confidence_min: f32) -> DrawnImage {
         let draw = |detection: &Detection| DrawnBox {
             kind: BoxKind::Detected,
             label: detection.label.clone(),

@@ -2,58 +2,53 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::results::{ResultSummary, RowImage};
+use askama::Template;
+use askama::filters::HtmlSafe;
 use indicatif::HumanCount;
 
-use super::html::{self, escape, paragraphs, table_row};
-use crate::classification::{headline, remarks, warnings};
+use super::page;
 use crate::job::EndedJob;
-use crate::metrics::{Class, Evaluation, Mistake, OTHER, percent};
+use crate::metrics::{Class, Evaluation, percent};
+use crate::tile::{Figure, Size, Tile};
 
 /// Maximum number of classes in the confusion matrix.
 const MATRIX_CLASSES_MAX: usize = 30;
 
-/// Renders the accuracy, the confusion matrix, the most confident mistakes and the classes.
-pub(super) fn render(
-    job: &mut impl EndedJob,
-    summary: &ResultSummary,
-    evaluation: &Evaluation,
-) -> String {
-    let accuracy = headline(summary, evaluation);
-    let remarks = paragraphs("dim", &remarks(summary, evaluation));
-    let warnings = paragraphs("warning", &warnings(summary, evaluation));
-    let matrix = matrix(evaluation);
-    let classes: String = evaluation.classes.iter().map(class_row).collect();
-    let entries = Vec::from_iter(evaluation.mistakes.iter().map(mistake_card));
-    let cards = html::cards(job, &entries, |_, jpeg| jpeg);
-    let mistakes_note = match evaluation.mistakes[..] {
-        [] => "No image has a wrong label.",
-        _ => "The images are those that had these names when the report was written.",
-    };
-    format!(
-        r#"<p class="accuracy">{accuracy}</p>
-{remarks}{warnings}<h2>Confusion matrix</h2>
-{matrix}
-<h2>Most confident mistakes</h2>
-<p class="dim">{mistakes_note}</p>
-{cards}<h2>Classes</h2>
-<div class="scroll" tabindex="0"><table class="classes">
-<tr><th>Class</th><th>Support</th><th>Precision</th><th>Recall</th><th>Errors</th>
-<th>Most often mistaken for</th></tr>
-{classes}</table></div>
-"#
-    )
+/// The confusion matrix, the most confident mistakes and the classes.
+#[derive(Template)]
+#[template(path = "labels.html")]
+pub(super) struct LabelSections<'a> {
+    matrix: Vec<MatrixRow<'a>>,
+    mistakes: Vec<Figure>,
+    classes: &'a [Class],
 }
 
-fn class_row(class: &Class) -> String {
-    let cells = [
-        HumanCount(class.support).to_string(),
-        percent(class.precision()),
-        percent(class.recall()),
-        HumanCount(class.errors).to_string(),
-        escape(class.confused_with.as_deref().unwrap_or_default()),
-    ];
-    table_row(&class.label, &cells)
+// Its template has escaped it, so another template must not escape it again.
+impl HtmlSafe for LabelSections<'_> {}
+
+impl<'a> LabelSections<'a> {
+    pub(super) fn new(job: &mut impl EndedJob, evaluation: &'a Evaluation) -> LabelSections<'a> {
+        let tiles = Vec::from_iter(evaluation.mistakes.iter().map(Tile::of_mistake));
+        let mistakes = page::draw(job, &tiles, Size::Small);
+        LabelSections { matrix: matrix(evaluation), mistakes, classes: &evaluation.classes }
+    }
+
+    fn class_count(&self) -> HumanCount {
+        HumanCount(self.classes.len() as u64)
+    }
+}
+
+/// The predictions for the images of one true class.
+struct MatrixRow<'a> {
+    class: &'a Class,
+    /// A count for each class of the matrix, and a last count for all other predictions.
+    counts: Vec<u64>,
+}
+
+impl MatrixRow<'_> {
+    fn share(&self, count: u64) -> f64 {
+        count as f64 / self.class.support as f64
+    }
 }
 
 /// Returns the indexes of the classes that the confusion matrix shows: the classes with the lowest
@@ -71,64 +66,25 @@ fn matrix_classes(evaluation: &Evaluation) -> Vec<usize> {
     shown.into_iter().collect()
 }
 
-fn matrix(evaluation: &Evaluation) -> String {
+fn matrix(evaluation: &Evaluation) -> Vec<MatrixRow<'_>> {
     let shown = matrix_classes(evaluation);
-    let labels = shown.iter().map(|index| evaluation.classes[*index].label.as_str());
-    let titles: String = labels.chain([OTHER]).map(|label| matrix_title(label, "col")).collect();
-    let rows: String = shown.iter().map(|index| matrix_row(evaluation, *index, &shown)).collect();
-    let selection = match evaluation.classes.len() {
-        ..=MATRIX_CLASSES_MAX => String::new(),
-        count => format!(
-            " Of {} classes, these are the weakest and those that they are mistaken for; --json \
-             has all.",
-            HumanCount(count as u64)
-        ),
-    };
-    format!(
-        "<p class=\"dim\">Rows are true classes, and columns are predictions. The last column \
-         counts errors, and labels without a column. The shade is the share of \
-         the row.{selection}</p>\n<div class=\"scroll\" tabindex=\"0\"><table class=\"matrix\">\n\
-         <tr><td></td>{titles}</tr>\n{rows}</table></div>"
-    )
-}
-
-fn matrix_title(label: &str, scope: &str) -> String {
-    let label = escape(label);
-    format!("<th scope=\"{scope}\" title=\"{label}\"><span>{label}</span></th>")
-}
-
-/// Renders the confusion matrix's row for the true class `index`. `shown` has the indexes of the
-/// classes that have a column.
-fn matrix_row(evaluation: &Evaluation, index: usize, shown: &[usize]) -> String {
-    let class = &evaluation.classes[index];
-    let row = evaluation.confusion_row(class);
-    let cell = |kind: &str, count: u64| match count {
-        0 => "<td class=\"dim\">0</td>".into(),
-        _ => {
-            let share = count as f64 / class.support as f64;
-            format!("<td class=\"{kind}\" style=\"--share:{share:.3}\">{count}</td>")
-        }
-    };
-    let kind = |column: usize| if column == index { "correct" } else { "wrong" };
-    let cells: String = shown.iter().map(|column| cell(kind(*column), row[*column])).collect();
-    let other = class.support - shown.iter().map(|column| row[*column]).sum::<u64>();
-    format!("<tr>{}{cells}{}</tr>\n", matrix_title(&class.label, "row"), cell("wrong", other))
-}
-
-/// Returns a misclassified image, and its caption in HTML.
-fn mistake_card(mistake: &Mistake) -> (RowImage, String) {
-    let truth = escape(&mistake.truth);
-    let label = escape(&mistake.label);
-    let confidence = percent(f64::from(mistake.confidence));
-    let caption = format!("True: <b>{truth}</b><br>Predicted: <b>{label}</b> ({confidence})<br>");
-    (mistake.image.clone(), caption)
+    let mut rows = Vec::new();
+    for index in &shown {
+        let class = &evaluation.classes[*index];
+        let confusions = evaluation.confusion_row(class);
+        let mut counts = Vec::from_iter(shown.iter().map(|column| confusions[*column]));
+        counts.push(class.support - counts.iter().sum::<u64>());
+        rows.push(MatrixRow { class, counts });
+    }
+    rows
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::metrics::{Evaluator, Prediction};
+    use dlc_protocol::results::RowImage;
 
     use super::*;
+    use crate::metrics::{Evaluator, Prediction};
 
     #[test]
     fn a_large_matrix_shows_the_weakest_classes_and_their_confusions() {
@@ -138,7 +94,8 @@ mod tests {
             let prediction = Prediction::Label { label, confidence: 0.5 };
             evaluator.add(RowImage::default(), &format!("c{class}"), prediction).unwrap();
         }
-        let html = matrix(&evaluator.finish());
+        let sections = LabelSections::new(&mut Vec::new(), &evaluator.finish()).to_string();
+        let (html, _) = sections.split_once("</table>").unwrap();
         assert_eq!(html.matches("<tr>").count(), 1 + MATRIX_CLASSES_MAX);
         assert!(html.contains(">c777<") && html.contains(">c999<") && !html.contains(">c998<"));
         assert_eq!(html.matches("\"wrong\"").count(), 1);

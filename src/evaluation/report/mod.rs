@@ -2,16 +2,17 @@
 //! truth is known.
 
 mod boxes;
-mod captions;
-mod html;
 mod labels;
+mod page;
 mod sample;
 
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::ResultSummary;
 
 pub use self::boxes::render_comparison;
-pub use self::html::SIGNATURE;
+use self::labels::LabelSections;
+use self::page::Head;
+pub use self::page::SIGNATURE;
 use crate::job::{EndedJob, incomplete_warning};
 use crate::{classification, detection};
 
@@ -25,16 +26,20 @@ pub fn render<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<Strin
         let overview = detection::survey(job, summary)?;
         return Ok(boxes::render_overview(job, summary, &overview));
     }
-    let comparison = match classification::evaluate(job, summary)? {
-        Some(evaluation) if classification::accuracy(summary, &evaluation).is_some() => {
-            labels::render(job, summary, &evaluation)
-        }
-        // The model lacks most of the true classes, so most images would be listed as mistakes.
-        Some(evaluation) => {
-            html::paragraphs("dim", &[classification::headline(summary, &evaluation)])
-                + &html::paragraphs("warning", &classification::warnings(summary, &evaluation))
-        }
-        None => html::paragraphs("warning", incomplete_warning(summary).as_slice()),
+    let Some(evaluation) = classification::evaluate(job, summary)? else {
+        let warnings = Vec::from_iter(incomplete_warning(summary));
+        let head = Head { summary, headline: None, remarks: Vec::new(), warnings };
+        return sample::render(job, head, None);
     };
-    Ok(html::page(summary, &(comparison + &sample::render(job, summary)?)))
+    let headline = classification::headline(summary, &evaluation);
+    let warnings = classification::warnings(summary, &evaluation);
+    if classification::accuracy(summary, &evaluation).is_none() {
+        // The model lacks most of the true classes, so most images would be listed as mistakes.
+        let head = Head { summary, headline: None, remarks: vec![headline], warnings };
+        return sample::render(job, head, None);
+    }
+    let remarks = classification::remarks(summary, &evaluation);
+    let head = Head { summary, headline: Some(headline), remarks, warnings };
+    let labels = LabelSections::new(job, &evaluation);
+    sample::render(job, head, Some(labels))
 }

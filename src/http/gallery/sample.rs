@@ -1,28 +1,23 @@
 //! The latest rows of a job, reduced to what a gallery shows.
 //!
-//! The gallery is the grid of images on a job's page in the dashboard. Each *tile* of it shows one
-//! row. Filters and label counts apply to a *sample* of the latest rows, which may have more rows
-//! than are shown.
+//! The gallery is the grid of images on a job's page in the dashboard. Filters and label counts
+//! apply to a *sample* of the latest rows, which may have more [`Tile`]s than are shown.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, jobs};
-use dlc_model::postprocess::{classification, detection, maps};
-use dlc_protocol::job::{BoxField, OutputSpec};
+use dlc_evaluation::tile::{Palette, Tile};
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::{FileLocation, Row, RowImage};
+use dlc_protocol::results::FileLocation;
 use dlc_protocol::types::{Digest, JobId};
-use serde::Serialize;
 use serde_json::{Value, json};
 
 /// Maximum number of rows that the dashboard's gallery shows at once.
 const TILES: usize = 24;
 /// Maximum number of labels whose counts are sent to the dashboard.
 const LABELS_MAX: usize = 1_000;
-/// Maximum number of boxes per row. The most confident boxes are kept.
-const BOXES_MAX: usize = 30;
 /// Maximum size of the sampled rows, including the columns that the gallery does not show.
 const SAMPLE_BYTES_MAX: usize = 32 << 20;
 const ROW_ID_DIGITS: usize = 16;
@@ -35,53 +30,15 @@ pub(crate) struct Filter {
     pub(crate) below: Option<f32>,
 }
 
-/// The label of an image, or of one of its boxes.
-#[derive(Serialize)]
-struct Prediction {
-    label: String,
-    confidence: f32,
-    #[serde(rename = "box", skip_serializing_if = "Option::is_none")]
-    bounds: Option<[f32; 4]>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    drawing: Option<Drawing>,
-}
-
-/// The mask, the keypoints or the corners of a box.
-#[derive(Serialize)]
-struct Drawing {
-    field: BoxField,
-    /// An SVG path, in pixels of the image.
-    path: String,
-}
-
-#[derive(Default, Serialize)]
-struct Tile {
-    /// The row's id: a digest of `file`, because the position of a row changes while the job runs.
-    row: String,
-    file: String,
-    #[serde(skip)]
-    image: RowImage,
-    error: Option<String>,
-    /// The image's true label, if the dataset has labels.
-    truth: Option<String>,
-    /// The width and the height that boxes refer to.
-    size: Option<[u32; 2]>,
-    predictions: Vec<Prediction>,
-    /// The legend of a segmentation: the classes that are colored in the image.
-    areas: Vec<maps::Area>,
-    /// The row's full result, if it has a segmentation, matte or depth map to draw.
-    #[serde(skip)]
-    map_row: Option<Outcome>,
-}
-
 pub(super) struct Sample {
     /// Where the job's input images are, if that is known.
     pub(super) location: Option<FileLocation>,
     /// Whether the job had ended, so that no later sample differs.
     is_final: bool,
-    kind: OutputKind,
-    /// One gallery tile per row, newest first.
+    /// One tile per row, newest first.
     tiles: Vec<Tile>,
+    /// The position in `tiles` of each row that has an image, by the row's id.
+    positions: BTreeMap<String, usize>,
 }
 
 impl Sample {
@@ -89,59 +46,64 @@ impl Sample {
         let rows = jobs::rows_so_far(client, job)?;
         let location = rows.location.clone();
         let is_final = rows.is_final();
-        let kind = rows.output.kind;
-        let limit = jobs::RowLimit::count(sample_size(&rows.output)).within(SAMPLE_BYTES_MAX);
-        let tiles = rows.last_rows(limit)?.into_iter().rev().map(|row| Tile::new(row, kind));
-        Ok(Sample { location, is_final, kind, tiles: tiles.collect() })
+        let output = rows.output.clone();
+        let limit = jobs::RowLimit::count(sample_size(&output)).within(SAMPLE_BYTES_MAX);
+        let mut tiles = Vec::new();
+        let mut positions = BTreeMap::new();
+        for row in rows.last_rows(limit)?.into_iter().rev() {
+            let tile = Tile::new(row, &output);
+            if !tile.is_error() {
+                positions.entry(row_id(&tile)).or_insert(tiles.len());
+            }
+            tiles.push(tile);
+        }
+        Ok(Sample { location, is_final, tiles, positions })
     }
 
     /// Returns whether the job's images were a temporary upload, which is gone.
     pub(super) fn have_images_expired(&self, client: &mut Client) -> bool {
         let Some(location) = &self.location else { return false };
-        let mut results = self.tiles.iter().filter(|tile| tile.error.is_none());
-        results.next().is_some_and(|tile| jobs::has_expired(client, location, &tile.file))
+        let result = self.tiles.iter().find(|tile| !tile.is_error());
+        result.is_some_and(|tile| jobs::has_expired(client, location, &tile.image().file))
     }
 
-    /// Returns the image of the row with the id `row`, or `None` if that row is an error or is
-    /// not in the sample.
-    pub(super) fn image_of(&self, row: &str) -> Option<&RowImage> {
-        Some(&self.tile_of(row)?.image)
+    /// Returns the tile of the row with the id `row`, or `None` if that row is an error or is not
+    /// in the sample.
+    pub(super) fn tile_of(&self, row: &str) -> Option<&Tile> {
+        Some(&self.tiles[*self.positions.get(row)?])
     }
 
-    fn tile_of(&self, row: &str) -> Option<&Tile> {
-        self.tiles.iter().find(|tile| tile.row == row && tile.error.is_none())
-    }
-
-    /// Draws the segmentation, matte or depth map of a row, if any, on its JPEG `thumbnail`.
-    pub(super) fn draw_map(&self, row: &str, thumbnail: Vec<u8>) -> Vec<u8> {
-        match self.tile_of(row).and_then(|tile| tile.map_row.as_ref()) {
-            Some(outcome) => maps::draw(self.kind, outcome, thumbnail),
-            None => thumbnail,
-        }
-    }
-
-    pub(super) fn describe(&self, filter: &Filter) -> Value {
+    pub(super) fn describe(&self, filter: &Filter, palette: &mut Palette) -> Value {
         let matches = Vec::from_iter(self.tiles.iter().filter(|tile| filter.accepts(tile)));
+        let rows = matches.iter().take(TILES).map(|tile| {
+            json!({ "row": row_id(tile), "file": tile.image().file, "html": tile.to_html(palette) })
+        });
         json!({
             "sampled": self.tiles.len(),
             "final": self.is_final,
             "labels": self.count_labels(),
             "matches": matches.len(),
-            "rows": matches[..matches.len().min(TILES)],
+            "rows": Vec::from_iter(rows),
         })
     }
 
     /// Counts the predictions of each label, and returns the most frequent labels first.
     fn count_labels(&self) -> Vec<Value> {
-        let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-        for prediction in self.tiles.iter().flat_map(|tile| &tile.predictions) {
-            *counts.entry(&prediction.label).or_default() += 1;
+        let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+        for (label, _) in self.tiles.iter().flat_map(Tile::predictions) {
+            *counts.entry(label).or_default() += 1;
         }
         let mut counts = Vec::from_iter(counts);
         counts.sort_by_key(|(_, count)| Reverse(*count));
         counts.truncate(LABELS_MAX);
         counts.into_iter().map(|(label, count)| json!({ "label": label, "count": count })).collect()
     }
+}
+
+/// Returns a digest of the row's file name, because the position of a row changes while the job
+/// runs.
+fn row_id(tile: &Tile) -> String {
+    Digest::of(tile.image().file.as_bytes()).to_string()[..ROW_ID_DIGITS].into()
 }
 
 /// Returns how many of a job's latest rows to sample. Large rows get a smaller sample. Rows without
@@ -167,57 +129,9 @@ impl Filter {
         if self.label.is_none() && self.below.is_none() {
             return true;
         }
-        tile.predictions.iter().any(|prediction| {
-            self.label.as_ref().is_none_or(|label| *label == prediction.label)
-                && self.below.is_none_or(|limit| prediction.confidence < limit)
+        tile.predictions().iter().any(|(label, confidence)| {
+            self.label.as_ref().is_none_or(|wanted| wanted == label)
+                && self.below.is_none_or(|limit| *confidence < limit)
         })
     }
-}
-
-impl Tile {
-    fn new(row: Row, kind: OutputKind) -> Tile {
-        let image = row.image();
-        let Row { file, truth, outcome, .. } = row;
-        let row = Digest::of(file.as_bytes()).to_string()[..ROW_ID_DIGITS].into();
-        let tile = Tile { row, file, image, truth, ..Tile::default() };
-        let completed = match kind {
-            _ if let Err(error) = outcome.row() => Err(error.to_string()),
-            OutputKind::Classification | OutputKind::MultiLabel => {
-                label_of(&outcome).map(|label| (None, label))
-            }
-            OutputKind::Detection => boxes_of(&outcome),
-            OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
-                return Tile { areas: maps::legend(&outcome), map_row: Some(outcome), ..tile };
-            }
-            OutputKind::Embedding | OutputKind::Raw => Ok((None, Vec::new())),
-        };
-        match completed {
-            Ok((size, predictions)) => Tile { size, predictions, ..tile },
-            Err(error) => Tile { error: Some(error), ..tile },
-        }
-    }
-}
-
-fn label_of(outcome: &Outcome) -> Result<Vec<Prediction>, String> {
-    let best = classification::prediction(outcome).map_err(|error| error.to_string())?;
-    let describe =
-        |(label, confidence)| Prediction { label, confidence, bounds: None, drawing: None };
-    Ok(best.into_iter().map(describe).collect())
-}
-
-/// Returns the image's width and height, and its most confident boxes.
-fn boxes_of(outcome: &Outcome) -> Result<(Option<[u32; 2]>, Vec<Prediction>), String> {
-    let found = detection::of_row(outcome).map_err(|error| error.to_string())?;
-    let detection::Detections { width, height, .. } = found;
-    let boxes = found.boxes.into_iter().take(BOXES_MAX).map(|found| {
-        let (label, confidence) = match found.crop_prediction() {
-            Some((label, confidence)) => (format!("{}: {label}", found.label), confidence),
-            None => (found.label, found.confidence),
-        };
-        let drawing = found
-            .detail
-            .map(|detail| Drawing { field: detail.field(), path: detail.svg_path(width, height) });
-        Prediction { label, confidence, bounds: Some(found.bounds), drawing }
-    });
-    Ok((Some([width, height]), boxes.collect()))
 }

@@ -1,11 +1,11 @@
 // The latest rows of a job: the distribution of their labels, and a gallery.
 
 import { request, requestImage } from "../api.js";
-import { formatNumber, formatPercent } from "../dashboard/format.js";
+import { formatNumber } from "../dashboard/format.js";
 import { $, element, update } from "../dom.js";
-import { createTile } from "../gallery.js";
 import { currentJob } from "../location.js";
 import { barChart } from "./details.js";
+import { createTile } from "./tiles.js";
 
 /** The interval between refreshes of the gallery, long enough to look at the images. */
 const REFRESH_PERIOD_MS = 5000;
@@ -30,19 +30,11 @@ async function imageOf(job, row) {
   }
 }
 
-function tileOf(job, { row, file, error, truth, size, predictions, areas }) {
-  const best = predictions[0];
-  const badge = best && !size ? `${formatPercent(best.confidence)} ${best.label}` : "";
-  const loadImage = () => imageOf(job, row);
-  const correction = badge && truth !== best.label ? truth : null;
-  const drawings = { size, boxes: predictions, areas };
-  return createTile({ file, error, loadImage, badge, truth: correction, ...drawings });
-}
-
 function renderTiles(job, rows) {
   const kept = tiles;
+  const tileOf = ({ row, html }) => kept.get(row) ?? createTile(html, () => imageOf(job, row));
   // A list may name a file several times.
-  tiles = new Map(rows.map((row) => [row.row, kept.get(row.row) ?? tileOf(job, row)]));
+  tiles = new Map(rows.map((row) => [row.row, tileOf(row)]));
   $("tiles").replaceChildren(...tiles.values());
 }
 

@@ -4,7 +4,6 @@
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_table::{Record, Value};
-use serde::Serialize;
 
 use super::{AREAS, CLASSES_MAX, largest_classes, map_of};
 
@@ -27,8 +26,7 @@ const CHECKER_SIDE: u32 = 12;
 const GOLDEN_ANGLE: f64 = 137.508;
 
 /// Returns the CSS color of the class that a web page shows after `index` other classes. The first
-/// colors are light, and the later ones are saturated. `gallery.js` and `dlc.show` have the same
-/// sequence.
+/// colors are light, and the later ones are saturated. `dlc.show` has the same sequence.
 pub fn class_color(index: usize) -> String {
     match CLASS_COLORS.get(index) {
         Some(color) => format!("#{color:06x}"),
@@ -42,7 +40,7 @@ pub fn class_color(index: usize) -> String {
 }
 
 /// A class that [`draw`] colors.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Area {
     /// The label of the class.
     pub label: String,

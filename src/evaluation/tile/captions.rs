@@ -1,10 +1,11 @@
 //! Finds places for the captions of boxes, where they hide neither small boxes nor each other.
 
+use super::figure::caption;
 use crate::detection::{BoxKind, DrawnBox, DrawnImage, Rectangle};
 
 /// The width that is assumed to be available for an image on a narrow screen, in CSS pixels.
 const FRAME_WIDTH: f64 = 350.0;
-/// The greatest height at which style.css shows an image, in CSS pixels.
+/// The greatest height at which tiles.css shows an image, in CSS pixels.
 const FRAME_HEIGHT: f64 = 480.0;
 /// The width of a caption's character, in CSS pixels.
 const CHARACTER_WIDTH: f64 = 8.0;
@@ -29,7 +30,7 @@ pub(super) fn place_captions(image: &DrawnImage) -> Vec<Option<Rectangle>> {
             return None;
         }
         let own = drawn.rectangle;
-        let width = drawn.caption().chars().count() as f64 * CHARACTER_WIDTH * scale;
+        let width = caption(drawn).chars().count() as f64 * CHARACTER_WIDTH * scale;
         let x = own.x.min(image_width - width).max(0.0);
         let bottom = own.y + own.height;
         let is_free = |area: &Rectangle| {

@@ -1,0 +1,163 @@
+//! A *tile* shows one row: a thumbnail with its boxes or its map, and the result below it. A
+//! [report](crate::report) and a job's page in the dashboard both consist of tiles.
+
+mod captions;
+mod figure;
+
+use dlc_model::postprocess::classification::{self, Prediction};
+use dlc_model::postprocess::{self, detection, maps};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::model::OutputKind;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::results::{Row, RowImage};
+use dlc_table::ColumnType;
+
+use self::figure::Line;
+pub use self::figure::Palette;
+pub(crate) use self::figure::{Figure, Size, Thumbnail};
+use crate::detection::{DrawnBox, DrawnImage};
+use crate::metrics::Mistake;
+
+/// The style sheet of tiles. It applies inside an element of the class `tiles`.
+pub const STYLE: &str = include_str!("../web/tiles.css");
+
+/// Maximum number of labels below an image.
+const LABELS_MAX: usize = 5;
+/// Maximum number of boxes of a row. The most confident boxes are kept.
+const BOXES_MAX: usize = 30;
+/// Maximum length of a value below an image. Longer values, such as embeddings, are truncated.
+const VALUE_CHARS_MAX: usize = 48;
+
+/// A row, reduced to what a page shows.
+pub struct Tile {
+    image: RowImage,
+    content: Content,
+}
+
+enum Content {
+    Error(String),
+    /// The most confident labels, best first, and the true label if the dataset has labels.
+    Labels {
+        ranking: Vec<Prediction>,
+        truth: Option<String>,
+    },
+    Detections(DrawnImage),
+    /// Detections that were compared with the true boxes.
+    Verdicts(DrawnImage),
+    /// A segmentation, a matte or a depth map, which is painted on the thumbnail.
+    Map {
+        kind: OutputKind,
+        outcome: Outcome,
+        lines: Vec<Line>,
+    },
+    Values(Vec<Line>),
+}
+
+impl Tile {
+    /// Reduces a row of a job with this `output`.
+    pub fn new(row: Row, output: &OutputSpec) -> Tile {
+        let image = row.image();
+        let content = Content::read(row, output).unwrap_or_else(Content::Error);
+        Tile { image, content }
+    }
+
+    pub(crate) fn of_mistake(mistake: &Mistake) -> Tile {
+        let ranking = vec![(mistake.label.clone(), mistake.confidence)];
+        let truth = Some(mistake.truth.clone());
+        Tile { image: mistake.image.clone(), content: Content::Labels { ranking, truth } }
+    }
+
+    pub(crate) fn of_detections(drawn: &DrawnImage) -> Tile {
+        Tile { image: drawn.input.clone(), content: Content::Detections(drawn.clone()) }
+    }
+
+    pub(crate) fn of_verdicts(drawn: &DrawnImage) -> Tile {
+        Tile { image: drawn.input.clone(), content: Content::Verdicts(drawn.clone()) }
+    }
+
+    /// Returns the name and the version of the row's input.
+    pub fn image(&self) -> &RowImage {
+        &self.image
+    }
+
+    /// Returns whether the tile shows an error instead of a thumbnail.
+    pub fn is_error(&self) -> bool {
+        matches!(self.content, Content::Error(_))
+    }
+
+    /// Returns the best label of the image, or the label of each detection.
+    pub fn predictions(&self) -> Vec<Prediction> {
+        match &self.content {
+            Content::Labels { ranking, .. } => Vec::from_iter(ranking.first().cloned()),
+            Content::Detections(drawn) | Content::Verdicts(drawn) => {
+                drawn.boxes.iter().filter_map(DrawnBox::prediction).collect()
+            }
+            Content::Error(_) | Content::Map { .. } | Content::Values(_) => Vec::new(),
+        }
+    }
+
+    /// Paints the row's segmentation, matte or depth map, if any, on its JPEG `thumbnail`.
+    pub fn paint(&self, thumbnail: Vec<u8>) -> Vec<u8> {
+        match &self.content {
+            Content::Map { kind, outcome, .. } => maps::draw(*kind, outcome, thumbnail),
+            _ => thumbnail,
+        }
+    }
+
+    /// Renders the tile for a page whose script loads the thumbnail into the `img` element.
+    pub fn to_html(&self, palette: &mut Palette) -> String {
+        Figure::new(self, Thumbnail::Deferred, Size::Small, palette).to_string()
+    }
+}
+
+impl Content {
+    /// Returns what to show of a row, or the message of an error row.
+    fn read(row: Row, output: &OutputSpec) -> Result<Content, String> {
+        row.outcome.row()?;
+        let kind = output.kind;
+        Ok(match kind {
+            OutputKind::Classification | OutputKind::MultiLabel => {
+                let mut ranking = classification::ranking(&row.outcome)?;
+                if ranking.is_empty() {
+                    ranking.extend(classification::prediction(&row.outcome)?);
+                }
+                ranking.truncate(LABELS_MAX);
+                let truth = row.truth.filter(|truth| !truth.trim().is_empty());
+                Content::Labels { ranking, truth }
+            }
+            OutputKind::Detection => {
+                let mut detections = detection::of_row(&row.outcome)?;
+                detections.boxes.truncate(BOXES_MAX);
+                Content::Detections(DrawnImage::new(row.image(), &detections, f32::MIN))
+            }
+            OutputKind::Segmentation => {
+                let lines = maps::legend(&row.outcome).into_iter().map(Line::of_area).collect();
+                Content::Map { kind, outcome: row.outcome, lines }
+            }
+            OutputKind::Matting | OutputKind::Depth => {
+                let lines = first_values(output, &row.outcome);
+                Content::Map { kind, outcome: row.outcome, lines }
+            }
+            OutputKind::Embedding | OutputKind::Raw => {
+                Content::Values(first_values(output, &row.outcome))
+            }
+        })
+    }
+}
+
+/// Returns the start of the JSON value of each column, except for PNG and struct columns.
+fn first_values(output: &OutputSpec, outcome: &Outcome) -> Vec<Line> {
+    let schema = postprocess::schema(output);
+    let row = dlc_table::row_json("", outcome, None, &schema).unwrap_or_default();
+    let mut lines = Vec::new();
+    for column in &schema.columns {
+        if matches!(column.kind, ColumnType::Png | ColumnType::Struct(_)) {
+            continue;
+        }
+        let value = row[&column.name].to_string();
+        let start = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
+        let ellipsis = if start == value { "" } else { "…" };
+        lines.push(Line::new(&column.name, start + ellipsis));
+    }
+    lines
+}

@@ -70,7 +70,7 @@ impl Input {
         let identity = identity.zip(run).map(|(identity, run)| run.identify(identity, index));
         Input {
             head: RowHead { index, file: key, truth, kept, identity, upload_error: None },
-            content: InputRef::Shared(SharedFile { job, index, locator, is_control: false }),
+            content: InputRef::Shared(SharedFile { job, index, locator, is_canary: false }),
             holders: Vec::new(),
         }
     }

@@ -474,7 +474,7 @@ pub struct SharedFile {
     pub locator: Result<Locator, String>,
     /// Whether the input is read again only to test that the store works. It must then come from
     /// the store, even if the node has it cached.
-    pub is_control: bool,
+    pub is_canary: bool,
 }
 
 impl FileStamp {

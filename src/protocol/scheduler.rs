@@ -67,7 +67,7 @@ pub struct FinishedTask {
     pub rows: Vec<(u32, LoggedRow)>,
     /// Inputs that the task has read, which later tasks can read again to tell an outage from a bad
     /// file. Usually empty.
-    pub controls: Vec<ControlInput>,
+    pub canaries: Vec<Canary>,
     /// The rows that stay on the node.
     pub held: HeldByTask,
     /// The arithmetic that the node has chosen for the job, if that choice has changed.
@@ -89,7 +89,7 @@ pub struct HeldByTask {
 /// An input that a job has read. A task that retries failed inputs reads it again, to show whether
 /// the source works.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ControlInput {
+pub struct Canary {
     /// The index of the input in its job.
     pub index: u32,
     /// Where the image is. It is stored here because the log may have forgotten the range of inputs
@@ -237,10 +237,10 @@ pub struct Assignment {
     /// The inputs to compute. They are at most as many as the job's batch size.
     pub inputs: InputSet,
     /// An input to read again as a test of the source, with the nodes that have a replica of it.
-    pub control: Option<(ControlInput, Vec<NodeId>)>,
-    /// How many readable inputs the node should report in [`TaskReport::controls`], for later tests
+    pub canary: Option<(Canary, Vec<NodeId>)>,
+    /// How many readable inputs the node should report in [`TaskReport::canaries`], for later tests
     /// of the source.
-    pub controls_wanted: u8,
+    pub canaries_wanted: u8,
     /// Tells the node to keep the task's rows in memory until it writes them as a Parquet file.
     /// `None` if the job's rows go into the Raft log.
     pub hold: Option<HoldOrder>,
@@ -287,7 +287,7 @@ pub struct TaskReport {
     pub reads: ReadOutcomes,
     /// Some of the computed inputs, which later tasks can read again to tell an outage from a bad
     /// file.
-    pub controls: Vec<ControlInput>,
+    pub canaries: Vec<Canary>,
     /// How long the task has waited for files from other nodes.
     pub waited: Duration,
     /// The time from the task's arrival to its end.
@@ -304,10 +304,10 @@ pub struct TaskReport {
 /// each may be on a different server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadOutcomes {
-    /// Whether the task has read any input, including its [`ControlInput`].
+    /// Whether the task has read any input, including its [`Canary`].
     pub has_read: bool,
-    /// Whether the task has read its [`ControlInput`], which shows that the source works.
-    pub has_read_control: bool,
+    /// Whether the task has read its [`Canary`], which shows that the source works.
+    pub has_read_canary: bool,
     /// Why the last failed read has failed.
     pub failure: Option<String>,
 }

@@ -8,14 +8,14 @@
 use std::time::Duration;
 
 use crate::blame::{Evidence, RETRY_INTERVAL, Readers};
-use crate::jobs::{CONTROLS_MAX, Job, Jobs};
+use crate::jobs::{CANARIES_MAX, Job, Jobs};
 use crate::{ActiveJob, AssignedTask, Holders, NextTask, Scheduler, WorkerRecord};
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::input_set::InputSet;
 use dlc_protocol::leases::InputRef;
 use dlc_protocol::listing::Access;
-use dlc_protocol::scheduler::{ControlInput, ReadOutcomes};
+use dlc_protocol::scheduler::{Canary, ReadOutcomes};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 /// How often a job gets a newer control, the known good input that is read again to test the
@@ -48,16 +48,11 @@ impl Controls {
     /// new job takes all its controls at once, so that one deleted file does not look like an
     /// outage. After that they are renewed one at a time.
     pub(crate) fn wanted(&self, now: Time, job: &Job) -> usize {
-        (CONTROLS_MAX - job.controls.len()).max((self.renew_at <= now).into())
+        (CANARIES_MAX - job.canaries.len()).max((self.renew_at <= now).into())
     }
 
     /// Returns as many of the `offered` inputs as `job` still needs for testing its source.
-    pub(crate) fn renew(
-        &mut self,
-        now: Time,
-        job: &Job,
-        mut offered: Vec<ControlInput>,
-    ) -> Vec<ControlInput> {
+    pub(crate) fn renew(&mut self, now: Time, job: &Job, mut offered: Vec<Canary>) -> Vec<Canary> {
         offered.truncate(self.wanted(now, job));
         if !offered.is_empty() {
             self.renew_at = now + RENEWAL_INTERVAL;
@@ -156,7 +151,7 @@ impl Scheduler {
         node: &NodeId,
         inputs: &InputSet,
         holders: Holders,
-    ) -> Option<(ControlInput, Vec<NodeId>)> {
+    ) -> Option<(Canary, Vec<NodeId>)> {
         let active = &self.jobs[&job.id];
         let retries = inputs.common(&active.leases.failed);
         let follows_failure = self.nodes[node].failed_reads.contains_key(&job.id)
@@ -168,7 +163,7 @@ impl Scheduler {
         // Skip controls that are among the regular inputs of the task. That happens if the row of a
         // control was lost, and must be computed again.
         let others =
-            Vec::from_iter(job.controls.iter().filter(|control| !inputs.contains(&control.index)));
+            Vec::from_iter(job.canaries.iter().filter(|control| !inputs.contains(&control.index)));
         let control = others[active.controls.failures.checked_rem(others.len())?].clone();
         let holders = match &control.content {
             InputRef::Stored(blob) => holders(blob.id),
@@ -217,11 +212,11 @@ impl Scheduler {
         }
 
         // Only the control counts. The node may have had another input in memory during an outage.
-        if reads.has_read_control || blames_inputs {
+        if reads.has_read_canary || blames_inputs {
             return Evidence::SourceWorks;
         }
         active.controls.failures += usize::from(task.has_control);
-        if job.controls.is_empty() && !reads.has_read {
+        if job.canaries.is_empty() && !reads.has_read {
             Evidence::NeverRead
         } else {
             Evidence::Inconclusive

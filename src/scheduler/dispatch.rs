@@ -231,7 +231,7 @@ impl Scheduler {
         let job = jobs.job(job).expect("an active job is in the log");
         self.counter += 1;
         let id = AssignmentId { term: self.term, counter: self.counter };
-        let control = self.choose_control(job, &node, &inputs, holders);
+        let canary = self.choose_control(job, &node, &inputs, holders);
         let hold = HoldOrder { submitted: job.submitted, drop_count: job.drop_count };
         let assignment = Assignment {
             id,
@@ -243,14 +243,14 @@ impl Scheduler {
             parameters: None,
             lease: self.take_update(now, job.id, &node, holders),
             inputs: inputs.clone(),
-            control,
-            controls_wanted: self.jobs[&job.id].controls.wanted(now, job) as u8,
+            canary,
+            canaries_wanted: self.jobs[&job.id].controls.wanted(now, job) as u8,
             hold: if job.logs_rows() { None } else { Some(hold) },
             upcoming: self.upcoming_jobs(&node),
             isolates_decoder: self.needs_isolation(&node),
         };
         let task = AssignedTask {
-            has_control: assignment.control.is_some(),
+            has_control: assignment.canary.is_some(),
             idle: self.idle_time(now, &node, job),
             // The message may be lost. A duplicate is harmless, because a token is valid only once.
             resend: Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone())),

@@ -55,9 +55,9 @@ pub const UNFINISHED_INPUTS_MAX: u64 = 20_000_000;
 /// Maximum number of ended jobs in the history. The oldest is evicted, but its result file stays in
 /// SDFS.
 pub(crate) const HISTORY_MAX: usize = 1_000;
-/// The number of recently read inputs that a job keeps as [controls](crate::controls), which are
+/// The number of recently read inputs that a job keeps as canaries, which are
 /// read again to tell an outage from a bad file.
-pub(crate) const CONTROLS_MAX: usize = 8;
+pub(crate) const CANARIES_MAX: usize = 8;
 /// Maximum number of published model names. Publishing under a new name is then refused.
 pub const MODELS_MAX: usize = 1_000;
 

@@ -271,7 +271,7 @@ impl ActiveJob {
         }
         if !accepted.is_empty() {
             self.runners_failing_since = None;
-            finished.controls = self.controls.renew(now, job, report.controls.clone());
+            finished.canaries = self.controls.renew(now, job, report.canaries.clone());
         }
         if !job.logs_rows() {
             finished.held.inputs = accepted;
@@ -326,7 +326,7 @@ fn finished_task(
         stages,
         warnings: Tally::default(),
         rows: Vec::new(),
-        controls: Vec::new(),
+        canaries: Vec::new(),
         held: HeldByTask { bytes: report.held_bytes, ..HeldByTask::default() },
         choice: job.choices.unrecorded(node, &report.choice),
     }

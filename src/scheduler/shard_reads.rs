@@ -439,7 +439,7 @@ fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>) -> Eviden
     }
     // A rerun skips unchanged files, so its witnesses may never have been readable. `controls`
     // holds the inputs that the job has read recently.
-    let is_unproven = source.selection.is_repeated() && job.controls.is_empty();
+    let is_unproven = source.selection.is_repeated() && job.canaries.is_empty();
     if is_unproven || source.witnesses.iter().all(Vec::is_empty) {
         return Evidence::NeverRead;
     }
@@ -451,7 +451,7 @@ fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>) -> Eviden
 /// witnesses are then gone.
 fn with_recent_witness(job: &Job, listing: &Listing) -> Source {
     let mut source = listing.source.clone();
-    let control = job.controls.front().and_then(|control| control.content.locator());
+    let control = job.canaries.front().and_then(|control| control.content.locator());
     if let Some(Locator::Bytes(file) | Locator::Row { file, .. } | Locator::Compressed { file, .. }) =
         control
         && let Some(witnesses) = &mut source.witnesses

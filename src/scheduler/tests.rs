@@ -55,7 +55,7 @@ pub(crate) fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -
         stages: Default::default(),
         warnings: Default::default(),
         rows: rows.into_iter().map(|(input, outcome)| (input, LoggedRow::Small(outcome))).collect(),
-        controls: Vec::new(),
+        canaries: Vec::new(),
         held: HeldByTask::default(),
     }
 }
@@ -180,8 +180,8 @@ fn assignment(term: u64, token: u64, indexes: &[u32]) -> Assignment {
         parameters: None,
         lease: Some(lease),
         inputs,
-        control: None,
-        controls_wanted: 0,
+        canary: None,
+        canaries_wanted: 0,
         hold: None,
         upcoming: Vec::new(),
         isolates_decoder: false,

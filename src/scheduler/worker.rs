@@ -41,7 +41,7 @@ use dlc_protocol::leases::LeaseUpdate;
 use dlc_protocol::listing::ListRequest;
 use dlc_protocol::parts::WriterStatus;
 use dlc_protocol::scheduler::{
-    Assignment, ControlInput, SchedulerMessage, TaskReport, UpcomingJob, WorkerReport, WorkerStatus,
+    Assignment, Canary, SchedulerMessage, TaskReport, UpcomingJob, WorkerReport, WorkerStatus,
 };
 use dlc_protocol::splits::ReadOrder;
 use dlc_protocol::task::{Listed, Prefetch, Task, TaskInput, TaskResult};
@@ -285,9 +285,9 @@ impl Worker {
         let mut inputs = Vec::from_iter(leased.iter().map(LeasedInput::for_task));
         self.running = Some(AcceptedTask::new(&assignment, leased));
         let Assignment { id, job, model, output, parameters, isolates_decoder, .. } = assignment;
-        // A task that retries failed inputs may also get a control input, which the job has read
+        // A task that retries failed inputs may also get a canary, which the job has read
         // successfully before. Reading it again shows whether the dataset is still accessible.
-        if let Some((ControlInput { index, content }, holders)) = assignment.control {
+        if let Some((Canary { index, content }, holders)) = assignment.canary {
             inputs.push(TaskInput { index, content, holders, image: None });
         }
         let mut prefetches = Vec::new();

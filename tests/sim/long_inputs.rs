@@ -57,7 +57,7 @@ impl Sim {
         let mut earlier = process.progress.remove(&job).unwrap_or_default();
         process.progress.retain(|job, _| assignment.unfinished_jobs.contains(job));
         for input in &assignment.inputs {
-            if matches!(&input.content, InputRef::Shared(file) if file.is_control) {
+            if matches!(&input.content, InputRef::Shared(file) if file.is_canary) {
                 earlier.remove(&input.index);
             }
         }
@@ -109,9 +109,9 @@ fn long_inputs_stay_on_their_nodes_and_leave_time_for_another_job() {
 }
 
 /// Replays a seed in which a new coordinator must have a long input computed again after it has
-/// become a control (an input that is reread to tell an outage from a bad file).
+/// become a canary (an input that is reread to tell an outage from a bad file).
 #[test]
-fn a_long_control_that_has_lost_its_row_is_finished() {
+fn a_long_canary_that_has_lost_its_row_is_finished() {
     let mut sim = Sim::with_plan(82, false, |_| {});
     sim.schedule_plan();
     sim.run();

@@ -137,7 +137,7 @@ impl Sim {
     }
 
     pub fn classify_download(&mut self, id: HostId, file: &SharedFile, url: &str) -> Outcome {
-        assert!(!file.is_control, "{url} is a control");
+        assert!(!file.is_canary, "{url} is a canary");
         let number = url_number(url);
         let downloads = &self.hosts[id].process().expect("node is running").downloads;
         let download = downloads.get(&(file.job, file.index));

@@ -39,9 +39,9 @@ impl Resumption {
     }
 
     fn can_resume(&self, input: &TaskInput) -> bool {
-        // A control input is reread to test that the storage works, so it must bypass the cache.
-        let is_control = matches!(&input.content, InputRef::Shared(file) if file.is_control);
-        !is_control && self.inputs.get(&input.index) == Some(&input.content)
+        // A canary is reread to test that the storage works, so it must bypass the cache.
+        let is_canary = matches!(&input.content, InputRef::Shared(file) if file.is_canary);
+        !is_canary && self.inputs.get(&input.index) == Some(&input.content)
     }
 }
 

@@ -17,7 +17,7 @@ use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::precision::ArithmeticChoices;
 use dlc_protocol::results::LoggedPart;
-use dlc_protocol::scheduler::{ControlInput, FinishedTask};
+use dlc_protocol::scheduler::{Canary, FinishedTask};
 use dlc_protocol::selection::Format;
 use dlc_protocol::stages::JobStages;
 use dlc_protocol::stored::since;
@@ -70,9 +70,9 @@ pub struct Job {
     pub writing: Option<Writing>,
     /// The number of times that lost rows were dropped, to be computed again.
     pub(crate) drop_count: u32,
-    /// Recently read inputs, the newest first. They are read again as [controls](crate::controls),
+    /// Recently read inputs, the newest first. They are read again as canaries,
     /// to tell an outage from a bad file. Empty once the job has ended.
-    pub(crate) controls: VecDeque<ControlInput>,
+    pub(crate) canaries: VecDeque<Canary>,
     /// The rows that are in the log but not in a Parquet file yet, by input index.
     pub(crate) rows: BTreeMap<u32, Outcome>,
     /// The dictionary of common prefixes with which the job's rows are compressed in the Raft log.
@@ -332,7 +332,7 @@ impl Job {
             held: BTreeMap::new(),
             rate_window_start: uptime,
             drop_count: 0,
-            controls: VecDeque::new(),
+            canaries: VecDeque::new(),
             rows: BTreeMap::new(),
             prefixes: Prefixes::default(),
             allocated: BTreeMap::new(),
@@ -392,7 +392,7 @@ impl Job {
         self.error_causes = self.omissions().errors;
         // Free what only a running job needs, because an ended job stays in every Raft snapshot.
         self.parts.clear();
-        self.controls.clear();
+        self.canaries.clear();
         self.inputs.clear();
         self.done = InputSet::default();
         self.sealed = InputSet::default();

@@ -21,10 +21,10 @@ use dlc_protocol::results::LoggedPart;
 use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
 use dlc_protocol::types::{BlobId, NodeId};
 
-use super::{CONTROLS_MAX, HeldRows, Job};
+use super::{CANARIES_MAX, HeldRows, Job};
 
 impl Job {
-    /// Records the rows and statistics of `task`, and its controls: readable inputs that are read
+    /// Records the rows and statistics of `task`, and its canaries: readable inputs that are read
     /// again later to tell an outage from a bad file. Returns how many rows are new.
     pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         // Tasks still finish after a cancellation. Their rows would change a result that is already
@@ -34,8 +34,8 @@ impl Job {
         }
         let added = self.log_rows(&task.rows) + self.hold_rows(task, uptime);
         self.row_count += added;
-        task.controls.iter().for_each(|control| self.controls.push_front(control.clone()));
-        self.controls.truncate(CONTROLS_MAX);
+        task.canaries.iter().for_each(|canary| self.canaries.push_front(canary.clone()));
+        self.canaries.truncate(CANARIES_MAX);
         if added > 0 {
             self.record_statistics(task, added, uptime);
         }

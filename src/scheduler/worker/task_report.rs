@@ -1,7 +1,7 @@
 //! Turns the result of a task into rows that the node holds, and into a report for the leader.
 //!
 //! The node *holds* rows in memory until it writes them as Parquet. A task may also have a
-//! *control*: an input that the job has read before, which is read again to test the source.
+//! *canary*: an input that the job has read before, which is read again to test the source.
 //!
 //! The report names the computed inputs as ranges, so its size does not depend on the size of the
 //! task. It has values only for the rows that go into the log, and descriptions only for failures.
@@ -19,7 +19,7 @@ use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{
-    Assignment, ControlInput, ReadOutcomes, RunningTask, TaskReport, WarnedRows,
+    Assignment, Canary, ReadOutcomes, RunningTask, TaskReport, WarnedRows,
 };
 use dlc_protocol::task::TaskResult;
 
@@ -39,7 +39,7 @@ pub(super) struct AcceptedTask {
     holds_rows: bool,
     /// How many readable inputs the report should name. A retry reads such an input again, to tell
     /// a broken input from an outage of the dataset's storage.
-    controls_wanted: usize,
+    canaries_wanted: usize,
 }
 
 impl AcceptedTask {
@@ -53,7 +53,7 @@ impl AcceptedTask {
             model: assignment.model.clone(),
             inputs: inputs.into_iter().map(|leased| (leased.input.head.index, leased)).collect(),
             holds_rows: assignment.hold.is_some(),
-            controls_wanted: assignment.controls_wanted.into(),
+            canaries_wanted: assignment.canaries_wanted.into(),
         }
     }
 
@@ -61,7 +61,7 @@ impl AcceptedTask {
     /// in memory for a Parquet file.
     pub(super) fn report(&self, mut result: TaskResult, store: &mut RowStore) -> TaskReport {
         let reads = self.read_outcomes(&result);
-        // Drop the control input's result, so that it does not count toward the size limit below.
+        // Drop the canary's result, so that it does not count toward the size limit below.
         result.rows.retain(|(index, _)| self.inputs.contains_key(index));
         result.unfinished.retain(|index| self.inputs.contains_key(index));
         result.rows.sort_by_key(|(index, _)| *index);
@@ -74,7 +74,7 @@ impl AcceptedTask {
         let computed = InputSet::from_iter(computed.map(|(index, _)| *index));
         let mut report = TaskReport {
             id: result.id,
-            controls: self.controls(&computed),
+            canaries: self.canaries(&computed),
             computed,
             rows: Vec::new(),
             held_bytes: 0,
@@ -104,7 +104,7 @@ impl AcceptedTask {
         let finished = result.rows.iter().map(|(index, outcome)| (index, Some(outcome)));
         for (index, outcome) in finished.chain(result.unfinished.iter().map(|index| (index, None)))
         {
-            // Only the control is not among the inputs.
+            // Only the canary is not among the inputs.
             let leased = self.inputs.get(index);
             // One URL says nothing about whether this node can read the job's other inputs.
             if leased.is_some_and(|leased| leased.input.content.url().is_some()) {
@@ -114,7 +114,7 @@ impl AcceptedTask {
                 // `None` is an input that was read, but is only partly computed.
                 None | Some(Outcome::Row(_)) => {
                     reads.has_read = true;
-                    reads.has_read_control |= leased.is_none();
+                    reads.has_read_canary |= leased.is_none();
                 }
                 Some(Outcome::Unavailable(reason) | Outcome::Postponed(reason)) => {
                     reads.failure = Some(reason[..reason.floor_char_boundary(TEXT_MAX)].into());
@@ -146,21 +146,21 @@ impl AcceptedTask {
         failures
     }
 
-    /// Returns the last `computed` inputs as candidates for [controls](crate::controls), which
+    /// Returns the last `computed` inputs as candidates for canaries, which
     /// later tasks read again to test the source. URLs are left out, because reading one URL says
     /// nothing about the others.
-    fn controls(&self, computed: &InputSet) -> Vec<ControlInput> {
+    fn canaries(&self, computed: &InputSet) -> Vec<Canary> {
         let inputs = computed.indexes().rev().map(|index| &self.inputs[&index].input);
-        let mut controls = Vec::new();
-        for input in inputs.filter(|input| input.content.url().is_none()).take(self.controls_wanted)
+        let mut canaries = Vec::new();
+        for input in inputs.filter(|input| input.content.url().is_none()).take(self.canaries_wanted)
         {
             let mut content = input.content.clone();
             if let InputRef::Shared(file) = &mut content {
-                file.is_control = true;
+                file.is_canary = true;
             }
-            controls.push(ControlInput { index: input.head.index, content });
+            canaries.push(Canary { index: input.head.index, content });
         }
-        controls
+        canaries
     }
 
     fn warnings(&self, by_input: BTreeMap<u32, String>) -> BTreeMap<String, WarnedRows> {

@@ -36,8 +36,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::identity::{Identity, IdentityKind, hash};
 pub use self::inspection::{
-    AccessFault, Inspection, InspectionReply, InspectionRequest, Landmark, LeaseStamp, MarkerId,
-    Observation, PlacedMarker, Sight,
+    AccessFault, Inspection, InspectionReply, InspectionRequest, Landmark, MarkerId, Observation,
+    PlacedMarker, Sight, TableLeaseStamp,
 };
 pub use self::names::{DestinationFile, PartName, PartVersion, SettingsTag};
 pub(crate) use self::signatures::without_signature;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use dlc_protocol::address::{is_below, is_in_bucket};
 use dlc_protocol::parts::{
-    AccessFault, InspectionReply, InspectionRequest, Landmark, LeaseStamp, MarkerId, Observation,
-    PartsSpec, Sight,
+    AccessFault, InspectionReply, InspectionRequest, Landmark, MarkerId, Observation, PartsSpec,
+    Sight, TableLeaseStamp,
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 
@@ -325,7 +325,7 @@ impl<'a> Ballot<'a> {
         let lease = entry.observation().and_then(|observation| observation.lease.as_ref());
         (
             entry.sight() == Some(Sight::Same),
-            lease.map(LeaseStamp::recency),
+            lease.map(TableLeaseStamp::recency),
             self.support(entry),
             entry.reply.is_some_and(|reply| reply.has_seen_start),
         )

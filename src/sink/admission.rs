@@ -15,20 +15,20 @@ use dlc_protocol::types::Time;
 use crate::contents::{Contents, IfForeign, Lister};
 use crate::environment::{Environment, Storage, StorageError};
 use crate::error::WriteError;
-use crate::lease::{LEASE_TIME, Lease, LeaseRecord, Removals};
 use crate::manifest::{Manifest, VERSION};
 use crate::orders::WriterOrders;
 use crate::part::is_outdated;
 use crate::settings::Settings;
+use crate::table_lease::{Removals, TABLE_LEASE_TIME, TableLease, TableLeaseRecord};
 
 /// The state of a node that is to manage a job's output table, until it has acquired the lease (the
 /// table's lock file).
 #[derive(Default)]
 pub(crate) struct Admission {
     /// The lease of another run, and when it was first seen.
-    watched: Option<(LeaseRecord, Time)>,
+    watched: Option<(TableLeaseRecord, Time)>,
     /// The number and the content of the lease file to create in the next step.
-    decided: Option<(u32, LeaseRecord)>,
+    decided: Option<(u32, TableLeaseRecord)>,
     /// The listing of the destination, while it is in progress.
     lister: Option<Lister>,
     /// The complete listing, if a later access has failed and is to be repeated.
@@ -41,7 +41,7 @@ pub(crate) enum Decision {
     Undecided,
     /// The job with this id, which belongs to another run, holds a lease that has not expired yet.
     Wait(u64),
-    Acquired(Box<Lease>),
+    Acquired(Box<TableLease>),
 }
 
 impl Admission {
@@ -55,7 +55,7 @@ impl Admission {
     ) -> Result<Decision, WriteError> {
         let storage = environment.storage();
         if let Some((epoch, record)) = self.decided.clone() {
-            let acquired = Lease::acquire(storage, epoch, record)?;
+            let acquired = TableLease::acquire(storage, epoch, record)?;
             self.decided = None;
             return match acquired {
                 Some(lease) => Ok(Decision::Acquired(Box::new(lease))),
@@ -124,7 +124,7 @@ impl Admission {
         {
             return Err(WriteError::Outdated);
         }
-        let latest = LeaseRecord::read_latest(storage, &contents.leases)?;
+        let latest = TableLeaseRecord::read_latest(storage, &contents.leases)?;
         let mut record = new_record(orders, contents.next_epoch());
         match latest {
             Some(latest) if latest.run == record.run => record = take_over(latest, orders)?,
@@ -157,9 +157,9 @@ impl Admission {
         Ok(Decision::Undecided)
     }
 
-    /// Returns whether another run's lease has stayed unchanged for [`LEASE_TIME`] on this node's
+    /// Returns whether another run's lease has stayed unchanged for [`TABLE_LEASE_TIME`] on this node's
     /// clock. Starts the timer at the first call, and fails if the lease is certainly in use.
-    fn poll_expiry(&mut self, now: Time, held: &LeaseRecord) -> Result<bool, WriteError> {
+    fn poll_expiry(&mut self, now: Time, held: &TableLeaseRecord) -> Result<bool, WriteError> {
         let (first, since) = self.watched.get_or_insert_with(|| (held.clone(), now));
         if first != held {
             if held.is_confirmed {
@@ -171,7 +171,7 @@ impl Admission {
             *first = held.clone();
             *since = now;
         }
-        Ok(*since + LEASE_TIME <= now)
+        Ok(*since + TABLE_LEASE_TIME <= now)
     }
 }
 
@@ -200,8 +200,8 @@ fn check_ancestors(environment: &dyn Environment) -> Result<(), WriteError> {
     Ok(())
 }
 
-fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
-    LeaseRecord {
+fn new_record(orders: &WriterOrders, epoch: u32) -> TableLeaseRecord {
+    TableLeaseRecord {
         run: orders.parts.run.to_string(),
         job: orders.job.0,
         generation: orders.generation,
@@ -222,7 +222,10 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> LeaseRecord {
 /// Returns the content of the lease file with which this node takes over the table from the
 /// `previous` holder in the same job. The Raft log has deposed that holder, so there is no need to
 /// wait for its lease to expire.
-fn take_over(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord, WriteError> {
+fn take_over(
+    previous: TableLeaseRecord,
+    orders: &WriterOrders,
+) -> Result<TableLeaseRecord, WriteError> {
     // This node's log is behind: the lease belongs to this writer's own successor.
     if previous.generation > orders.generation {
         return Err(WriteError::Deposed);
@@ -230,7 +233,7 @@ fn take_over(previous: LeaseRecord, orders: &WriterOrders) -> Result<LeaseRecord
     if orders.first_epoch.is_some_and(|epoch| epoch != previous.first_epoch) {
         return Err(WriteError::TakenOver);
     }
-    Ok(LeaseRecord {
+    Ok(TableLeaseRecord {
         generation: orders.generation,
         renewals: previous.renewals.wrapping_add(1),
         // `table` holds the final totals once the run has ended. The lease then stays released, and
@@ -249,7 +252,7 @@ fn recorded_settings(
     if contents.parts.is_empty() {
         return Ok(None);
     }
-    Ok(match LeaseRecord::read_latest(storage, &contents.leases)? {
+    Ok(match TableLeaseRecord::read_latest(storage, &contents.leases)? {
         Some(lease) => Some(lease.settings),
         // The table was copied without its lease, or someone has deleted the lease.
         None if contents.has_manifest => {

@@ -18,9 +18,9 @@ use crate::environment::{Environment, StorageError};
 use crate::error::WriteError;
 use crate::footer::has_intact_footer;
 use crate::index::PartIndex;
-use crate::lease::Rename;
 use crate::orders::PendingPart;
 use crate::part_reader::PartReader;
+use crate::table_lease::Rename;
 
 /// Which of the Parquet files that the Raft log has committed are in the table, and which are lost,
 /// once the queued file operations are done.

@@ -129,7 +129,7 @@ impl Contents {
         match file {
             DestinationFile::Part(name) => self.parts.push(PartFile { name, bytes }),
             DestinationFile::Manifest => self.has_manifest = true,
-            DestinationFile::Lease(epoch) => self.leases.push(epoch),
+            DestinationFile::TableLease(epoch) => self.leases.push(epoch),
             DestinationFile::Staged { epoch, .. } | DestinationFile::StagedPart { epoch, .. } => {
                 self.staged.push((epoch, file));
             }

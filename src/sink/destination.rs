@@ -8,7 +8,7 @@
 //! then deletes the *superseded* file. Only the highest version of a part belongs to the table, and
 //! the next writer deletes the lower versions that a crash has left.
 //!
-//! Publishing is fenced, but deleting is not: see [`lease`](crate::lease). A deposed writer may
+//! Publishing is fenced, but deleting is not: see [`lease`](crate::table_lease). A deposed writer may
 //! thus delete a file at any later time. That loses no row, because it deletes only superseded
 //! files, which no successor uses, and empty parts. A part that loses all its rows therefore first
 //! gets an empty version, as a tombstone.
@@ -31,12 +31,12 @@ use crate::deferred::DeferredRows;
 use crate::environment::TableLayout;
 use crate::error::WriteError;
 use crate::index::{Lengths, PartIndex};
-use crate::lease::{Lease, Rename};
 use crate::manifest;
 use crate::orders::WriterOrders;
 use crate::part::PART_BYTES_MAX;
 use crate::recipe::describe_lengths;
 use crate::table::{Part, Table, common_columns, widen};
+use crate::table_lease::{Rename, TableLease};
 
 /// The maximum number of parts that are decoded at once, each in a sandbox process of its own.
 pub(crate) const DECODED_PARTS_MAX: usize = 8;
@@ -44,7 +44,7 @@ pub(crate) const DECODED_PARTS_MAX: usize = 8;
 /// An output table whose lease this node holds. The fields describe the table as it will be once
 /// all queued file operations are done.
 pub(crate) struct Destination {
-    pub(crate) lease: Lease,
+    pub(crate) lease: TableLease,
     pub(crate) table: Table,
     /// The temporary files with the rows of unchanged or unreadable images, oldest first. These
     /// rows stay out of the table until this job ends, so that they replace no earlier result.
@@ -63,7 +63,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    pub(crate) fn new(lease: Lease) -> Destination {
+    pub(crate) fn new(lease: TableLease) -> Destination {
         Destination {
             lease,
             table: Table::default(),

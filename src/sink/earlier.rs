@@ -20,9 +20,9 @@ use rangemap::RangeSet;
 
 use crate::destination::Destination;
 use crate::index::{ShardId, Span};
-use crate::lease::LeaseRecord;
 use crate::roots::{Alias, Roots};
 use crate::table::{covers, range_set, result_serials};
+use crate::table_lease::TableLeaseRecord;
 
 /// The average number of rows per hash bucket.
 const BUCKET_ROWS: usize = 4;
@@ -87,7 +87,7 @@ impl EarlierRows {
     /// Indexes the rows that earlier jobs have left in `destination`. Replaced rows must have been
     /// removed already. The rows of [damaged](crate::damage) parts count as errors.
     pub(crate) fn new(Destination { table, damaged, lease, .. }: &Destination) -> EarlierRows {
-        let LeaseRecord { first_epoch, ref settings, .. } = lease.record;
+        let TableLeaseRecord { first_epoch, ref settings, .. } = lease.record;
         let spans = || {
             let intact = table.earlier(first_epoch).flat_map(|part| &part.index.spans).copied();
             let damaged = damaged.values().flatten().flat_map(|part| &part.index.spans);

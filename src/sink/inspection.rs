@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::parts::{
-    AccessFault, DestinationFile, InspectionRequest, Landmark, LeaseStamp, MarkerId, Observation,
-    RunId, Sight,
+    AccessFault, DestinationFile, InspectionRequest, Landmark, MarkerId, Observation, RunId, Sight,
+    TableLeaseStamp,
 };
 use serde::Deserialize;
 
@@ -26,7 +26,7 @@ pub struct Site<'a> {
 
 /// The fields of a lease file that identify its state.
 #[derive(Deserialize)]
-struct LeaseFields {
+struct TableLeaseFields {
     run: String,
     renewals: u64,
 }
@@ -43,9 +43,12 @@ impl Site<'_> {
     fn observe(&self, request: &InspectionRequest) -> Result<Observation, StorageError> {
         // A job that has never had a writer has no lease to look for.
         let needs_lease =
-            request.generation > 0 || matches!(request.landmark, Some(Landmark::Lease(_)));
-        let lease =
-            if needs_lease && self.is_destination { newest_lease(self.storage)? } else { None };
+            request.generation > 0 || matches!(request.landmark, Some(Landmark::TableLease(_)));
+        let lease = if needs_lease && self.is_destination {
+            newest_table_lease(self.storage)?
+        } else {
+            None
+        };
         let sight = self.judge(request, lease.as_ref())?;
         let mut observation = Observation { sight, lease, ..Observation::default() };
         // A node writes nothing into a directory that it knows to be the wrong one.
@@ -65,7 +68,7 @@ impl Site<'_> {
     fn judge(
         &self,
         request: &InspectionRequest,
-        lease: Option<&LeaseStamp>,
+        lease: Option<&TableLeaseStamp>,
     ) -> Result<Sight, StorageError> {
         // Only a node that has passed an inspection takes the lease.
         if lease.is_some_and(|lease| lease.run == request.run.to_string()) {
@@ -78,7 +81,7 @@ impl Site<'_> {
         match &request.landmark {
             None => Ok(Sight::Unknown),
             Some(Landmark::Marker { directory }) => (self.find_client_marker)(directory),
-            Some(Landmark::Lease(recorded)) => {
+            Some(Landmark::TableLease(recorded)) => {
                 // The job of the recorded lease may still be running.
                 let is_same = lease.is_some_and(|lease| {
                     lease.run == recorded.run && lease.recency() >= recorded.recency()
@@ -93,12 +96,17 @@ impl Site<'_> {
 ///
 /// # Errors
 /// The storage fails.
-pub fn newest_lease(storage: &dyn Storage) -> Result<Option<LeaseStamp>, StorageError> {
-    let contents = Contents::list(storage, DestinationFile::LEASE_PREFIX, IfForeign::Continue)?;
+pub fn newest_table_lease(storage: &dyn Storage) -> Result<Option<TableLeaseStamp>, StorageError> {
+    let contents =
+        Contents::list(storage, DestinationFile::TABLE_LEASE_PREFIX, IfForeign::Continue)?;
     for epoch in contents.leases.into_iter().rev() {
-        match read_json(storage, DestinationFile::Lease(epoch)) {
-            Ok(Some(LeaseFields { run, renewals })) => {
-                return Ok(Some(LeaseStamp { run: format!("{run:.TEXT_MAX$}"), epoch, renewals }));
+        match read_json(storage, DestinationFile::TableLease(epoch)) {
+            Ok(Some(TableLeaseFields { run, renewals })) => {
+                return Ok(Some(TableLeaseStamp {
+                    run: format!("{run:.TEXT_MAX$}"),
+                    epoch,
+                    renewals,
+                }));
             }
             // The file is incomplete, or a new writer has just deleted it.
             Ok(None) | Err(StorageError::Missing) => {}

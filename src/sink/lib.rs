@@ -9,8 +9,8 @@
 //! |---|---|---|
 //! | `part-EPOCH-NUMBER-TAG.parquet` | rows, after an index of each row's input | [`part`] |
 //! | `part-EPOCH-NUMBER-TAG_EPOCH_COUNT.parquet` | a part that was rewritten, because a file never changes | `destination` |
-//! | `_staged-EPOCH-….tmp` | a worker's part, or the next content of another file | `staging`, `lease` |
-//! | `_lease-EPOCH.json` | who writes, or has written last | `lease` |
+//! | `_staged-EPOCH-….tmp` | a worker's part, or the next content of another file | `staging`, `table_lease` |
+//! | `_lease-EPOCH.json` | who writes, or has written last | `table_lease` |
 //! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `deferred` |
 //! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
 //! | `_damaged/part-….parquet` | a damaged part whose rows were computed again | `damage` |
@@ -28,7 +28,7 @@
 //! and a newer row replaces an older row with the same serial. A *deferred* row belongs to an input
 //! that may keep its earlier result, and waits outside the table until the run completes.
 //!
-//! 1. `admission` compares the `settings`, and acquires the `lease`. No earlier writer can add
+//! 1. `admission` compares the `settings`, and acquires the `table_lease`. No earlier writer can add
 //!    anything after that.
 //! 2. `opening` reads the indexes, and looks for `damage`. Each listed input then *claims* the
 //!    serial of its `earlier` row, and the job's log keeps these claims.
@@ -63,7 +63,6 @@ mod footer;
 mod index;
 mod index_reader;
 mod inspection;
-mod lease;
 mod manifest;
 mod merging;
 mod opening;
@@ -82,6 +81,7 @@ mod shrinking;
 mod staging;
 mod stored_index;
 mod table;
+mod table_lease;
 mod unclaimed;
 mod writer;
 
@@ -91,7 +91,7 @@ pub use self::earlier::EarlierRows;
 pub use self::environment::{
     Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout, Task,
 };
-pub use self::inspection::{Site, describe_fault, newest_lease};
+pub use self::inspection::{Site, describe_fault, newest_table_lease};
 pub use self::orders::{Completion, Goal, PendingPart, WriterOrders};
 pub use self::staging::{Staging, StagingError};
 pub use self::writer::{Writer, WriterReport};

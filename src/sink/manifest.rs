@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 
 use crate::contents::read_json;
 use crate::environment::{Storage, StorageError};
-use crate::lease::LeaseRecord;
 use crate::settings::Settings;
 use crate::table::Table;
+use crate::table_lease::TableLeaseRecord;
 
 const FORMAT: &str = "dlc-parts";
 pub(crate) const VERSION: u32 = 4;
@@ -54,7 +54,7 @@ impl Manifest {
 
 /// Encodes the manifest of a completed job. `skipped` is the number of entries in the dataset that
 /// were not inputs.
-pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec<u8> {
+pub(crate) fn complete(record: &TableLeaseRecord, table: &Table, skipped: u64) -> Vec<u8> {
     let summary = table.summary(None);
     let run = record.summary.clone().unwrap_or_default();
     let parts = table.parts();
@@ -80,11 +80,11 @@ pub(crate) fn complete(record: &LeaseRecord, table: &Table, skipped: u64) -> Vec
 /// old manifest is replaced rather than deleted, because deletions are not fenced: a writer that
 /// has lost the lease could delete its successor's manifest. A replacement is fenced, because it
 /// renames a temporary file, and the successor deletes all temporary files when it takes over.
-pub(crate) fn incomplete(record: &LeaseRecord) -> Vec<u8> {
+pub(crate) fn incomplete(record: &TableLeaseRecord) -> Vec<u8> {
     encode(record, json!({ "complete": false }))
 }
 
-fn encode(record: &LeaseRecord, mut manifest: Value) -> Vec<u8> {
+fn encode(record: &TableLeaseRecord, mut manifest: Value) -> Vec<u8> {
     let settings = json!(record.settings);
     for (name, value) in settings.as_object().into_iter().flatten() {
         manifest[name] = value.clone();

@@ -14,11 +14,11 @@ use crate::closing::Closing;
 use crate::destination::{Destination, Editor};
 use crate::earlier::EarlierRows;
 use crate::error::WriteError;
-use crate::lease::{LEASE_TIME, Lease};
 use crate::manifest;
 use crate::opening::Opening;
 use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::table::{common_columns, count_results};
+use crate::table_lease::{TABLE_LEASE_TIME, TableLease};
 
 /// The pause after a Parquet file could not be read from SDFS.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(lease: Lease) -> Session {
+    pub(crate) fn new(lease: TableLease) -> Session {
         Session {
             destination: Destination::new(lease),
             phase: Phase::Opening(Opening::new()),
@@ -109,7 +109,7 @@ impl Session {
         // The job may have ended while this node was cut off from the log. So the lease is left to
         // expire while the writer waits for its confirmation.
         let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Appending(_));
-        let renew_at = if is_waiting { now + LEASE_TIME } else { lease.renew(now) };
+        let renew_at = if is_waiting { now + TABLE_LEASE_TIME } else { lease.renew(now) };
         if !lease.is_idle() {
             return Ok(Progress::Renewing);
         }

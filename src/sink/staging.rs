@@ -17,8 +17,8 @@ use dlc_protocol::types::{Blob, Digest};
 
 use crate::contents::read_json;
 use crate::environment::{Storage, StorageError};
-use crate::lease::LeaseRecord;
 use crate::part::head_of;
+use crate::table_lease::TableLeaseRecord;
 
 /// Why a worker cannot store a Parquet file under its temporary name. Each message can follow
 /// "cannot write to DESTINATION: ".
@@ -81,7 +81,7 @@ impl Staging {
         let file = DestinationFile::StagedPart { epoch, id: self.blob.id };
         match self.next {
             Step::CheckBefore => {
-                self.check_lease(storage)?;
+                self.check_table_lease(storage)?;
                 self.next = Step::Create;
                 Ok(None)
             }
@@ -92,15 +92,15 @@ impl Staging {
                 Ok(None)
             }
             Step::CheckAfter => {
-                self.check_lease(storage).inspect_err(|_| discard(storage, file))?;
+                self.check_table_lease(storage).inspect_err(|_| discard(storage, file))?;
                 let staged = UploadedFile { blob: self.blob.clone(), replicas: Vec::new() };
                 Ok(Some((staged, PartKind::Staged { epoch, head_bytes: self.head_bytes })))
             }
         }
     }
 
-    fn check_lease(&self, storage: &dyn Storage) -> Result<(), StagingError> {
-        match read_json::<LeaseRecord>(storage, DestinationFile::Lease(self.area.epoch)) {
+    fn check_table_lease(&self, storage: &dyn Storage) -> Result<(), StagingError> {
+        match read_json::<TableLeaseRecord>(storage, DestinationFile::TableLease(self.area.epoch)) {
             Ok(Some(lease)) if lease.run == self.area.run.to_string() && !lease.is_released => {
                 Ok(())
             }

@@ -17,10 +17,10 @@ use crate::batches::Batches;
 use crate::earlier::EarlierRows;
 use crate::environment::Environment;
 use crate::error::WriteError;
-use crate::lease::LEASE_TIME;
 use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::pacing::Pacing;
 use crate::session::{Progress, Session};
+use crate::table_lease::TABLE_LEASE_TIME;
 
 /// The interval between polls of the table's lease while another job holds it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -169,7 +169,7 @@ impl Writer {
                     "job {job} of an earlier or another cluster holds the lease of {}, which is \
                      taken over if it is not renewed for {} s",
                     self.orders.parts.root,
-                    LEASE_TIME.as_secs()
+                    TABLE_LEASE_TIME.as_secs()
                 ));
                 return now + WATCH_INTERVAL;
             }

@@ -10,7 +10,7 @@ use dlc_protocol::address::{is_below, is_in_bucket};
 use dlc_protocol::parts::{
     DestinationFile, Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, RunId, Sight,
 };
-use dlc_sink::{Site, Storage, StorageError, describe_fault, newest_lease};
+use dlc_sink::{Site, Storage, StorageError, describe_fault, newest_table_lease};
 use dlc_util::progress;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
@@ -63,8 +63,9 @@ impl ClientView {
             let landmark = Landmark::Marker { directory: directory.into() };
             return ClientView { landmark: Some(landmark), marker: Some((marker, storage)) };
         }
-        let lease = if directory == root { newest_lease(&*storage).ok().flatten() } else { None };
-        ClientView { landmark: lease.map(Landmark::Lease), marker: None }
+        let lease =
+            if directory == root { newest_table_lease(&*storage).ok().flatten() } else { None };
+        ClientView { landmark: lease.map(Landmark::TableLease), marker: None }
     }
 
     /// Returns the landmark for the job's specification.

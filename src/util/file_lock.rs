@@ -13,7 +13,7 @@ use crate::links::{self, Opening};
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
 /// Time after its last renewal at which a lease file, the substitute for `flock`, expires. It
 /// allows for clock skew, and for the attribute caching of network file systems.
-const LEASE_TIME: Duration = Duration::from_secs(90);
+const EXPIRY_TIME: Duration = Duration::from_secs(90);
 
 /// An exclusive lock between processes, which is released on drop or when the process ends.
 ///
@@ -22,7 +22,7 @@ const LEASE_TIME: Duration = Duration::from_secs(90);
 #[derive(Debug)]
 pub struct FileLock {
     file: File,
-    _lease: Option<Lease>,
+    _expiring: Option<ExpiringLock>,
 }
 
 impl FileLock {
@@ -37,7 +37,7 @@ impl FileLock {
         let file = open(path)?;
         let codes = [libc::ENOSYS, libc::ENOLCK, libc::EOPNOTSUPP, libc::EPERM].map(Some);
         match file.try_lock() {
-            Ok(()) => Ok(Some(FileLock { file, _lease: None })),
+            Ok(()) => Ok(Some(FileLock { file, _expiring: None })),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) if codes.contains(&error.raw_os_error()) => {
                 Err(io::Error::new(ErrorKind::Unsupported, "the file system has no locks (flock)"))
@@ -57,12 +57,12 @@ impl FileLock {
     ///
     /// Fails if the lock file, the lease file or the thread that renews the lease cannot be
     /// created.
-    pub fn try_new_or_lease(path: &Path) -> io::Result<Option<FileLock>> {
+    pub fn try_new_or_expiring(path: &Path) -> io::Result<Option<FileLock>> {
         match FileLock::try_new(path) {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 let file = open(path)?;
-                let lease = Lease::try_new(path.with_extension("lease"))?;
-                Ok(lease.map(|lease| FileLock { file, _lease: Some(lease) }))
+                let lock = ExpiringLock::try_new(path.with_extension("lease"))?;
+                Ok(lock.map(|lock| FileLock { file, _expiring: Some(lock) }))
             }
             result => result,
         }
@@ -81,7 +81,7 @@ impl Drop for FileLock {
 
 /// A substitute for `flock`: an exclusively created file, whose modification time a thread renews.
 #[derive(Debug)]
-struct Lease {
+struct ExpiringLock {
     path: PathBuf,
     /// The inode number of the lease file. The renewal thread keeps the file open, so no other file
     /// can get this number.
@@ -90,12 +90,12 @@ struct Lease {
     _renewal: Sender<()>,
 }
 
-impl Lease {
+impl ExpiringLock {
     /// Acquires the lease file `path`. Returns `None` if another holder's lease has not expired.
-    fn try_new(path: PathBuf) -> io::Result<Option<Lease>> {
+    fn try_new(path: PathBuf) -> io::Result<Option<ExpiringLock>> {
         let renewed = path.metadata().and_then(|metadata| metadata.modified());
         match renewed.map(|time| time.elapsed()) {
-            Ok(Ok(age)) if age > LEASE_TIME => {
+            Ok(Ok(age)) if age > EXPIRY_TIME => {
                 let _ = fs::remove_file(&path);
             }
             // The modification time is in the future, because the holder's clock is ahead. Reset
@@ -111,17 +111,17 @@ impl Lease {
             file => file?,
         };
         let (_renewal, dropped) = bounded(0);
-        let lease = Lease { path, inode: file.metadata()?.ino(), _renewal };
+        let lock = ExpiringLock { path, inode: file.metadata()?.ino(), _renewal };
         std::thread::Builder::new().name("lease".into()).spawn(move || {
             while dropped.recv_timeout(RENEWAL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 let _ = file.set_modified(SystemTime::now());
             }
         })?;
-        Ok(Some(lease))
+        Ok(Some(lock))
     }
 }
 
-impl Drop for Lease {
+impl Drop for ExpiringLock {
     fn drop(&mut self) {
         // After a long pause of this process, the file may belong to the next holder of the lease.
         if self.path.metadata().is_ok_and(|metadata| metadata.ino() == self.inode) {
@@ -146,39 +146,39 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_has_one_holder_until_it_is_dropped_or_expires() {
+    fn an_expiring_lock_has_one_holder_until_it_is_dropped_or_expires() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
-        let lease = || Lease::try_new(path.clone()).unwrap();
-        let first = lease().expect("free");
-        assert!(lease().is_none());
+        let lock = || ExpiringLock::try_new(path.clone()).unwrap();
+        let first = lock().expect("free");
+        assert!(lock().is_none());
         drop(first);
-        assert!(lease().is_some());
+        assert!(lock().is_some());
         let abandoned = File::create_new(&path).unwrap();
-        assert!(lease().is_none());
-        abandoned.set_modified(SystemTime::now() - 2 * LEASE_TIME).unwrap();
-        assert!(lease().is_some());
+        assert!(lock().is_none());
+        abandoned.set_modified(SystemTime::now() - 2 * EXPIRY_TIME).unwrap();
+        assert!(lock().is_some());
     }
 
     #[test]
-    fn a_lease_that_is_dated_ahead_ages_from_now_on() {
+    fn an_expiring_lock_that_is_dated_ahead_ages_from_now_on() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
         let abandoned = File::create_new(&path).unwrap();
         abandoned.set_modified(SystemTime::now() + Duration::from_secs(3_600)).unwrap();
-        assert!(Lease::try_new(path.clone()).unwrap().is_none(), "its holder may be alive");
+        assert!(ExpiringLock::try_new(path.clone()).unwrap().is_none(), "its holder may be alive");
         assert!(path.metadata().unwrap().modified().unwrap() <= SystemTime::now());
     }
 
     #[test]
-    fn a_holder_that_has_lost_its_lease_leaves_the_next_one_alone() {
+    fn a_holder_that_has_lost_its_lock_leaves_the_next_one_alone() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
-        let lease = || Lease::try_new(path.clone()).unwrap();
-        let paused = lease().expect("free");
+        let lock = || ExpiringLock::try_new(path.clone()).unwrap();
+        let paused = lock().expect("free");
         fs::remove_file(&path).unwrap();
-        let _next = lease().expect("free");
+        let _next = lock().expect("free");
         drop(paused);
-        assert!(lease().is_none());
+        assert!(lock().is_none());
     }
 }

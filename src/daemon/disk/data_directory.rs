@@ -324,7 +324,7 @@ fn lock(path: &Path, users: Users) -> Result<FileLock, DiskError> {
     let name = path.join("lock");
     let lock = match users {
         Users::Any => FileLock::try_new(&name),
-        Users::OneCommand => FileLock::try_new_or_lease(&name),
+        Users::OneCommand => FileLock::try_new_or_expiring(&name),
     };
     match lock {
         Ok(Some(lock)) => Ok(lock),

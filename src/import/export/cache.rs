@@ -138,7 +138,7 @@ impl Entry {
     /// Locks the entry without waiting. Returns `None` if another process holds the lock.
     fn try_lock(&self) -> Result<Option<FileLock>, ExportError> {
         let path = self.0.with_added_extension("lock");
-        FileLock::try_new_or_lease(&path).map_err(ExportError::io(&path))
+        FileLock::try_new_or_expiring(&path).map_err(ExportError::io(&path))
     }
 
     fn lock(&self) -> Result<FileLock, ExportError> {

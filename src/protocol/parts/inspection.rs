@@ -26,12 +26,12 @@ pub enum Landmark {
         directory: String,
     },
     /// The client may only read, and this was the table's newest lease.
-    Lease(LeaseStamp),
+    TableLease(TableLeaseStamp),
 }
 
 /// Identifies one state of a table's lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseStamp {
+pub struct TableLeaseStamp {
     /// The [`RunId`] of the lease's job, as the lease file spells it.
     pub run: String,
     /// The number in the name of the lease file.
@@ -40,7 +40,7 @@ pub struct LeaseStamp {
     pub renewals: u64,
 }
 
-impl LeaseStamp {
+impl TableLeaseStamp {
     /// Returns a key by which the later states of a run's lease sort last.
     pub fn recency(&self) -> (u32, u64) {
         (self.epoch, self.renewals)
@@ -118,7 +118,7 @@ pub struct Observation {
     /// Whether this is the destination that the user means.
     pub sight: Sight,
     /// The newest lease, if the node has had a reason to read it.
-    pub lease: Option<LeaseStamp>,
+    pub lease: Option<TableLeaseStamp>,
     /// The markers of the run, if the node was told to write a marker too.
     pub markers: BTreeSet<MarkerId>,
     /// Why the node could not write its marker.

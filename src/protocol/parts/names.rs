@@ -90,7 +90,7 @@ pub enum DestinationFile {
     Manifest,
     /// The table's lock file with this number. Only the highest number counts, and its file is
     /// never deleted.
-    Lease(u32),
+    TableLease(u32),
     /// A temporary file, which the table writer renames to create or replace another file
     /// atomically.
     Staged {
@@ -137,7 +137,7 @@ pub enum DestinationFile {
 
 impl DestinationFile {
     /// The name prefix of the table's lock files (leases).
-    pub const LEASE_PREFIX: &str = "_lease-";
+    pub const TABLE_LEASE_PREFIX: &str = "_lease-";
     /// The name prefix of [`DestinationFile::Marker`].
     pub const MARKER_PREFIX: &str = ".dlc-marker-";
     /// The subdirectory of [`DestinationFile::Removed`].
@@ -159,7 +159,7 @@ impl DestinationFile {
                 DestinationFile::Damaged(PartName::parse(epoch, sequence, rest)?)
             }
             ["_manifest", "json"] => DestinationFile::Manifest,
-            ["_lease", epoch, "json"] => DestinationFile::Lease(number(epoch)?),
+            ["_lease", epoch, "json"] => DestinationFile::TableLease(number(epoch)?),
             ["_staged", epoch, sequence, "tmp"] => {
                 DestinationFile::Staged { epoch: number(epoch)?, sequence: number(sequence)? }
             }
@@ -204,7 +204,9 @@ impl fmt::Display for DestinationFile {
         match self {
             DestinationFile::Part(name) => name.fmt(f),
             DestinationFile::Manifest => f.write_str("_manifest.json"),
-            DestinationFile::Lease(epoch) => write!(f, "{}{epoch:05}.json", Self::LEASE_PREFIX),
+            DestinationFile::TableLease(epoch) => {
+                write!(f, "{}{epoch:05}.json", Self::TABLE_LEASE_PREFIX)
+            }
             DestinationFile::Staged { epoch, sequence } => {
                 write!(f, "_staged-{epoch:05}-{sequence:05}.tmp")
             }
@@ -246,7 +248,7 @@ mod tests {
         let damaged = DestinationFile::Damaged(part.next_version(9));
         let staged = DestinationFile::Staged { epoch: 1, sequence: 2 };
         let removed = DestinationFile::Removed { epoch: 1, sequence: 2, run: RunId(3) };
-        let lease = DestinationFile::Lease(3);
+        let lease = DestinationFile::TableLease(3);
         for file in [DestinationFile::Part(part), rewritten, damaged, lease, staged, removed] {
             assert_eq!(DestinationFile::parse(&file.to_string()), Some(file));
         }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::parts::{
-    AccessFault, InspectionReply, InspectionRequest, Landmark, LeaseStamp, MarkerId, Observation,
-    Opened, PartsSpec, SettingsTag, Sight, WriterActivity, WriterEvent, WriterStatus,
+    AccessFault, InspectionReply, InspectionRequest, Landmark, MarkerId, Observation, Opened,
+    PartsSpec, SettingsTag, Sight, TableLeaseStamp, WriterActivity, WriterEvent, WriterStatus,
 };
 use dlc_protocol::scheduler::{JobCommand, JobControl, WorkerStatus};
 use dlc_protocol::types::JobId;
@@ -136,7 +136,7 @@ impl Cluster {
         };
         let renewals = if disk == SHARED { 9 } else { 8 };
         let lease =
-            has_lease.then(|| LeaseStamp { run: request.run.to_string(), epoch: 1, renewals });
+            has_lease.then(|| TableLeaseStamp { run: request.run.to_string(), epoch: 1, renewals });
         let markers = self.markers.entry(disk).or_default();
         markers.extend(request.marker.filter(|_| sight != Sight::Different));
         Observation { sight, lease, markers: markers.clone(), write_fault: None }

@@ -95,7 +95,9 @@ fn job(id: u64, files: Vec<ListedFile>, mode: Mode) -> Coordinator {
 /// Returns all files but the leases and the manifest.
 fn data_files(storage: &MemoryStorage) -> BTreeMap<DestinationFile, Vec<u8>> {
     let mut files = storage.files.read().clone();
-    files.retain(|file, _| !matches!(file, DestinationFile::Lease(_) | DestinationFile::Manifest));
+    files.retain(|file, _| {
+        !matches!(file, DestinationFile::TableLease(_) | DestinationFile::Manifest)
+    });
     files
 }
 

@@ -8,7 +8,7 @@ use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::parts::{
     DestinationFile, Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, Sight,
 };
-use dlc_sink::{Site, Storage as _, newest_lease};
+use dlc_sink::{Site, Storage as _, newest_table_lease};
 
 use super::storage::MemoryStorage;
 use super::{Night, Parts, ROOT};
@@ -39,7 +39,7 @@ impl Sim {
             // Under random faults, a whole earlier job may still come between this client's look
             // and the start of its job, which is then rightly refused.
             _ if self.parts.own_disks.is_empty() => None,
-            _ => newest_lease(storage).ok().flatten().map(Landmark::Lease),
+            _ => newest_table_lease(storage).ok().flatten().map(Landmark::TableLease),
         };
         spec
     }

@@ -10,9 +10,9 @@ use super::dataset::{Night, images, members};
 use super::lone_writer::{Coordinator, Run};
 use super::storage::{MemoryStorage, Mishap};
 
-fn highest_lease(storage: &MemoryStorage) -> u32 {
+fn highest_table_lease(storage: &MemoryStorage) -> u32 {
     let epoch_of = |file: &DestinationFile| match file {
-        DestinationFile::Lease(epoch) => Some(*epoch),
+        DestinationFile::TableLease(epoch) => Some(*epoch),
         _ => None,
     };
     storage.files.read().keys().filter_map(epoch_of).max().expect("a lease")
@@ -31,7 +31,7 @@ fn runs_complete_under_one_lease_each_if_a_third_of_the_requests_fail() {
             run.advance(2, &storage, &mut history);
             storage.throttle(30, 10 * seed + u64::from(number));
             run.complete(&storage, &mut history);
-            assert_eq!(highest_lease(&storage), u32::from(number) + 1, "seed {seed}");
+            assert_eq!(highest_table_lease(&storage), u32::from(number) + 1, "seed {seed}");
             assert!(!storage.has_staged_files(), "seed {seed}");
         }
     }
@@ -57,7 +57,7 @@ fn an_outage_at_any_step_costs_no_staged_part_and_no_second_opening() {
         assert!(matches!(run.finish(&storage), WriterActivity::Closed(Some(_))), "step {steps}");
         let reads = reads + storage.take_costs().part_reads;
         assert_eq!(reads, *healthy_reads.get_or_insert(reads), "step {steps}");
-        assert_eq!((highest_lease(&storage), storage.rows().len()), (2, 24), "step {steps}");
+        assert_eq!((highest_table_lease(&storage), storage.rows().len()), (2, 24), "step {steps}");
     }
 }
 

@@ -122,7 +122,8 @@ fn a_paused_successor_continues_where_its_predecessor_has_stopped() {
 /// Returns whether a lease records the format of the dataset, on which the next run relies.
 fn has_dataset_format(storage: &MemoryStorage) -> bool {
     let files = storage.files.read();
-    let mut leases = files.iter().filter(|(file, _)| matches!(file, DestinationFile::Lease(_)));
+    let mut leases =
+        files.iter().filter(|(file, _)| matches!(file, DestinationFile::TableLease(_)));
     leases.any(|(_, content)| {
         let record: serde_json::Value = serde_json::from_slice(content).expect("a lease is JSON");
         record["settings"]["dataset_format"].is_string()

@@ -45,11 +45,11 @@ use crate::settings::Settings;
 /// it sees a renewal, provided that the lease has `is_confirmed` set.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 /// Another run may take over a lease that it has seen unchanged for this long.
-pub(crate) const LEASE_TIME: Duration = Duration::from_secs(30);
+pub(crate) const TABLE_LEASE_TIME: Duration = Duration::from_secs(30);
 
 /// The content of a lease file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct LeaseRecord {
+pub(crate) struct TableLeaseRecord {
     /// The unique id of the run (the job) that holds the lease. All its writers share this id.
     pub(crate) run: String,
     pub(crate) job: u64,
@@ -93,15 +93,15 @@ pub(crate) struct Removals {
     pub(crate) saved_parts: Vec<PartName>,
 }
 
-impl LeaseRecord {
+impl TableLeaseRecord {
     /// Reads the newest valid lease among the lease files with the sorted numbers `leases`. An
     /// incomplete file is safe to skip, because its writer has done nothing under that lease.
     pub(crate) fn read_latest(
         storage: &dyn Storage,
         leases: &[u32],
-    ) -> Result<Option<LeaseRecord>, StorageError> {
+    ) -> Result<Option<TableLeaseRecord>, StorageError> {
         for epoch in leases.iter().rev() {
-            if let Some(record) = read_json(storage, DestinationFile::Lease(*epoch))? {
+            if let Some(record) = read_json(storage, DestinationFile::TableLease(*epoch))? {
                 return Ok(Some(record));
             }
         }
@@ -175,29 +175,35 @@ enum Renewal {
 
 /// An acquired lease (an expiring lock) on an output table, and the queue of file operations that
 /// its holder has yet to carry out.
-pub(crate) struct Lease {
+pub(crate) struct TableLease {
     pub(crate) epoch: u32,
-    pub(crate) record: LeaseRecord,
+    pub(crate) record: TableLeaseRecord,
     renewal: Renewal,
     staged_count: u32,
     actions: VecDeque<Action>,
 }
 
-impl Lease {
+impl TableLease {
     /// Creates the lease file with the number `epoch`, and queues the steps that lock out earlier
     /// holders. Returns `None` if another writer was faster.
     pub(crate) fn acquire(
         storage: &dyn Storage,
         epoch: u32,
-        record: LeaseRecord,
-    ) -> Result<Option<Lease>, StorageError> {
-        match storage.create(DestinationFile::Lease(epoch), &record.encode()) {
+        record: TableLeaseRecord,
+    ) -> Result<Option<TableLease>, StorageError> {
+        match storage.create(DestinationFile::TableLease(epoch), &record.encode()) {
             Err(StorageError::Exists) => return Ok(None),
             result => result?,
         }
         // The first renewal is due at once, so that a missing file permission shows early.
         let renewal = Renewal::DueAt(Time(0));
-        Ok(Some(Lease { epoch, record, renewal, staged_count: 0, actions: [Action::Sweep].into() }))
+        Ok(Some(TableLease {
+            epoch,
+            record,
+            renewal,
+            staged_count: 0,
+            actions: [Action::Sweep].into(),
+        }))
     }
 
     /// Queues the atomic creation or replacement of `file`.
@@ -240,7 +246,7 @@ impl Lease {
 
     /// Queues the replacement of the lease file with the current record.
     pub(crate) fn save_record(&mut self) {
-        self.publish(DestinationFile::Lease(self.epoch), self.record.encode());
+        self.publish(DestinationFile::TableLease(self.epoch), self.record.encode());
     }
 
     /// Queues a renewal if it is due, and returns when this method must be called again.
@@ -358,13 +364,14 @@ impl Lease {
         if failpoints::is_active(Failpoint::DeposedWriterPublishes) {
             return Ok(());
         }
-        if exists(storage, DestinationFile::Lease(self.epoch + 1))? {
+        if exists(storage, DestinationFile::TableLease(self.epoch + 1))? {
             return Err(WriteError::Deposed);
         }
-        let stored = match read_json::<LeaseRecord>(storage, DestinationFile::Lease(self.epoch)) {
-            Err(StorageError::Missing) => None,
-            result => result?,
-        };
+        let stored =
+            match read_json::<TableLeaseRecord>(storage, DestinationFile::TableLease(self.epoch)) {
+                Err(StorageError::Missing) => None,
+                result => result?,
+            };
         // A writer that was paused before it acquired its lease may have created the file anew.
         let is_own = stored.is_some_and(|stored| {
             stored.run == self.record.run && stored.generation == self.record.generation
@@ -373,7 +380,7 @@ impl Lease {
     }
 
     fn sweep(&mut self, storage: &dyn Storage) -> Result<(), WriteError> {
-        let prefix = DestinationFile::LEASE_PREFIX;
+        let prefix = DestinationFile::TABLE_LEASE_PREFIX;
         let mut leases = Contents::list(storage, prefix, IfForeign::Continue)?.leases;
         // Creating the file was no proof yet: while this writer was paused, others may have used
         // this epoch and swept its file away.
@@ -388,9 +395,9 @@ impl Lease {
     }
 
     fn inherit(&mut self, storage: &dyn Storage, epochs: &[u32]) -> Result<(), StorageError> {
-        let files = epochs.iter().copied().map(DestinationFile::Lease);
+        let files = epochs.iter().copied().map(DestinationFile::TableLease);
         for file in files.clone() {
-            let Some(mut earlier) = read_json::<LeaseRecord>(storage, file)? else { continue };
+            let Some(mut earlier) = read_json::<TableLeaseRecord>(storage, file)? else { continue };
             // A writer of any unfinished run may be paused before a deletion.
             let pending = &mut self.record.pending_deletions;
             if earlier.table.is_none() && !earlier.pending_deletions.is_subset(pending) {

@@ -6,7 +6,7 @@ use std::io;
 use dlc_client::{ClientError, ErrorKind};
 use dlc_evaluation::EvaluationError;
 use dlc_evaluation::detection::AnnotationsError;
-use dlc_evaluation::probe::ExamplesError;
+use dlc_evaluation::linear_probe::ExamplesError;
 use dlc_protocol::types::NameError;
 use dlc_table::TableError;
 use dlc_util::atomic_file::WriteError;

@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-use dlc_client::registry::{LocalModelError, published, saved_probes};
+use dlc_client::registry::{LocalModelError, published, saved_linear_probes};
 use dlc_client::{Client, ClientError, ErrorKind, registry};
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::PublishedModel;
@@ -100,7 +100,7 @@ pub(crate) fn list(client: &mut Client, node: NodeKind) -> Result<CommandOutput,
     });
     let is_published = |name: &ModelName| models.iter().any(|entry| entry.model.name == *name);
     let removed = registry::removed(client)?;
-    let saved = saved_probes::names().into_iter().filter(|name| !is_published(name));
+    let saved = saved_linear_probes::names().into_iter().filter(|name| !is_published(name));
     let saved = saved.filter(|name| !removed.contains(name));
     let saved = saved.map(|name| {
         let source = "trained by you; published on first use".into();
@@ -123,7 +123,7 @@ pub(crate) fn list(client: &mut Client, node: NodeKind) -> Result<CommandOutput,
 fn list_without_cluster() -> Result<CommandOutput, CommandError> {
     let classifier = |name: &str, status| (name.into(), OutputKind::Classification, false, status);
     let mut models = Vec::from(DEFAULT_MODELS.map(|name| classifier(name, "built in")));
-    for name in saved_probes::names() {
+    for name in saved_linear_probes::names() {
         models.push(classifier(name.as_str(), "trained by you"));
     }
     for model in dlc_import::shipped_models() {

@@ -12,7 +12,7 @@ use crate::dashboard::dashboard;
 use crate::evaluate::evaluate;
 use crate::infer::infer;
 use crate::members::JoinMode;
-use crate::train::train_probe;
+use crate::train::train_linear_probe;
 use crate::wait::wait;
 use crate::{
     Caller, CommandError, CommandOutput, datasets, files, fsck, jobs, members, models, rebuild,
@@ -68,7 +68,7 @@ pub fn run(
         Command::Datasets => datasets::list(client),
 
         Command::Train { name: Some(name), folder: Some(folder), model } => {
-            train_probe(client, name, folder, model.as_deref(), caller)
+            train_linear_probe(client, name, folder, model.as_deref(), caller)
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
         Command::EmbedText(arguments) => arguments.run(),

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
-use dlc_client::registry::probes::{find_backbone, is_taken, publish};
-use dlc_client::registry::saved_probes;
+use dlc_client::registry::linear_probes::{find_backbone, is_taken, publish};
+use dlc_client::registry::saved_linear_probes;
 use dlc_client::{Client, ClientError, ErrorKind};
+use dlc_evaluation::linear_probe::{self, Example, Examples, FOLDS, mislabeled};
 use dlc_evaluation::metrics::Evaluation;
-use dlc_evaluation::probe::{self, Example, Examples, FOLDS, mislabeled};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::{JobSpec, SinkSpec};
@@ -39,7 +39,7 @@ use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files
 /// # Errors
 /// The name is invalid or taken, the user declines to replace a probe, there are too few examples,
 /// or inference or publishing fails.
-pub(crate) fn train_probe(
+pub(crate) fn train_linear_probe(
     client: &mut Client,
     name: &str,
     folder: &str,
@@ -50,7 +50,7 @@ pub(crate) fn train_probe(
     if caller.node == NodeKind::Temporary {
         // The node ends with this command, so only the copy of the probe in the user's data
         // directory will remain.
-        saved_probes::check_writable()?;
+        saved_linear_probes::check_writable()?;
     }
     // The classes that must still have examples once the images are embedded.
     let mut expected = BTreeSet::new();
@@ -80,8 +80,15 @@ pub(crate) fn train_probe(
     // The embeddings are an intermediate result, which would otherwise stay replicated in SDFS.
     files::delete(client, &FileName::for_job_results(job))?;
     let examples = Examples::new(folder, images, &expected)?;
-    let evaluation = probe::validate(&examples)?;
-    publish(client, name, folder, backbone, examples.classes.clone(), probe::fit(&examples))?;
+    let evaluation = linear_probe::validate(&examples)?;
+    publish(
+        client,
+        name,
+        folder,
+        backbone,
+        examples.classes.clone(),
+        linear_probe::fit(&examples),
+    )?;
     describe(name, &examples, evaluation, started.elapsed().as_secs_f64())
 }
 

@@ -7,14 +7,14 @@
 //! | [`classification`] | applies them to a job, and puts the result into words |
 //! | [`detection`] | COCO's mean average precision (mAP) |
 //! | [`report`] | the HTML page of `evaluate --report` and `infer --report` |
-//! | [`probe`] | fits a linear probe to labelled embeddings, and validates it |
+//! | [`linear_probe`] | fits a linear probe to labelled embeddings, and validates it |
 //! | `spelling` | finds the label that a user has probably meant |
 
 pub mod classification;
 pub mod detection;
 mod job;
+pub mod linear_probe;
 pub mod metrics;
-pub mod probe;
 pub mod report;
 mod spelling;
 #[cfg(test)]

@@ -66,7 +66,7 @@ pub use self::permit::revoke_permits;
 pub use self::pixels::{DecodedImage, Warning};
 pub use self::plan::Plan;
 pub use self::steps::{
-    Extent, Filter, Formula, PassOrder, Rounding, Scaling, Side, Step, Window, WindowEnd,
+    AxisOrder, Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window, WindowEnd,
 };
 pub use self::view::View;
 

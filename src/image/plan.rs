@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::error::ImageError;
 use crate::input_image::Padding;
 use crate::input_spec::InputSpec;
-use crate::steps::{Filter, PassOrder, Rounding, Step};
+use crate::steps::{AxisOrder, Filter, Rounding, Step};
 
 /// The resize, and the crop or padding, of one step along one axis of the upright image.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -119,7 +119,7 @@ impl Stage {
 /// Returns whether `step` resizes an image's height before its width. `rows` and `columns` have the
 /// image's sizes before and after the step.
 fn is_height_first(step: &Step, rows: Placement, columns: Placement) -> bool {
-    if step.resize.unwrap_or_default().order == PassOrder::WidthFirst {
+    if step.resize.unwrap_or_default().order == AxisOrder::WidthFirst {
         return false;
     }
     // A crop whose offset is not rounded is Pillow's `ImageOps.fit`. It is part of the resize, so

@@ -10,7 +10,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use dlc_resize::{Axis, FilterType, FirstPass, Size, Tap};
+use dlc_resize::{Axis, FilterType, FirstAxis, Size, Tap};
 use image::DynamicImage;
 use image::metadata::Orientation;
 
@@ -186,11 +186,11 @@ impl Resampling {
     ///
     /// The order of the two passes affects the result: even rounding alone changes a confidence of
     /// ViT by 0.02. So the passes run in the order that they would have on the upright image.
-    fn first_pass(&self) -> FirstPass {
+    fn first_axis(&self) -> FirstAxis {
         let (is_transposed, ..) = decompose_orientation(self.orientation);
         match (self.stage.is_height_first, is_transposed) {
-            (false, false) | (true, true) => FirstPass::Horizontal,
-            (true, false) | (false, true) => FirstPass::Vertical,
+            (false, false) | (true, true) => FirstAxis::Horizontal,
+            (true, false) | (false, true) => FirstAxis::Vertical,
         }
     }
 
@@ -204,7 +204,7 @@ impl Resampling {
             let Span { start, length } = axis.span();
             Axis { start, length, count: axis.count(), support: axis.needed() }
         });
-        let pixels = dlc_resize::resize(&borrow(image), &axes, filter, self.first_pass());
+        let pixels = dlc_resize::resize(&borrow(image), &axes, filter, self.first_axis());
         let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
         Ok(with_pixels(image, (self.columns.count(), self.rows.count()), pixels))
     }
@@ -215,7 +215,7 @@ impl Resampling {
         let [columns, rows] = [self.columns, self.rows].map(|axis| axis.taps(&self.stage));
         let source = borrow(image);
         let pixels = if is_fixed_point(self.stage.filter) {
-            dlc_resize::apply_taps_in_fixed_point(&source, &columns, &rows, self.first_pass())
+            dlc_resize::apply_taps_in_fixed_point(&source, &columns, &rows, self.first_axis())
         } else {
             dlc_resize::apply_taps(&source, &columns, &rows)
         };

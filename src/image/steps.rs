@@ -58,14 +58,14 @@ pub struct Scaling {
     pub enlarging_filter: Option<Filter>,
     /// Whether the width or the height is resized first.
     #[serde(skip_serializing_if = "is_default")]
-    pub order: PassOrder,
+    pub order: AxisOrder,
 }
 
 /// The order in which an antialiasing filter resizes the width and the height of an image. Each of
 /// the two passes rounds to 8 bits, so the order changes the result slightly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum PassOrder {
+pub enum AxisOrder {
     /// The width is always resized first, as in PyTorch. Pillow 12 does the same, unless an image
     /// is more than 100 times as high as wide.
     #[default]

@@ -19,7 +19,7 @@
 
 use std::collections::BTreeMap;
 
-use dlc_image::PassOrder;
+use dlc_image::AxisOrder;
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx::{self, Fingerprint, OnnxError};
 use dlc_protocol::model::ModelIdentity;
@@ -36,7 +36,7 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     // Leave out the order of a resize's passes, so that a table can be continued after an upgrade
     // of Pillow. The table may then have rows of both orders, which round pixels differently.
     for scaling in steps.iter_mut().filter_map(|step| step.resize.as_mut()) {
-        scaling.order = PassOrder::default();
+        scaling.order = AxisOrder::default();
     }
     let input = manifest.input.with_steps(steps);
     // Leave out the declared shapes, which depend on the exporter's version.

@@ -6,7 +6,7 @@ use dlc_model::backend::{BackendError, Device, GPU_UNUSED};
 use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 
 use crate::gpu::{Gpu, Provider};
-use crate::open_gpu::PROBE_WORKLOAD;
+use crate::open_gpu::GPU_PROBE_WORKLOAD;
 
 /// Files that indicate an NVIDIA GPU. `/dev/dxg` is the GPU device of WSL.
 const NVIDIA_FILES: [&str; 3] = ["/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg"];
@@ -39,15 +39,15 @@ impl Gpus {
         match device {
             Device::Auto => Ok(Gpus::find_any()),
             Device::Cpu => Ok(None),
-            Device::Cuda(index) => Gpus::probe(Provider::Cuda, index).map(Some),
-            Device::WebGpu => Gpus::probe(Provider::WebGpu, None).map(Some),
+            Device::Cuda(index) => Gpus::discover(Provider::Cuda, index).map(Some),
+            Device::WebGpu => Gpus::discover(Provider::WebGpu, None).map(Some),
         }
     }
 
     /// Implements `--device auto`: returns the NVIDIA GPUs if CUDA works, or `None` to use the CPU.
     fn find_any() -> Option<Gpus> {
         if NVIDIA_FILES.iter().any(|file| Path::new(file).exists()) {
-            let gpus = Gpus::probe(Provider::Cuda, None);
+            let gpus = Gpus::discover(Provider::Cuda, None);
             let gpus = gpus.inspect_err(|error| log::warn!("{GPU_UNUSED}: {error}")).ok()?;
             return Some(Gpus { is_optional: true, ..gpus });
         }
@@ -62,7 +62,7 @@ impl Gpus {
 
     /// Selects the GPU with this `index`, or all GPUs. Fails unless a test model runs on the first
     /// selected GPU.
-    fn probe(provider: Provider, index: Option<u8>) -> Result<Gpus, DeviceError> {
+    fn discover(provider: Provider, index: Option<u8>) -> Result<Gpus, DeviceError> {
         let names = list_names(Gpu { provider, index: index.unwrap_or(0) });
         let names = names.map_err(|cause| DeviceError::Gpu(provider, cause))?;
         let is_selected = |(at, _): &(u8, String)| index.is_none_or(|index| index == *at);
@@ -85,7 +85,7 @@ impl Gpus {
 fn list_names(gpu: Gpu) -> Result<Vec<String>, BackendError> {
     let json = serde_json::to_string(&gpu).expect("plain values serialize to JSON");
     let libraries = gpu.provider.libraries()?;
-    let arguments = [PROBE_WORKLOAD, &json];
+    let arguments = [GPU_PROBE_WORKLOAD, &json];
     let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, libraries.as_deref())?;
     let names: Option<Vec<String>> =
         dlc_protocol::decode(&sandbox.request::<BackendError>(&[])??).ok();

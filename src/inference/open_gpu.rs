@@ -11,7 +11,7 @@ use crate::onnx::{self, Delegate, SessionOptions, TEST_MODEL};
 
 /// The argument that makes a sandboxed process open the GPU that its next argument names, and
 /// respond with the names of all GPUs.
-pub(crate) const PROBE_WORKLOAD: &str = "gpu-probe";
+pub(crate) const GPU_PROBE_WORKLOAD: &str = "gpu-probe";
 
 /// A GPU that has run a test model in this process, and stays open while this value lives.
 pub(crate) struct OpenGpu {
@@ -61,7 +61,7 @@ fn unusable(error: BackendError) -> GpuError {
 
 /// Opens the GPU that the JSON text `gpu` describes, and answers the parent process with the names
 /// of all GPUs.
-pub(crate) fn serve_probe(gpu: &str) -> io::Result<()> {
+pub(crate) fn serve_gpu_probe(gpu: &str) -> io::Result<()> {
     let (server, opened) = enter(serde_json::from_str(gpu)?)?;
     let names = opened.as_ref().map(|gpu| dlc_protocol::encode(&gpu.names));
     server.serve(|_| names.clone())

@@ -54,7 +54,7 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
         [SANDBOX_FLAG, raw_runner::WORKLOAD] => raw_runner::serve(),
         [SANDBOX_FLAG, EXPORTER_WORKLOAD, ..] => exec_exporter(),
-        [SANDBOX_FLAG, open_gpu::PROBE_WORKLOAD, gpu] => open_gpu::serve_probe(gpu),
+        [SANDBOX_FLAG, open_gpu::GPU_PROBE_WORKLOAD, gpu] => open_gpu::serve_gpu_probe(gpu),
         [SANDBOX_FLAG, gpu::cuda::INIT_WORKLOAD] => {
             gpu::cuda::list().map(drop).map_err(io::Error::other)
         }

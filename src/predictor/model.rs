@@ -72,7 +72,7 @@ pub enum RowSize {
 
 /// What all batches of one [`Pass`](crate::Pass) share.
 #[derive(Clone, Copy)]
-pub(crate) struct RunContext<'a> {
+pub(crate) struct PassContext<'a> {
     pub(crate) row_size: RowSize,
     pub(crate) stop: &'a StopSignal,
     pub(crate) checks: &'a PrecisionChecks,
@@ -255,7 +255,7 @@ impl LoadedModel {
         &self,
         views: &[Arc<View>],
         spec: &RowSpec,
-        context: RunContext,
+        context: PassContext,
     ) -> Result<Vec<Outcome>, BatchError> {
         match self.bfloat16 {
             Some(_) => HalfPrecision { model: self, spec, context }.run(views),
@@ -268,7 +268,7 @@ impl LoadedModel {
         &self,
         views: &[Arc<View>],
         spec: &RowSpec,
-        context: RunContext,
+        context: PassContext,
         observe: Observer,
     ) -> Result<Vec<Outcome>, BatchError> {
         match self.run_once(&*self.backend, views, spec, context, observe) {
@@ -297,7 +297,7 @@ impl LoadedModel {
         backend: &dyn Backend,
         views: &[Arc<View>],
         spec: &RowSpec,
-        RunContext { row_size, stop, .. }: RunContext,
+        PassContext { row_size, stop, .. }: PassContext,
         observe: Observer,
     ) -> Result<Vec<Outcome>, BatchError> {
         let images = Vec::from_iter(views.iter().map(|view| view.image.borrowed()));

@@ -22,7 +22,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::decoder::{self, Prepared};
 use crate::extra_values::ExtraValues;
 use crate::feed::{Batch, Feed};
-use crate::model::{FailedBatch, LoadedModel, RowSize, RowSpec, RunContext, blame_image};
+use crate::model::{FailedBatch, LoadedModel, PassContext, RowSize, RowSpec, blame_image};
 use crate::precision::PrecisionChecks;
 use crate::quarantine::Quarantine;
 use crate::regions::Regions;
@@ -217,8 +217,8 @@ impl Pass {
         Some(Failure { fault: Fault::Model, reason })
     }
 
-    fn context(&self) -> RunContext<'_> {
-        RunContext { row_size: self.row_size, stop: &self.stop, checks: &self.checks }
+    fn context(&self) -> PassContext<'_> {
+        PassContext { row_size: self.row_size, stop: &self.stop, checks: &self.checks }
     }
 
     /// Returns whether more work may begin: `time_slice` has not elapsed since the first tile or

@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 
 use self::reference::{Reference, is_blank};
 use self::sample::{SAMPLE_IMAGES, Sample};
-use crate::model::{BatchError, LoadedModel, RowSpec, RunContext};
+use crate::model::{BatchError, LoadedModel, PassContext, RowSpec};
 
 /// The longest reason in a job's record. A reason may quote the error of an untrusted runner.
 const REASON_BYTES_MAX: usize = 400;
@@ -107,7 +107,7 @@ impl PrecisionChecks {
 pub(crate) struct HalfPrecision<'a> {
     pub(crate) model: &'a LoadedModel,
     pub(crate) spec: &'a RowSpec,
-    pub(crate) context: RunContext<'a>,
+    pub(crate) context: PassContext<'a>,
 }
 
 impl HalfPrecision<'_> {

@@ -17,7 +17,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_util::compute_threads;
 
 use crate::decoder;
-use crate::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec, RunContext};
+use crate::model::{BatchError, FailedBatch, LoadedModel, PassContext, RowSize, RowSpec};
 use crate::region_input::{RegionInput, RegionKind};
 
 /// The target duration of a step, which computes one batch of tiles or crops per model subprocess.
@@ -32,7 +32,7 @@ const OPEN_BYTES_MAX: usize = 256 << 20;
 pub(crate) struct Regions<'a> {
     model: &'a LoadedModel,
     spec: &'a RowSpec,
-    context: RunContext<'a>,
+    context: PassContext<'a>,
     /// The images by index, except those that are in `failed_batches`.
     pub(crate) inputs: BTreeMap<u32, Box<RegionInput>>,
     pub(crate) failed_batches: Vec<FailedBatch>,
@@ -55,12 +55,12 @@ impl<'a> Regions<'a> {
     pub(crate) fn new(
         model: &'a LoadedModel,
         spec: &'a RowSpec,
-        context: RunContext<'a>,
+        context: PassContext<'a>,
     ) -> Regions<'a> {
         Regions {
             model,
             spec,
-            context: RunContext { row_size: RowSize::Limited, ..context },
+            context: PassContext { row_size: RowSize::Limited, ..context },
             inputs: BTreeMap::new(),
             failed_batches: Vec::new(),
             cutting: Duration::ZERO,
@@ -197,7 +197,7 @@ fn run_on_all_runners(
     model: &LoadedModel,
     views: &[Arc<View>],
     spec: &RowSpec,
-    context: RunContext,
+    context: PassContext,
 ) -> Result<Vec<Outcome>, BatchError> {
     let size = views.len().div_ceil(model.backend.placement().runners).max(1);
     let mut batches = views.chunks(size);

@@ -42,7 +42,7 @@ pub struct Axis {
 
 /// Which axis is resized first. Each pass rounds to 8 bits, so this affects the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FirstPass {
+pub enum FirstAxis {
     /// The width is resized first.
     Horizontal,
     /// The height is resized first.
@@ -75,17 +75,17 @@ pub fn resize(
     image: &Image<'_>,
     [columns, rows]: &[Axis; 2],
     filter: FilterType,
-    first: FirstPass,
+    first: FirstAxis,
 ) -> Result<Vec<u8>, ResizeError> {
     thread_local!(static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
     let bytes = |pixels: u32| pixels as usize * usize::from(image.channels);
     let (size, first_axes, second_axes) = match first {
-        FirstPass::Horizontal => (
+        FirstAxis::Horizontal => (
             Size { width: columns.count, height: image.size.height },
             [columns.clone(), Axis::unchanged(rows.support.clone())],
             [Axis::unchanged(0..columns.count), rows.clone()],
         ),
-        FirstPass::Vertical => (
+        FirstAxis::Vertical => (
             Size { width: image.size.width, height: rows.count },
             [Axis::unchanged(0..image.size.width), rows.clone()],
             [columns.clone(), Axis::unchanged(0..rows.count)],
@@ -95,7 +95,7 @@ pub fn resize(
     // second pass never reads them.
     let mut scratch = SCRATCH.take();
     scratch.resize(scratch.len().max(bytes(size.width) * size.height as usize), 0);
-    let skipped_rows = if first == FirstPass::Horizontal { rows.support.start } else { 0 };
+    let skipped_rows = if first == FirstAxis::Horizontal { rows.support.start } else { 0 };
     run_pass(image, first_axes, filter, &mut scratch[bytes(size.width) * skipped_rows as usize..])?;
     let mut pixels = vec![0; bytes(columns.count) * rows.count as usize];
     run_pass(&Image { pixels: &scratch, size, ..*image }, second_axes, filter, &mut pixels)?;
@@ -216,24 +216,24 @@ pub fn apply_taps_in_fixed_point(
     image: &Image<'_>,
     columns: &[Vec<Tap>],
     rows: &[Vec<Tap>],
-    first: FirstPass,
+    first: FirstAxis,
 ) -> Vec<u8> {
     let channels = usize::from(image.channels);
     let width = image.size.width as usize;
-    let horizontal_pass = match channels {
-        1 => horizontal_pass::<1>,
-        3 => horizontal_pass::<3>,
-        4 => horizontal_pass::<4>,
+    let resample_width = match channels {
+        1 => resample_width::<1>,
+        3 => resample_width::<3>,
+        4 => resample_width::<4>,
         _ => panic!("cannot resize an image with {channels} channels"),
     };
     match first {
-        FirstPass::Horizontal => {
-            let pixels = horizontal_pass(image.pixels, width, columns);
-            vertical_pass(&pixels, channels * columns.len(), rows)
+        FirstAxis::Horizontal => {
+            let pixels = resample_width(image.pixels, width, columns);
+            resample_height(&pixels, channels * columns.len(), rows)
         }
-        FirstPass::Vertical => {
-            let pixels = vertical_pass(image.pixels, channels * width, rows);
-            horizontal_pass(&pixels, width, columns)
+        FirstAxis::Vertical => {
+            let pixels = resample_height(image.pixels, channels * width, rows);
+            resample_width(&pixels, width, columns)
         }
     }
 }
@@ -246,7 +246,7 @@ pub fn round_to_fixed_point(weight: f64) -> f32 {
 }
 
 /// Resamples each row of an image of `width` pixels and `N` channels, in fixed-point arithmetic.
-fn horizontal_pass<const N: usize>(pixels: &[u8], width: usize, columns: &[Vec<Tap>]) -> Vec<u8> {
+fn resample_width<const N: usize>(pixels: &[u8], width: usize, columns: &[Vec<Tap>]) -> Vec<u8> {
     let columns = Vec::from_iter(columns.iter().map(|taps| with_integer_weights(taps)));
     let mut resampled = Vec::with_capacity(pixels.len() / width * columns.len());
     for row in pixels.as_chunks::<N>().0.chunks_exact(width) {
@@ -262,7 +262,7 @@ fn horizontal_pass<const N: usize>(pixels: &[u8], width: usize, columns: &[Vec<T
 }
 
 /// Resamples each column of an image whose rows have `row_bytes` bytes, in fixed-point arithmetic.
-fn vertical_pass(pixels: &[u8], row_bytes: usize, rows: &[Vec<Tap>]) -> Vec<u8> {
+fn resample_height(pixels: &[u8], row_bytes: usize, rows: &[Vec<Tap>]) -> Vec<u8> {
     let mut resampled = Vec::with_capacity(row_bytes * rows.len());
     let mut sums = vec![0; row_bytes];
     for taps in rows {

@@ -18,7 +18,7 @@ const BYTES_PER_THREAD: u64 = 96 << 20;
 const THREADS_PER_THREAD: usize = 8;
 /// Number of threads that a node needs regardless of how many compute threads it has.
 pub const OTHER_THREADS: usize = 48;
-const PROBE_STACK_BYTES: usize = 16 << 10;
+const TEST_STACK_BYTES: usize = 16 << 10;
 
 static COUNT: OnceLock<usize> = OnceLock::new();
 
@@ -65,7 +65,7 @@ pub fn startable(wanted: usize, group_size: usize, reserve: usize) -> usize {
         // Each thread blocks on the gate, so that all threads are alive at the same time.
         let mut threads = Vec::new();
         for _ in 0..wanted * group_size + reserve {
-            let builder = std::thread::Builder::new().stack_size(PROBE_STACK_BYTES);
+            let builder = std::thread::Builder::new().stack_size(TEST_STACK_BYTES);
             let Ok(thread) = builder.spawn_scoped(scope, || drop(gate.read())) else { break };
             threads.push(thread);
         }

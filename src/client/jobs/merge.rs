@@ -18,14 +18,14 @@ const MEMORY_BYTES: usize = 128 << 20;
 /// A k-way merge of sorted runs of rows.
 pub(super) struct Merge {
     /// The next row of each run, with the rest of that run, by the index of the row.
-    runs: BTreeMap<u32, (Row, Run)>,
+    runs: BTreeMap<u32, (Row, SortedRun)>,
     /// The size in bytes of the sorted runs that were not spilled to disk, not counting the next
     /// row of each run.
     bytes: usize,
     bytes_max: usize,
 }
 
-enum Run {
+enum SortedRun {
     InMemory(std::vec::IntoIter<Row>),
     /// A run that was spilled to disk. The file has `count` unread rows, each prefixed with its
     /// size.
@@ -48,7 +48,7 @@ impl Merge {
             return self.queue(write_to_file(rows)?);
         }
         self.bytes += rows.iter().map(size_of_row).sum::<usize>();
-        self.queue(Run::InMemory(rows.into_iter()))
+        self.queue(SortedRun::InMemory(rows.into_iter()))
     }
 
     /// Returns the index of the row that [`Merge::pop`] would return.
@@ -64,7 +64,7 @@ impl Merge {
     }
 
     /// Inserts `run` into `runs` under the index of its next row, or drops it if it has none left.
-    fn queue(&mut self, mut run: Run) -> io::Result<()> {
+    fn queue(&mut self, mut run: SortedRun) -> io::Result<()> {
         while let Some(row) = self.read(&mut run)? {
             // Skip duplicates. A running job may move a row into a part while this client reads, so
             // that two runs have the row.
@@ -76,11 +76,13 @@ impl Merge {
         Ok(())
     }
 
-    fn read(&mut self, run: &mut Run) -> io::Result<Option<Row>> {
+    fn read(&mut self, run: &mut SortedRun) -> io::Result<Option<Row>> {
         match run {
-            Run::InMemory(rows) => Ok(rows.next().inspect(|row| self.bytes -= size_of_row(row))),
-            Run::InFile { count: 0, .. } => Ok(None),
-            Run::InFile { file, count } => {
+            SortedRun::InMemory(rows) => {
+                Ok(rows.next().inspect(|row| self.bytes -= size_of_row(row)))
+            }
+            SortedRun::InFile { count: 0, .. } => Ok(None),
+            SortedRun::InFile { file, count } => {
                 *count -= 1;
                 let mut size = [0; size_of::<usize>()];
                 file.read_exact(&mut size)?;
@@ -96,7 +98,7 @@ fn size_of_row(row: &Row) -> usize {
     size_of::<Row>() + row.bytes()
 }
 
-fn write_to_file(rows: Vec<Row>) -> io::Result<Run> {
+fn write_to_file(rows: Vec<Row>) -> io::Result<SortedRun> {
     let count = rows.len();
     let mut writer = BufWriter::new(tempfile::tempfile()?);
     for row in rows {
@@ -106,7 +108,7 @@ fn write_to_file(rows: Vec<Row>) -> io::Result<Run> {
     }
     let mut file = writer.into_inner()?;
     file.rewind()?;
-    Ok(Run::InFile { file: BufReader::new(file), count })
+    Ok(SortedRun::InFile { file: BufReader::new(file), count })
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@
 //! | `composite` | joins the models of one job |
 //! | `commits` | reuses a published commit of a repository on Hugging Face |
 //! | `identify` | finds the identity by which tables know a model |
-//! | [`saved_probes`] | saves the linear probes that this user has trained |
+//! | [`saved_linear_probes`] | saves the linear probes that this user has trained |
 //! | [`local`] | publishes models from a node's model directory |
 //! | `preload` | has all nodes load published models |
-//! | [`probes`] | publishes linear probes |
+//! | [`linear_probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 //!
 //! A model consists of weights and a *manifest*, the TOML file that describes its preprocessing,
@@ -21,10 +21,10 @@ mod commits;
 mod composite;
 mod identify;
 pub(crate) mod import;
+pub mod linear_probes;
 pub(crate) mod local;
 mod preload;
-pub mod probes;
-pub mod saved_probes;
+pub mod saved_linear_probes;
 mod stored;
 
 use std::collections::BTreeSet;
@@ -182,7 +182,7 @@ fn published_from(
     let origin = match &entry {
         Some(entry) => entry.model.origin.clone(),
         None if !available(client)?.contains(name) => return Ok(None),
-        None if saved_probes::names().contains(name) => {
+        None if saved_linear_probes::names().contains(name) => {
             ModelOrigin::LinearProbe { trained_on: None }
         }
         None => ModelOrigin::ModelDirectory,
@@ -212,7 +212,7 @@ fn find_named(
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
     if let Some(model) = published(client)?.into_iter().find(|entry| entry.model.name == *name) {
-        saved_probes::warn_if_different(&model);
+        saved_linear_probes::warn_if_different(&model);
         return import::refresh_labels(client, model).map(Some);
     }
     // A local copy must not bring back a model that a user has removed.
@@ -232,7 +232,7 @@ pub fn publish_named(
     client: &mut Client,
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
-    match saved_probes::publish(client, name)? {
+    match saved_linear_probes::publish(client, name)? {
         Some(probe) => Ok(Some(probe)),
         None => local::publish(client, name),
     }
@@ -241,7 +241,7 @@ pub fn publish_named(
 /// The names that [`find`] accepts, sorted.
 fn available(client: &mut Client) -> Result<Vec<ModelName>, ClientError> {
     let removed = removed(client)?;
-    let unpublished = saved_probes::names().into_iter().chain(local::names(client));
+    let unpublished = saved_linear_probes::names().into_iter().chain(local::names(client));
     let unpublished = unpublished.filter(|name| !removed.contains(name));
     let mut names: BTreeSet<ModelName> = unpublished.collect();
     names.extend(published(client)?.into_iter().map(|entry| entry.model.name));
@@ -259,7 +259,7 @@ pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) => false,
         Err(error) => return Err(error),
     };
-    let was_saved = saved_probes::delete(name)?;
+    let was_saved = saved_linear_probes::delete(name)?;
     if !was_published && !was_saved {
         return Err(RegistryError::NothingToRemove(name.clone()).into());
     }

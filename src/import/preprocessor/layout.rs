@@ -12,7 +12,7 @@ const UNRESIZED_SIDES: [u32; 2] = [1024, 2048];
 const ASPECT_RATIO_MAX: u32 = 8;
 const SIDE_MAX: u32 = 4096;
 /// The widths and heights of the images on which two layouts are compared.
-const PROBES: [(u32, u32); 3] = [(900, 900), (1200, 800), (700, 1000)];
+const TEST_SIZES: [(u32, u32); 3] = [(900, 900), (1200, 800), (700, 1000)];
 
 /// The height and width of a graph's input, with `None` for a dynamic side.
 pub(super) type GraphSides = [Option<u32>; 2];
@@ -206,22 +206,22 @@ impl Layout {
 
     /// Returns whether even a square image loses a margin.
     pub(super) fn cuts_margin(&self) -> bool {
-        Plan::new(&self.input, PROBES[0]).image_extent().is_none()
+        Plan::new(&self.input, TEST_SIZES[0]).image_extent().is_none()
     }
 
     /// Returns whether both layouts put the same part of an image into the same tensor. Libraries
     /// round a size differently, so the corners may differ by a pixel of the tensor.
     pub(super) fn is_like(&self, other: &Layout) -> bool {
-        PROBES.into_iter().all(|probe| {
-            let own = Plan::new(&self.input, probe);
-            let other = Plan::new(&other.input, probe);
+        TEST_SIZES.into_iter().all(|size| {
+            let own = Plan::new(&self.input, size);
+            let other = Plan::new(&other.input, size);
             let is_close = |corner: [f64; 2]| {
                 let [own, other] = [&own, &other].map(|plan| plan.to_tensor(corner));
                 (own[0] - other[0]).abs() <= 1.0 && (own[1] - other[1]).abs() <= 1.0
             };
             own.tensor_size() == other.tensor_size()
                 && is_close([0.0; 2])
-                && is_close([probe.0.into(), probe.1.into()])
+                && is_close([size.0.into(), size.1.into()])
         })
     }
 

@@ -89,7 +89,7 @@ impl Bfloat16Model {
 
         let bytes_before = process_memory("RssAnon:");
         let started = process_cpu_time();
-        let signature = Signature::probe(&session, input, normalization, &graph)?;
+        let signature = Signature::discover(&session, input, normalization, &graph)?;
         let image_time = (process_cpu_time() - started) / signature.warm_up_images as u32;
         let warm_up_bytes = process_memory("RssAnon:").saturating_sub(bytes_before);
         // The limits must allow for the largest input.

@@ -127,7 +127,7 @@ impl CpuModel {
         release_freed_memory();
         let bytes = process_memory("VmData:");
         let time = process_cpu_time();
-        let signature = Signature::probe(&intra_op, &input, normalization, &graph)?;
+        let signature = Signature::discover(&intra_op, &input, normalization, &graph)?;
         let activation_bytes = process_memory("VmData:").saturating_sub(bytes);
         let image_bytes = activation_bytes + (input.len() * size_of::<f32>()) as u64;
         let image_time = (process_cpu_time() - time) / signature.warm_up_images as u32;

@@ -65,7 +65,7 @@ impl GpuModel {
         release_freed_memory();
         let mut model = GpuModel {
             operators: count_operators(&session, GpuError::NoOperators.into())?,
-            signature: Signature::probe(&session, input, normalization, &graph)?,
+            signature: Signature::discover(&session, input, normalization, &graph)?,
             session: session.into(),
             batch_size: AtomicUsize::new(1),
             batch_time: Duration::ZERO,

@@ -51,7 +51,7 @@ pub(super) struct Batch {
 impl Signature {
     /// Finds a graph's signature by running `session` on noise images of the [`test_size`], which
     /// also warms it up. A graph with a dynamic batch size gets two images if it can take them.
-    pub(super) fn probe(
+    pub(super) fn discover(
         session: &Session,
         input: &InputSpec,
         normalization: &Normalization,

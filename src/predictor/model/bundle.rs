@@ -15,7 +15,7 @@ use dlc_model::postprocess;
 use dlc_protocol::precision::Precision;
 use dlc_table::{Record, Value};
 
-use super::{BatchError, LoadedModel, RowSpec, RunContext};
+use super::{BatchError, LoadedModel, PassContext, RowSpec};
 
 /// A model of `--also` whose subprocesses have started.
 pub(crate) struct LoadedExtra {
@@ -70,7 +70,7 @@ impl LoadedExtra {
     pub(crate) fn run(
         &self,
         views: &[Arc<View>],
-        context: RunContext,
+        context: PassContext,
     ) -> Result<Vec<Result<Value, String>>, BatchError> {
         let schema = self.spec.schema();
         let mut values = Vec::with_capacity(views.len());

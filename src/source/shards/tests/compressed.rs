@@ -19,7 +19,7 @@ fn zstd(content: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_compressed_archive_takes_one_pass_and_any_node_can_take_over() {
+fn a_compressed_archive_is_read_once_and_any_node_can_take_over() {
     let archive = gzip(&web_dataset(9_000, 100));
     let size = archive.len() as u64;
     let shard = Shard::new("s.tar.gz", archive, &["txt"]);
@@ -51,7 +51,7 @@ fn a_compressed_archive_takes_one_pass_and_any_node_can_take_over() {
 }
 
 #[test]
-fn a_compressed_list_takes_one_pass() {
+fn a_compressed_list_is_read_once() {
     let rows = String::from_iter((0..30_000).map(|number| format!("{number}.png,{number:500}\n")));
     let list = gzip(format!("path,note\n{rows}").as_bytes());
     let size = list.len() as u64;

@@ -13,7 +13,7 @@ use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
 
 use super::stored::ModelContent;
-use super::{IMAGENET, IfTaken, RegistryError, saved_probes};
+use super::{IMAGENET, IfTaken, RegistryError, saved_linear_probes};
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
@@ -33,7 +33,7 @@ pub fn find_backbone(
 ) -> Result<PublishedModel, ClientError> {
     let found = match find_embedding_model(client, backbone.unwrap_or(DEFAULT_BACKBONE)) {
         Err(ClientError::Import(ImportError::Download(cause))) if backbone.is_none() => {
-            return Err(ProbeError::NoDefaultBackbone(cause.to_string()).into());
+            return Err(LinearProbeError::NoDefaultBackbone(cause.to_string()).into());
         }
         found => found?,
     };
@@ -42,7 +42,7 @@ pub fn find_backbone(
         entry.model.name == *name && !matches!(entry.model.origin, ModelOrigin::LinearProbe { .. })
     };
     if super::published(client)?.iter().any(is_conflict) {
-        return Err(ProbeError::NameTaken(name.clone()).into());
+        return Err(LinearProbeError::NameTaken(name.clone()).into());
     }
     Ok(found)
 }
@@ -69,7 +69,8 @@ pub(super) fn find_embedding_model(
 /// # Errors
 /// The request fails.
 pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
-    let is_saved = saved_probes::names().contains(name) && !super::removed(client)?.contains(name);
+    let is_saved =
+        saved_linear_probes::names().contains(name) && !super::removed(client)?.contains(name);
     Ok(is_saved || super::published(client)?.iter().any(|entry| entry.model.name == *name))
 }
 
@@ -102,7 +103,7 @@ pub fn publish(
     let origin = ModelOrigin::LinearProbe { trained_on: Some(trained_on.into()) };
     let weights = ModelContent::Stored(backbone.weights);
     super::publish(client, &manifest, weights, origin, IfTaken::Replace)?;
-    saved_probes::save(&manifest);
+    saved_linear_probes::save(&manifest);
     Ok(())
 }
 
@@ -120,7 +121,7 @@ fn reference(published: &PublishedModel) -> &str {
 
 /// Why a linear probe cannot be trained.
 #[derive(Debug, thiserror::Error)]
-enum ProbeError {
+enum LinearProbeError {
     /// The default backbone cannot be downloaded, for this reason.
     #[error(
         "{0}. To train without Hugging Face, add `--model {IMAGENET}`, which is less accurate than \
@@ -135,7 +136,7 @@ enum ProbeError {
     NameTaken(ModelName),
 }
 
-impl OperationError for ProbeError {
+impl OperationError for LinearProbeError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::NoDefaultBackbone(..) => ErrorKind::Unavailable,

@@ -15,7 +15,7 @@ use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal::notice;
 use dlc_util::{atomic_file, links};
 
-use super::probes::find_embedding_model;
+use super::linear_probes::find_embedding_model;
 use super::stored::ModelContent;
 use super::{IfTaken, RegistryError, published};
 use crate::error::{ErrorKind, OperationError};
@@ -50,10 +50,10 @@ pub fn check_writable() -> Result<(), ClientError> {
 }
 
 fn writable_directory() -> Result<PathBuf, ClientError> {
-    let path = directory().ok_or(SavedProbeError::NoDataDirectory)?;
+    let path = directory().ok_or(SavedLinearProbeError::NoDataDirectory)?;
     match links::create_directories(&path, 0o777).and_then(|()| tempfile::tempfile_in(&path)) {
         Ok(_) => Ok(path),
-        Err(cause) => Err(SavedProbeError::ProbesUnwritable { path, cause }.into()),
+        Err(cause) => Err(SavedLinearProbeError::ProbesUnwritable { path, cause }.into()),
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn delete(name: &ModelName) -> Result<bool, ClientError> {
     };
     match std::fs::remove_file(&file) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-            Err(SavedProbeError::DeleteProbe { path: file, cause }.into())
+            Err(SavedLinearProbeError::DeleteProbe { path: file, cause }.into())
         }
         _ => Ok(true),
     }
@@ -94,7 +94,7 @@ pub(crate) fn publish(
     };
     let mut manifest = Manifest::read(&file).map_err(RegistryError::Manifest)?;
     let Some(weights) = find_weights(client, &manifest)? else {
-        return Err(SavedProbeError::BackboneChanged(name.clone()).into());
+        return Err(SavedLinearProbeError::BackboneChanged(name.clone()).into());
     };
     // The weights are a new export of the same checkpoint, so refer to them from now on.
     if manifest.weights_digest() != Some(weights.blob.digest) {
@@ -149,7 +149,7 @@ fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedB
 
 /// Why a linear probe cannot be saved locally, restored to a cluster or deleted.
 #[derive(Debug, thiserror::Error)]
-enum SavedProbeError {
+enum SavedLinearProbeError {
     /// The weights on which this saved linear probe was trained are no longer available.
     #[error(
         "cannot publish {0}, because the weights of its backbone have changed: train {0} again"
@@ -181,7 +181,7 @@ enum SavedProbeError {
     },
 }
 
-impl OperationError for SavedProbeError {
+impl OperationError for SavedLinearProbeError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::BackboneChanged(..) => ErrorKind::Conflict,
